@@ -29,6 +29,7 @@ PUBLIC = {
     "Runtime",
     "__version__",
     "attach",
+    "jobs",
     "compare",
     "export",
     "compare_models",

@@ -62,11 +62,13 @@ __all__ = [
     "count_running_tasks",
     "disconnect_from",
     "dumps",
+    "fetch_idle_timeout_s",
     "fetch_removal",
     "fetch_workers",
     "gather_shielded",
     "get_ip",
     "get_versions",
+    "holding_cancelled_tasks",
     "in_loop",
     "install_scheduler_plugin",
     "intercept_waits",
@@ -359,6 +361,17 @@ def fetch_workers(client: Client) -> dict[str, dict[str, Any]]:
     return workers
 
 
+def fetch_idle_timeout_s(client: Client) -> float:
+    """Fetch the time after which an idle cluster shuts down, which may be infinite."""
+
+    def read(dask_scheduler: Scheduler) -> float:
+        gateway = dask_scheduler.services.get("gateway")  # dask-gateway has a timer of its own.
+        timeouts_s = [dask_scheduler.idle_timeout, getattr(gateway, "idle_timeout", None)]
+        return min(filter(None, timeouts_s), default=float("inf"))
+
+    return float(client.run_on_scheduler(read))
+
+
 def count_running_tasks(worker: Mapping[str, Any]) -> int:
     """Count the tasks that a worker from `fetch_workers` runs, except those that have seceded."""
     return int(worker.get("metrics", {}).get("task_counts", {}).get("executing", 0))
@@ -388,6 +401,21 @@ def fetch_removal(client: Client, worker: str) -> Removal | None:
 def task_pool(worker: Worker) -> tuple[Executor, int]:
     """Return the thread pool in which a worker runs tasks, and its number of threads."""
     return worker.executors["default"], worker.state.nthreads
+
+
+@contextmanager
+def holding_cancelled_tasks(worker: Worker, keys: Collection[Hashable]) -> Iterator[list[int]]:
+    """Yield the IDs of the threads that still run any of ``keys``, although nobody wants it.
+
+    These threads cannot move on to other tasks until the context ends.
+    """
+    tasks = worker.state.tasks
+    with worker.active_threads_lock:
+        yield [
+            thread_id
+            for thread_id, key in worker.active_threads.items()
+            if key in keys and getattr(tasks.get(key), "state", None) == "cancelled"
+        ]
 
 
 def get_pause_bytes(worker: Worker) -> float:

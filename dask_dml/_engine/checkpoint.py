@@ -10,8 +10,8 @@ then reruns a query whose result is recorded in the solver state, and continues 
 is bit-for-bit identical. The rerun catches reordered rows, and a different target that happens to
 have the same sums.
 
-A *replica* is the same record, kept in the memory of a second worker rather than in a store. It
-lets a fit survive the loss of the worker that hosts its driver.
+A *replica* is the same record, handed to the job that the fit is a part of. It lets the fit survive
+the loss of the worker that hosts its driver.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from dask_dml._data.zarr.locations import check_options
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Executor, RoundResult
+from dask_dml._engine.records import RecordStore
 from dask_dml._engine.solver import Solver
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.config import resolve_path
@@ -265,13 +266,18 @@ class StaleReplica(BaseException):
     """
 
 
-class ReplicaStore(Protocol):
-    """Keeps states for the successor of a driver; see `dask_dml._jobs.driver.Replicas`."""
+class ReplicaStore(RecordStore, Protocol):
+    """Keeps records for the successor of a driver; see `dask_dml._jobs.replicas.Replicas`."""
 
-    def make_key(self, token: str) -> str: ...
-    def get(self, key: str) -> bytes | None: ...
-    def put_state(self, key: str, state: bytes) -> None: ...
-    def describe_restart(self, action: str, cost_s: float) -> FaultEvent: ...
+    restart: FaultEvent | None
+
+    def make_state_key(self, token: str) -> str: ...
+
+
+def describe_restart(restart: FaultEvent, action: str, cost_s: float = 0.0) -> FaultEvent:
+    """Add to the event that a job has a new driver what one of its fits then did."""
+    action = f"{restart.action}, and {action}"
+    return replace(restart, time_s=time.time(), action=action, cost_s=cost_s)
 
 
 class Replicator(StateKeeper):
@@ -292,7 +298,8 @@ class Replicator(StateKeeper):
     def check_data(self, summary: DataSummary) -> None:
         """Look for the state that an earlier driver kept for this fit and this data."""
         super().check_data(summary)
-        self._key = self._store.make_key(_digest([*self._identity.items()]))
+        token = _digest([*self._identity.items()]).removeprefix("digest ")
+        self._key = self._store.make_state_key(token)
         if (record := self._store.get(self._key)) is not None:
             self._loaded = from_bytes(record)
 
@@ -301,7 +308,7 @@ class Replicator(StateKeeper):
         if self.progress is None or begun_s < self._due_s:
             return
         try:
-            self._store.put_state(self._key, self._encode(self.progress))
+            self._store.put(self._key, self._encode(self.progress))
         except (TypeError, DaskDMLError) as error:
             logger.warning("if its driver is lost, this fit will start afresh: %s", error)
             self._due_s = math.inf
@@ -313,7 +320,8 @@ class Replicator(StateKeeper):
         return StaleReplica(f"the state of the lost driver does not match the data: {difference}")
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
-        return self._store.describe_restart(action, cost_s)
+        assert self._store.restart is not None
+        return describe_restart(self._store.restart, action, cost_s)
 
 
 class CheckpointManager(StateKeeper):

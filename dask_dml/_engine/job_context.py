@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, Self
 
+from dask_dml._engine.checkpoint import ReplicaStore
 from dask_dml._engine.loop import Event
 
 
@@ -16,13 +17,17 @@ class JobDriver(Protocol):
     """The driver of a job, which runs on a worker."""
 
     address: str  # of that worker
-    replicas: Any
+    token: str  # identifies the job
+
+    @property
+    def replicas(self) -> ReplicaStore:
+        """The records from which the job's next driver resumes."""
 
     def forward(self, receiver: int | str, event: Event) -> None:
         """Send an event to the client's callback with this index, or its bar with this name."""
 
-    def check_stopped(self) -> None:
-        """Raise KeyboardInterrupt if the job was cancelled or this driver has been replaced."""
+    def record_progress(self, event: Event | None = None) -> None:
+        """Note a step of the job. Raises KeyboardInterrupt if the job should stop."""
 
 
 _driver: ContextVar[JobDriver | None] = ContextVar("driver", default=None)

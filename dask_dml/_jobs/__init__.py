@@ -1,1 +1,9 @@
-"""Jobs: calls, such as fits, that a worker drives for a client that is far away or gone."""
+"""Jobs: calls, such as fits, that a worker drives for a client that is far away or gone.
+
+- In the client, `api` has the public functions, and `placement` decides whether a blocking call
+  becomes a job. Both start it with `submission`, and follow it with the `Job` of `handle`.
+- On the scheduler, `board` queues the jobs, restarts lost drivers and keeps the results.
+- On a worker, `driver` makes the call, and `replicas` keeps the state for its successor.
+
+`messages` has what the three send each other.
+"""

@@ -1,9 +1,12 @@
 """The job board, a scheduler plugin that keeps each job running on some worker until it is done.
 
 A job is a pickled call, such as a fit. The board starts a `Driver` for it on a worker, and starts
-another one elsewhere if that worker is lost. It also holds the job's input data on the cluster, and
-keeps the driver's messages and the result until a client collects them. A job therefore depends on
-neither its client nor any one worker.
+another one elsewhere if that worker leaves. It also holds the job's input data on the cluster, and
+keeps the driver's messages, its log and its result. A job therefore depends on neither its client
+nor any one worker.
+
+A process drives one job at a time, because a call may use what the whole process shares, such as
+NumPy's global generator. Further jobs are queued.
 
 The board removes itself from the scheduler when it has no jobs left.
 """
@@ -13,35 +16,47 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, NamedTuple
+from itertools import islice, takewhile
+from typing import Any
 
+from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
-from dask_dml._compat.distributed import TaskState, dumps, loads, run_on_worker
+from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, run_on_worker
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
-from dask_dml._jobs.driver import (
+from dask_dml._distributed.tasks import is_ours
+from dask_dml._jobs.driver import start_driver
+from dask_dml._jobs.interruption import stop_tasks
+from dask_dml._jobs.messages import (
     CANCELLED,
-    ERROR,
-    PENDING,
+    ENDED,
+    MAX_LOG_LINES,
+    QUEUED,
+    RUNNING,
     Assignment,
+    CannotDriveError,
     Instruction,
+    JobSettings,
+    JobSummary,
     LogMessage,
-    drop_replicas,
-    pickle_error,
-    start_driver,
+    Outcome,
+    Report,
+    as_log_lines,
 )
-from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._jobs.replicas import apply_changes, drop_copy
+from dask_dml._monitoring.dashboard import DashboardPlugin
+from dask_dml._supervision.policy import Restriction
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, WorkerPackageError
 
-logger = logging.getLogger(__name__)
+# Under this name, the lines are a part of the scheduler's log, as in `Client.get_scheduler_logs`.
+logger = logging.getLogger("distributed.scheduler.dml")
 
 NAME = "dml-job-board"
 # A worker that has this Dask resource is preferred as the host of drivers.
@@ -55,48 +70,86 @@ _START_S = 120.0
 _INPUT_S = 30.0
 # The scheduler notices a worker's death within this many seconds of a broken request to it.
 _DEATH_NOTICE_S = 5.0
+# Timeout for each step of stopping a cancelled job, in seconds. A driver that is compiling kernels
+# is not interrupted, and can take that long.
+_STOP_S = 60.0
+# Seconds that a worker gets to close before its nanny kills it.
+_KILL_S = 3.0
 _POLL_S = 0.05
-
-
-class JobSettings(NamedTuple):
-    """What the board needs to know about a job, besides its call."""
-
-    claim: Any  # the key of the task that keeps the cluster from scaling down; see `claim_cluster`
-    keys: Sequence[Any]  # the keys of the data that must stay on the cluster
-    policy: FaultPolicy
-    restriction: Restriction
-    expiry_s: float  # how long a result is kept if nobody collects it
 
 
 @dataclass(eq=False)
 class _Job:
-    name: str
-    token: str  # distinguishes this job from earlier ones of the same name
-    call: bytes
     settings: JobSettings
-    status: str = PENDING
-    outcome: bytes = b""  # the pickled result or error, once the job has ended
-    is_cancelled: bool = False
+    call: bytes
+    status: str = QUEUED
+    outcome: Outcome | None = None
+    started_s: float | None = None
+    progressed_s: float | None = None
+    is_listed: bool = True  # False once a later job has taken its name
+    is_forgotten: bool = False
+    is_waiting: bool = False  # whether it lacks nothing but a worker
     # The current attempt: its number, the worker that hosts its driver, the ID of the driver's Dask
     # client, and the number of the last report that was accepted.
     attempt: int = 0
     worker: str = ""
     client: str = ""
     n_reports: int = 0
-    # The worker that should receive the driver's state, the worker that last received it, and all
-    # workers that ever did.
+    is_departure_planned: bool = False  # of that worker
+    unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
+    # The worker that should receive the driver's state, the worker that last received it, all
+    # workers that ever did, and the scheduler's own copy.
     standby: str = ""
     holder: str = ""
     standbys: set[str] = field(default_factory=set)
-    unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
+    records: dict[str, bytes] = field(default_factory=dict)
+    # For a cancellation: the tasks that were released while they ran, the workers on which the job
+    # does not stop, and whether all that can be done about them has been done.
+    is_cancelled: bool = False
+    cancelled_tasks: set[Key] = field(default_factory=set)
+    stuck_workers: set[str] = field(default_factory=set)
+    is_cleaned_up: bool = False
+    log: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_LOG_LINES))
     batches: deque[bytes] = field(default_factory=lambda: deque(maxlen=_MAX_BATCHES))
     n_batches: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
-    def owner(self) -> str:
+    def name(self) -> str:
+        return self.settings.name
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status in ENDED
+
+    @property
+    def input_holder(self) -> str:
         """The name under which the job holds data on the scheduler, as if it were a client."""
-        return f"dml-job-{self.token}"
+        return f"dml-job-{self.settings.token}"
+
+    def set_status(self, status: str, detail: str = "", level: int = logging.INFO) -> None:
+        """Change the status, and say so in the job's log and in the scheduler's."""
+        self.status = status
+        text = f"{status}: {detail}" if detail else status
+        self.log.extend(as_log_lines(text))
+        logger.log(level, "Job %r of %s %s", self.name, self.settings.owner, text)
+        self.notify()
+
+    def warn(self, text: str) -> None:
+        """Tell the job's log and the clients that watch it."""
+        self.log.extend(as_log_lines(text))
+        self.post(dumps([dumps(LogMessage(__name__, logging.WARNING, text))]))
+
+    def summarise(self) -> JobSummary:
+        return JobSummary(
+            name=self.name,
+            token=self.settings.token,
+            owner=self.settings.owner,
+            status=self.status,
+            started_s=self.started_s,
+            progressed_s=self.progressed_s,
+            error="" if self.outcome is None else self.outcome.error,
+        )
 
     def post(self, batch: bytes) -> None:
         """Keep a batch of messages for the clients."""
@@ -109,7 +162,9 @@ class _Job:
         self.changed.set()
         self.changed = asyncio.Event()
 
-    async def wait_until(self, condition: Callable[[], object], limit_s: float | None) -> None:
+    async def wait_until(
+        self, condition: Callable[[], object], limit_s: float | None = None
+    ) -> None:
         """Wait until a condition holds or the time limit has passed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
@@ -132,22 +187,48 @@ class JobBoard(SchedulerPlugin):
         self._scheduler = scheduler
         # For the client of each replaced driver, the tasks that it has not released yet.
         self._abandoned: dict[str, set[TaskState]] = {}
-        self._jobs: dict[str, _Job] = {}
+        self._jobs: dict[str, _Job] = {}  # by token, oldest first
         self._tasks: set[asyncio.Task[object]] = set()
         self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
         scheduler.handlers.update(self._handlers)
+
+    # -- hooks of the scheduler -------------------------------------------------------------
 
     async def before_close(self) -> None:
         """Stop supervising when the scheduler closes."""
         for task in self._tasks:
             task.cancel()
+        for job in self._list_active():
+            logger.warning("Job %r is still %s as the scheduler closes", job.name, job.status)
+
+    def log_event(self, topic: str, msg: object) -> None:
+        """Note whether a driver's worker leaves as planned, which `remove_worker` is not told."""
+        match msg:
+            case {"action": "worker-status-change", "status": "closing"}:
+                for job in self._list_driven_by(topic):
+                    job.is_departure_planned = True
+            case {"action": "remove-worker", "worker": worker, "expected": is_expected}:
+                monitor = self._scheduler.plugins.get(FaultMonitor.name)
+                for job in self._list_driven_by(worker):
+                    is_planned = job.is_departure_planned or is_expected
+                    if isinstance(monitor, FaultMonitor):
+                        is_planned = monitor.is_departure_planned(worker, is_expected=is_planned)
+                    job.is_departure_planned = is_planned
 
     def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: Any) -> None:
         """Notice the loss of a driver's worker."""
-        for job in self._jobs.values():
-            if job.worker == worker:
-                job.worker = ""
-                job.notify()
+        for job in self._list_driven_by(worker):
+            job.worker = ""
+            job.notify()
+        for job in self._list_active():
+            job.unfit.pop(worker, None)  # Its successor may get the same address.
+
+    def transition(self, key: Key, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
+        """Collect the tasks that cancelled jobs leave running. Those of a round end soon anyway."""
+        if start == "processing" and finish == "released" and not is_ours(key):
+            for job in self._jobs.values():
+                if job.is_cancelled and not job.is_cleaned_up:
+                    job.cancelled_tasks.add(key)
 
     def add_client(self, scheduler: Scheduler, client: str) -> None:
         """Keep track of a replaced driver's tasks, if its client reconnects.
@@ -157,220 +238,127 @@ class JobBoard(SchedulerPlugin):
         """
         scheduler.clients[client].wants_what.update(self._abandoned.pop(client, ()))
 
+    def _list_active(self) -> list[_Job]:
+        return [job for job in self._jobs.values() if not job.has_ended]
+
+    def _list_driven_by(self, worker: str) -> list[_Job]:
+        return [job for job in self._list_active() if job.worker == worker]
+
     # -- requests of clients ----------------------------------------------------------------
 
-    async def dml_job_submit(
-        self, name: str, token: str, version: str, call: bytes, settings: bytes
-    ) -> str:
-        """Accept a job, and return the token of the job that now has this name."""
+    async def dml_job_submit(self, token: str, version: str, call: bytes, settings: bytes) -> str:
+        """Accept a job and return "", or return the reason why another job is in its way."""
         if version != __version__:
             raise ClusterError(
                 f"the scheduler has dask_dml {__version__} and the client has {version}: install "
                 "the same version on both"
             )
-        if name in self._jobs:
-            return self._jobs[name].token
-        job = self._jobs[name] = _Job(name, token, call, loads(settings))
-        self._spawn(self._supervise(job), job)
+        if token not in self._jobs:  # A request is repeated if its reply gets lost.
+            new = _Job(loads(settings), call)
+            if conflict := self._describe_conflict(new):
+                return conflict
+            for other in self._jobs.values():
+                other.is_listed &= other.name != new.name
+            self._jobs[token] = new
+            new.set_status(QUEUED)
+            self._spawn(self._supervise(new), new)
         # The client may release the input as soon as it has the reply.
-        clients = self._scheduler.clients
-        await job.wait_until(lambda: job.owner in clients or job.status != PENDING, None)
-        return token
+        job = self._jobs[token]
+        await job.wait_until(lambda: job.input_holder in self._scheduler.clients or job.has_ended)
+        return ""
 
-    def dml_job_list(self) -> dict[str, str]:
-        """Return the token of each job, by name."""
-        return {name: job.token for name, job in self._jobs.items()}
+    def _describe_conflict(self, job: _Job) -> str:
+        for other in self._list_active():
+            remedy = f"or wait for or cancel that job with dask_dml.attach({other.name!r})"
+            if other.name == job.name:
+                return f"already has a job {job.name!r}: choose another name, {remedy}"
+        return ""
+
+    def dml_job_list(self) -> list[JobSummary]:
+        """Return the latest job of each name, oldest first."""
+        jobs = self._jobs.values()
+        return [job.summarise() for job in jobs if job.is_listed and not job.is_forgotten]
 
     async def dml_job_poll(
-        self, name: str, token: str, first: int | None, wait_s: float
+        self, token: str, first: int | None, wait_s: float
     ) -> tuple[str, list[bytes], int] | None:
         """Wait up to ``wait_s`` seconds for the end of a job, or for messages from its driver.
 
         Returns the job's status, the batches of messages from number ``first`` on, and the number
         of the next batch. If ``first`` is None, no messages are wanted.
         """
-        if (job := self._get_job(name, token)) is None:
+        if (job := self._jobs.get(token)) is None:
             return None
 
         def count_new() -> int:
             return 0 if first is None else min(job.n_batches - first, len(job.batches))
 
-        await job.wait_until(lambda: job.status != PENDING or count_new(), wait_s)
+        await job.wait_until(lambda: job.has_ended or count_new(), wait_s)
         n_new = count_new()
         return job.status, [*islice(reversed(job.batches), n_new)][::-1], job.n_batches
 
-    def dml_job_fetch(self, name: str, token: str) -> bytes | None:
-        """Return the pickled result or error of a job that has ended."""
-        job = self._get_job(name, token)
+    def dml_job_fetch(self, token: str) -> Outcome | None:
+        """Return the outcome of a job that has ended."""
+        job = self._jobs.get(token)
         return None if job is None else job.outcome
 
-    def dml_job_cancel(self, name: str, token: str) -> None:
-        """Tell a job's driver to stop. The job ends when the driver has done so."""
-        if (job := self._get_job(name, token)) is not None:
-            job.is_cancelled = True
-            job.notify()
+    def dml_job_log(self, token: str) -> str | None:
+        """Return a job's log."""
+        job = self._jobs.get(token)
+        return None if job is None else "".join(f"{line}\n" for line in job.log)
 
-    def dml_job_forget(self, name: str, token: str) -> None:
-        """Remove a job, whether or not it has ended."""
-        if (job := self._get_job(name, token)) is None:
-            return
-        self._end(job, CANCELLED)
-        del self._jobs[name]
+    async def dml_job_cancel(self, token: str, wait_s: float | None) -> JobSummary | None:
+        """Cancel a job unless it has ended, and wait up to ``wait_s`` until all of it stops."""
+        if (job := self._jobs.get(token)) is None:
+            return None
+        job.is_cancelled |= not job.has_ended
         job.notify()
-        if not self._jobs and self._scheduler.plugins.get(self.name) is self:
-            self._scheduler.remove_plugin(self.name)
-            for handler in self._handlers:
-                del self._scheduler.handlers[handler]
+        await job.wait_until(lambda: job.is_cleaned_up, wait_s)
+        return job.summarise()
 
-    def _get_job(self, name: str, token: str) -> _Job | None:
-        job = self._jobs.get(name)
-        return job if job is not None and job.token == token else None
+    def dml_job_forget(self, token: str) -> None:
+        """Remove a job as soon as it has ended."""
+        if (job := self._jobs.get(token)) is not None:
+            job.is_forgotten = True
+            job.notify()
 
     # -- reports of drivers -----------------------------------------------------------------
 
-    def dml_job_report(
-        self,
-        name: str,
-        token: str,
-        attempt: int,
-        number: int,
-        client: str,
-        batch: bytes,
-        holder: str,
-        status: str,
-        outcome: bytes,
-    ) -> Instruction | None:
-        """Take a driver's report. Returns None if the driver has been replaced or is not needed.
-
-        A driver repeats a report whose reply got lost, so each ``number`` is accepted only once.
-        """
-        job = self._get_job(name, token)
-        if job is None or job.status != PENDING or job.attempt != attempt or not job.worker:
+    def dml_job_report(self, pickled: bytes) -> Instruction | None:
+        """Take a driver's `Report`. Returns None if that driver is no longer needed."""
+        report: Report = loads(pickled)
+        job = self._jobs.get(report.token)
+        if job is None or job.has_ended or job.attempt != report.attempt or not job.worker:
             return None
-        job.client, job.holder = client, holder or job.holder
-        if number > job.n_reports and batch:
-            job.post(batch)
-        job.n_reports = number
-        if status != PENDING:
-            self._end(job, status, outcome)
-        others = [ws.address for ws in self._rank_workers(job) if ws.address != job.worker]
-        if job.standby not in others:
-            job.standby = others[0] if others else ""
-            job.standbys.add(job.standby)
-        job.notify()
+        if report.number > job.n_reports:
+            self._accept_report(job, report)
+        self._choose_standby(job)
         return Instruction(job.is_cancelled, job.standby)
 
-    # -- supervising ------------------------------------------------------------------------
-
-    def _spawn(self, work: Any, job: _Job) -> asyncio.Task[object]:
-        def fail(evidence: str) -> None:
-            error = ClusterError(f"the scheduler could not run job {job.name!r}: {evidence}")
-            self._end(job, ERROR, pickle_error(error))
-
-        task = run_in_background(work, fail)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
-    async def _supervise(self, job: _Job) -> None:
-        """Run a job to its end, and remove it if nobody has collected it in time."""
-        try:
-            await self._hold_input(job)
-            await self._keep_driving(job)
-        except (ClusterError, FitError) as error:
-            self._end(job, ERROR, pickle_error(error))
-        await job.wait_until(lambda: self._jobs.get(job.name) is not job, job.settings.expiry_s)
-        self.dml_job_forget(job.name, job.token)
-
-    async def _hold_input(self, job: _Job) -> None:
-        """Keep the job's input on the cluster, and have the fault monitor watch the workers."""
-        scheduler, settings = self._scheduler, job.settings
-        # The claim follows any upload of the input, which can take minutes from a laptop.
-        deadline_s = time.monotonic() + settings.expiry_s + _INPUT_S
-        while settings.claim not in scheduler.tasks and time.monotonic() < deadline_s:
-            if job.status != PENDING:
-                return
-            await asyncio.sleep(_POLL_S)
-        deadline_s, keys = time.monotonic() + _INPUT_S, [settings.claim, *settings.keys]
-        while unknown := [key for key in keys if key not in scheduler.tasks]:
-            if time.monotonic() > deadline_s:
-                raise ClusterError(
-                    f"the data of job {job.name!r} is no longer on the cluster ({unknown[0]!r} and "
-                    f"{len(unknown) - 1} more keys): persist it again"
-                )
-            await asyncio.sleep(_POLL_S)
-        if job.status != PENDING:
-            return
-        scheduler.client_desires_keys(keys, job.owner)
+    def _accept_report(self, job: _Job, report: Report) -> None:
+        job.n_reports = report.number
+        job.client = report.client
+        job.holder = report.holder or job.holder
+        job.log.extend(report.log)
+        apply_changes(job.records, report.changes)
+        if report.has_progressed:
+            job.progressed_s = time.time()
+        if report.batch:
+            job.post(report.batch)
+        if report.is_stuck:
+            job.stuck_workers.add(job.worker)
+        if report.outcome is not None:
+            self._end(job, Outcome(CANCELLED) if job.is_cancelled else report.outcome)
         job.notify()
-        if settings.policy.monitor:
-            # The driver's own fits also start the monitor. But the driver's worker may hang between
-            # two fits, and the monitor must evict it then too.
-            await scheduler.register_scheduler_plugin(FaultMonitor(), idempotent=True)
-            demands = dumps((settings.policy, Restriction()))
-            scheduler.handlers["dml_watch"](job.owner, job.owner, __version__, demands)
 
-    async def _keep_driving(self, job: _Job) -> None:
-        """Start a driver, and a new one whenever its worker is lost, until the job has ended."""
-        lost: list[str] = []
-        while (worker := await self._wait_for_worker(job)) is not None:
-            job.attempt, job.worker, job.n_reports = job.attempt + 1, worker, 0
-            previous = lost[-1] if lost else ""
-            assignment = Assignment(
-                job.name, job.token, job.attempt, job.call, job.holder, previous
-            )
-            starting = self._spawn(self._start_driver(job, assignment), job)
-            await job.wait_until(lambda: job.status != PENDING or not job.worker, None)
-            starting.cancel()
-            if job.status != PENDING:
-                return
-            if worker in job.unfit and worker in self._scheduler.workers:
-                continue  # No driver ran there, so none was lost.
-            lost.append(worker)
-            self._disconnect_driver(job)
-            if len(lost) > (retries := job.settings.policy.retries):
-                raise FitError(
-                    f"the driver of job {job.name!r} was lost {len(lost)} times, last on {worker} "
-                    f"(FaultPolicy(retries={retries})). Check the workers' logs. If they run out "
-                    f"of memory, add a larger one with --resources {DRIVER_RESOURCE}=1",
-                    worker=worker,
-                )
-        self._end(job, CANCELLED)
-
-    async def _wait_for_worker(self, job: _Job) -> str | None:
-        """Return the worker that should host the next driver, or None if the job was cancelled."""
-        limit_s = job.settings.policy.wait_for_workers_s
-        deadline_s = time.monotonic() + limit_s
-        if not self._rank_workers(job):
-            text = f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s"
-            job.post(dumps([dumps(LogMessage(logger.name, logging.WARNING, text))]))
-        while job.status == PENDING and not job.is_cancelled:
-            if ranked := self._rank_workers(job):
-                return str(ranked[0].address)
-            workers = self._scheduler.workers
-            if workers and workers.keys() <= job.unfit.keys():
-                worker = next(iter(workers))
-                raise WorkerPackageError(
-                    f"no worker could start the driver of job {job.name!r}; {worker} failed with "
-                    f"{job.unfit[worker]}. Install dask_dml {__version__} on the workers"
-                )
-            if time.monotonic() > deadline_s:
-                raise NoWorkersError(
-                    f"no worker could host the driver of job {job.name!r} for {limit_s:g} s "
-                    "(FaultPolicy(wait_for_workers_s=...)): start some, and fit again"
-                )
-            await asyncio.sleep(_POLL_S)
-        return None
+    # -- choosing workers -------------------------------------------------------------------
 
     def _rank_workers(self, job: _Job) -> list[WorkerState]:
         """Return the workers that may host the job's driver or its state, the best one first."""
-        driver = self._scheduler.workers.get(job.worker)
-        n_drivers = Counter(each.worker for each in self._jobs.values() if each.status == PENDING)
 
-        def rank(ws: WorkerState) -> tuple[Any, ...]:
-            shares_host = driver is not None and ws.host == driver.host
+        def rank(ws: WorkerState) -> tuple[bool, int, str]:
             is_ordinary = DRIVER_RESOURCE not in ws.resources
-            return shares_host, is_ordinary, n_drivers[ws.address], -ws.memory_limit, ws.address
+            return is_ordinary, -ws.memory_limit, ws.address
 
         allowed = (
             ws
@@ -380,16 +368,216 @@ class JobBoard(SchedulerPlugin):
         )
         return sorted(allowed, key=rank)
 
-    async def _start_driver(self, job: _Job, assignment: Assignment) -> None:
-        pool, worker = self._scheduler.rpc, job.worker
+    def _choose_standby(self, job: _Job) -> None:
+        others = [ws for ws in self._rank_workers(job) if ws.address != job.worker]
+        driver = self._scheduler.workers.get(job.worker)
+        if driver is None or any(ws.address == job.standby for ws in others):
+            return
+        elsewhere = [ws for ws in others if ws.host != driver.host] or others
+        job.standby = elsewhere[0].address if elsewhere else ""
+        job.standbys.add(job.standby)
+
+    def _choose_host(self, job: _Job) -> str | None:
+        """Return the best worker whose process drives no other job, if there is one.
+
+        Failing that, a job may join the one that has submitted it, which may be waiting for it.
+        """
+        workers = self._scheduler.workers
+        running = {other for other in self._list_active() if other.worker in workers}
+        for rivals in (running, running.difference(self._iter_ancestors(job))):
+            taken = {(workers[other.worker].host, workers[other.worker].pid) for other in rivals}
+            for ws in self._rank_workers(job):
+                if (ws.host, ws.pid) not in taken:
+                    return str(ws.address)
+        return None
+
+    def _iter_ancestors(self, job: _Job) -> Iterator[_Job]:
+        while (parent := self._jobs.get(job.settings.parent)) is not None:
+            yield parent
+            job = parent
+
+    def _is_next(self, job: _Job) -> bool:
+        """Whether no older job is about to take a worker."""
+        older = takewhile(lambda other: other is not job, self._list_active())
+        return not any(other.is_waiting and self._choose_host(other) for other in older)
+
+    async def _wait_for_host(self, job: _Job) -> str | None:
+        """Return the worker that should host the next driver, or None if the job was cancelled."""
+        limit_s = job.settings.policy.wait_for_workers_s
+        if not self._rank_workers(job):
+            job.warn(f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s")
+        elif not self._choose_host(job):
+            job.warn(f"job {job.name!r} is queued, since every worker drives another job")
+        began_s = time.monotonic()
+        had_workers_s = began_s
+        job.is_waiting = True
+        while not (job.has_ended or job.is_cancelled):
+            now_s = time.monotonic()
+            if (worker := self._choose_host(job)) and self._is_next(job):
+                job.is_waiting = False
+                return worker
+            if not self._rank_workers(job):
+                self._check_shortage(job, waited_s=now_s - had_workers_s)
+            elif job.attempt == 0 and now_s - began_s > job.settings.max_queue_s:
+                raise CannotDriveError("every worker drives another job; see dask_dml.jobs()")
+            else:
+                had_workers_s = now_s
+            await asyncio.sleep(_POLL_S)
+        return None
+
+    def _check_shortage(self, job: _Job, waited_s: float) -> None:
+        workers = self._scheduler.workers
+        if workers and workers.keys() <= job.unfit.keys():
+            worker = next(iter(workers))
+            raise WorkerPackageError(
+                f"no worker could start the driver of job {job.name!r}; {worker} failed with "
+                f"{job.unfit[worker]}. Install dask_dml {__version__} on the workers"
+            )
+        if waited_s > (limit_s := job.settings.policy.wait_for_workers_s):
+            restriction = job.settings.restriction
+            which = f" that {restriction} allows" if restriction.is_strict else ""
+            raise NoWorkersError(
+                f"no worker could host the driver of job {job.name!r} for {limit_s:g} s "
+                f"(FaultPolicy(wait_for_workers_s=...)): start some{which}, and fit again"
+            )
+
+    # -- supervising ------------------------------------------------------------------------
+
+    def _spawn(self, work: Coroutine[Any, Any, object], job: _Job) -> asyncio.Task[object]:
+        def fail(evidence: str) -> None:
+            error = ClusterError(f"the scheduler could not run job {job.name!r}: {evidence}")
+            self._end(job, Outcome.of_error(error))
+
+        task = run_in_background(work, fail)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _supervise(self, job: _Job) -> None:
+        """Run a job to its end, and keep it until it is forgotten or expires."""
+        await asyncio.wait([self._spawn(self._run(job), job)])  # `_spawn` handles any error.
+        job.is_cleaned_up = True
+        job.notify()
+        await job.wait_until(lambda: job.is_forgotten, job.settings.expiry_s)
+        del self._jobs[job.settings.token]
+        if not self._jobs and self._scheduler.plugins.get(self.name) is self:
+            self._scheduler.remove_plugin(self.name)
+            for handler in self._handlers:
+                del self._scheduler.handlers[handler]
+
+    async def _run(self, job: _Job) -> None:
+        try:
+            await self._hold_input(job)
+            await self._start_plugins(job)
+            await self._keep_driving(job)
+        except (ClusterError, FitError) as error:
+            self._end(job, Outcome.of_error(error))
+        if job.is_cancelled:
+            await self._stop(job)
+
+    async def _hold_input(self, job: _Job) -> None:
+        """Keep the job's input on the cluster."""
+        scheduler = self._scheduler
+        settings = job.settings
+        # The claim follows any upload of the input, which can take minutes from a laptop.
+        deadline_s = time.monotonic() + settings.expiry_s + _INPUT_S
+        while settings.claim not in scheduler.tasks and time.monotonic() < deadline_s:
+            if job.is_cancelled:
+                return
+            await asyncio.sleep(_POLL_S)
+        deadline_s = time.monotonic() + _INPUT_S
+        keys = [settings.claim, *settings.keys]
+        while unknown := [key for key in keys if key not in scheduler.tasks]:
+            if time.monotonic() > deadline_s:
+                raise ClusterError(
+                    f"the data of job {job.name!r} is no longer on the cluster ({unknown[0]!r} and "
+                    f"{len(unknown) - 1} more keys): persist it again"
+                )
+            await asyncio.sleep(_POLL_S)
+        scheduler.client_desires_keys(keys, job.input_holder)
+        job.notify()
+
+    async def _start_plugins(self, job: _Job) -> None:
+        """Have the dashboard show the job, and the fault monitor watch the workers."""
+        scheduler = self._scheduler
+        await scheduler.register_scheduler_plugin(DashboardPlugin(), idempotent=True)
+        if job.settings.policy.monitor and not job.is_cancelled:
+            # The driver's own fits also start the monitor. But the driver's worker may hang between
+            # two fits, and the monitor must evict it then too.
+            await scheduler.register_scheduler_plugin(FaultMonitor(), idempotent=True)
+            scheduler.handlers["dml_watch"](
+                run=job.input_holder,
+                client=job.input_holder,
+                version=__version__,
+                demands=dumps((job.settings.policy, Restriction())),
+            )
+
+    async def _keep_driving(self, job: _Job) -> None:
+        """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
+        lost_worker = ""
+        n_failures = 0
+        while (worker := await self._wait_for_host(job)) is not None:
+            assignment = self._assign(job, worker, lost_worker)
+            starting = self._spawn(self._start_driver(job, worker, assignment), job)
+            await job.wait_until(lambda: job.has_ended or job.is_cancelled or not job.worker)
+            if job.has_ended or job.is_cancelled:
+                return
+            starting.cancel()
+            if worker in job.unfit:
+                reason = f"{worker} could not start a driver ({job.unfit[worker]})"
+                job.set_status(QUEUED, reason, logging.WARNING)
+                continue
+            lost_worker = worker
+            self._disconnect_driver(job)
+            if job.is_departure_planned:
+                job.set_status(QUEUED, f"{worker} has left as planned")
+                continue
+            n_failures += 1
+            if n_failures > (retries := job.settings.policy.retries):
+                raise FitError(
+                    f"the driver of job {job.name!r} was lost {n_failures} times, last on {worker} "
+                    f"(FaultPolicy(retries={retries})). Check the workers' logs. If they run out "
+                    f"of memory, add a larger one with --resources {DRIVER_RESOURCE}=1",
+                    worker=worker,
+                )
+            job.set_status(QUEUED, f"{worker} was lost; retry {n_failures} of {retries}")
+
+    def _assign(self, job: _Job, worker: str, lost_worker: str) -> Assignment:
+        """Begin the job's next attempt."""
+        job.attempt += 1
+        job.worker = worker
+        job.n_reports = 0
+        job.is_departure_planned = False
+        if job.started_s is None:
+            job.started_s = time.time()
+            job.progressed_s = job.started_s
+        job.set_status(RUNNING, f"on {worker}")
+        # While there were no workers, Dask's no-workers-timeout may have failed the input's tasks.
+        inputs = filter(None, map(self._scheduler.tasks.get, job.settings.keys))
+        if failed := [task.key for task in inputs if task.state == "erred"]:
+            self._scheduler.stimulus_retry(failed)
+        return Assignment(
+            settings=job.settings,
+            attempt=job.attempt,
+            call=job.call,
+            lost_worker=lost_worker,
+            holder=job.holder if job.holder in self._scheduler.workers else "",
+            records=dict(job.records),
+        )
+
+    async def _start_driver(self, job: _Job, worker: str, assignment: Assignment) -> None:
+        pool = self._scheduler.rpc
         # The package is first imported in a thread, so as not to block the worker's event loop.
         await run_on_worker(pool, worker, _START_S, importer())
+        if job.is_cancelled:
+            self._end(job, Outcome(CANCELLED))
+            return
         reply = await run_on_worker(pool, worker, _START_S, start_driver, __version__, assignment)
         if isinstance(reply, OSError):
             await asyncio.sleep(_DEATH_NOTICE_S)  # If the worker is dead, this task is cancelled.
         if isinstance(reply, Exception):
-            logger.warning("%s could not start a driver for job %r: %r", worker, job.name, reply)
-            job.worker, job.unfit[worker] = "", repr(reply)
+            job.unfit[worker] = repr(reply)
+            job.worker = ""
             job.notify()
 
     def _disconnect_driver(self, job: _Job) -> None:
@@ -400,13 +588,71 @@ class JobBoard(SchedulerPlugin):
             stream.abort()
         job.client = ""
 
-    def _end(self, job: _Job, status: str, outcome: bytes = b"") -> None:
+    def _end(self, job: _Job, outcome: Outcome) -> None:
         """Record a job's outcome, and release everything else that it has on the cluster."""
-        if job.status != PENDING:
+        if job.has_ended:
             return
-        job.status, job.outcome, job.call = status, outcome, b""
-        self._scheduler.remove_client(job.owner)
+        job.outcome = outcome
+        job.call = b""
+        job.records = {}
+        level = logging.WARNING if outcome.error else logging.INFO
+        job.set_status(outcome.status, outcome.error, level)
+        self._scheduler.remove_client(job.input_holder)
+        pool = self._scheduler.rpc
         for worker in job.standbys & self._scheduler.workers.keys():
-            drop = run_on_worker(self._scheduler.rpc, worker, _START_S, drop_replicas, job.token)
-            self._spawn(drop, job)
-        job.notify()
+            self._spawn(run_on_worker(pool, worker, _START_S, drop_copy, job.settings.token), job)
+
+    # -- stopping a cancelled job -----------------------------------------------------------
+
+    async def _stop(self, job: _Job) -> None:
+        """Stop the job's driver, then its tasks, and last the workers on which neither helps."""
+        await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
+        client = job.client
+        if not job.has_ended:
+            job.stuck_workers.add(job.worker)
+            self._disconnect_driver(job)
+            self._end(job, Outcome(CANCELLED))
+        # Dask releases the driver's tasks when it has noticed that its client is gone.
+        deadline_s = time.monotonic() + _DEATH_NOTICE_S
+        while client in self._scheduler.clients and time.monotonic() < deadline_s:
+            await asyncio.sleep(_POLL_S)
+        if job.cancelled_tasks:
+            job.stuck_workers |= await self._stop_tasks(job.cancelled_tasks)
+        failures = [
+            f"it still computes on {worker}, in code that cannot be interrupted. That worker was "
+            f"not restarted, since {obstacle}: restart it yourself, or wait"
+            for worker in sorted(job.stuck_workers)
+            if (obstacle := await self._restart(worker, job))
+        ]
+        if failures:
+            job.outcome = Outcome(CANCELLED, error="; ".join(failures))
+            job.warn(job.outcome.error)
+            logger.warning("Job %r was cancelled, but %s", job.name, job.outcome.error)
+
+    async def _stop_tasks(self, keys: Collection[Key]) -> set[str]:
+        """Interrupt cancelled tasks, and return the workers on which some are stuck."""
+        pool = self._scheduler.rpc
+        workers = [*self._scheduler.workers]
+        requests = (run_on_worker(pool, worker, _STOP_S, stop_tasks, keys) for worker in workers)
+        replies = await asyncio.gather(*requests)
+        return {worker for worker, reply in zip(workers, replies, strict=True) if reply is False}
+
+    async def _restart(self, worker: str, job: _Job) -> str:
+        """Restart a worker and return "", or return the reason why that would do harm."""
+        scheduler = self._scheduler
+        if (ws := scheduler.workers.get(worker)) is None:
+            return ""
+        if not ws.nanny:
+            return "it has no nanny"
+        if others := self._list_driven_by(worker):
+            return f"it drives job {others[0].name!r}"
+        # This moves its data to the other workers, if there are any.
+        await scheduler.retire_workers([worker], close_workers=False, remove=False)
+        if any(task.run_spec is None and task.who_has == {ws} for task in ws.has_what):
+            return "it has the only copy of scattered data"
+        logger.warning("Restarting %s, on which cancelled job %r does not stop", worker, job.name)
+        job.warn(f"restarting {worker}, since the job cannot be interrupted there")
+        reply = await call_handler(
+            scheduler.rpc, ws.nanny, "kill", _STOP_S, timeout=_KILL_S, reason="dml-job-cancelled"
+        )
+        return f"its nanny failed with {reply!r}" if isinstance(reply, Exception) else ""

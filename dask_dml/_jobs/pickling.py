@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import cloudpickle
 import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
+from dask.typing import Key
 from distributed import Client, Future, futures_of
 
 from dask_dml._data.dask_arrays import LazyRows
@@ -37,7 +38,7 @@ class PickledCall(NamedTuple):
     """A pickled call, and what it refers to."""
 
     content: bytes
-    keys: list[Hashable]  # the keys of the futures in the call
+    keys: list[Key]  # the keys of the futures in the call
     callbacks: list[Any]  # the callbacks of all estimators in the call
     checkpoints: list[Any]  # the `checkpoint` parameters of those estimators
     runtimes: list[Any]  # and their `runtime` parameters
@@ -51,7 +52,7 @@ class _Pickler(cloudpickle.Pickler):
     def __init__(self) -> None:
         self.file = io.BytesIO()
         super().__init__(self.file, protocol=pickle.HIGHEST_PROTOCOL)
-        self.keys: dict[Hashable, None] = {}
+        self.keys: dict[Key, None] = {}
         # The persistent ID to write in place of an object, by the object's `id`.
         self.references: dict[int, tuple[str, Any]] = {}
         self.estimators: list[Any] = []
@@ -130,7 +131,7 @@ class _Unpickler(pickle.Unpickler):
 
     def __init__(self, content: bytes, client: Client, **resolvers: Callable[[Any], Any]) -> None:
         super().__init__(io.BytesIO(content))
-        self.keys: list[Hashable] = []
+        self.keys: list[Key] = []
         self._client, self._resolvers = client, resolvers
 
     def persistent_load(self, reference: tuple[str, Any]) -> Any:
@@ -183,20 +184,22 @@ class ReceivedCall:
         self._call, self._inputs = unpickler.load()
         self._runtimes, self._generators, self._global_state = unpickler.load()
         self.keys = unpickler.keys
+        self.result = Result()
 
-    def run(self) -> bytes:
-        """Make the call with the client's global random state, and pickle its result."""
+    def run(self) -> None:
+        """Make the call with the client's global random state, and set ``result``."""
         generator = _global_generator()
         before = generator.get_state()
         generator.set_state(self._global_state)
-        try:
-            shared, private = self._call()
-            states = [each.get_state() for each in (generator, *self._generators)]
-        finally:
-            generator.set_state(before)
-        return self._pickle_result(shared, private, states)
+        shared, private = self._call()
+        states = [each.get_state() for each in (generator, *self._generators)]
+        # A call that was stopped does not get here: the generator may serve the next job by now.
+        generator.set_state(before)
+        self.result = Result(shared, private, states)
 
-    def _pickle_result(self, shared: Any, private: Any, states: list[Any]) -> bytes:
+    def pickle_result(self) -> bytes:
+        """Pickle ``result`` for `unpickle_result`."""
+        shared, private, states = self.result
         pickler = _Pickler()
         for index, callback in self._callbacks.items():
             pickler.references[id(callback)] = "callback", index

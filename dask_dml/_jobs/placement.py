@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar, cast
@@ -29,12 +29,14 @@ from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.inputs import get_parties
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
-from dask_dml._jobs.api import refuse_parties, require_client, start_job
 from dask_dml._jobs.call import Call, names_files
-from dask_dml._jobs.driver import (
+from dask_dml._jobs.handle import DisconnectedError
+from dask_dml._jobs.messages import (
     CannotDriveError,
 )
+from dask_dml._jobs.submission import refuse_parties, require_client, start_job
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
     cluster_client,
@@ -47,6 +49,8 @@ from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# If all workers drive other jobs for this many seconds, a call is driven from the client instead.
+_MAX_QUEUE_S = 5.0
 _FIT_METHODS = ("fit", "partial_fit", "fit_transform")
 
 # Whether an enclosing call has already decided where the driver runs.
@@ -122,10 +126,12 @@ def _try_as_job(
     client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
     if client is None:
         return None
+    must_move = runtime is not None and runtime.driver == "worker"
+    max_queue_s = math.inf if must_move else _MAX_QUEUE_S
     try:
-        return _run_as_job(client, Call(function, args, kwargs))
+        return _run_as_job(client, Call(function, args, kwargs), max_queue_s)
     except CannotDriveError as error:
-        if runtime is not None and runtime.driver == "worker":
+        if must_move:
             raise
         warnings.warn(
             f"the fit is driven from this process, which is slow because "
@@ -137,11 +143,14 @@ def _try_as_job(
         return None
 
 
-def _run_as_job(client: Client, call: Call) -> tuple[Any, Any]:
+def _run_as_job(client: Client, call: Call, max_queue_s: float) -> tuple[Any, Any]:
     with claim_cluster(client) as claim:
-        job = start_job(client, call, claim.key, None)
+        WorkerRegistry(client, call.policy.wait_for_workers_s)  # waits for them, and checks them
+        job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
         with job._cancelled_on_error():
             result = job._collect(math.inf)
+        with suppress(DisconnectedError):
+            job._ask("dml_job_forget")
     assert job._call is not None
     # The caller's generators advance, as if the call had run in this process.
     for generator, state in zip(job._call.generators, result.random_states, strict=True):

@@ -84,7 +84,7 @@ def track_call(
     history.driver = "client" if driver is None else "worker"
     call = TrackedCall(owner, history, [history, *_default_bars(history.run_id), *callbacks])
     if driver is not None:
-        call.callbacks = [*call.callbacks, lambda _: driver.check_stopped()]
+        call.callbacks = [*call.callbacks, driver.record_progress]
     client = _get_dashboard_client(client)
     token = _call.set(ref(call))
     try:

@@ -47,6 +47,7 @@ from dask_dml._engine.checkpoint import (
     Replicator,
     StateKeeper,
     describe_fit,
+    describe_restart,
 )
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.job_context import current_driver
@@ -429,9 +430,9 @@ class Estimator(FitsNearWorkers, Storable):
         """
         if (driver := current_driver()) is None:
             return None
-        if driver.replicas.is_restarted:
+        if (restart := driver.replicas.restart) is not None:
             # If the fit resumes from a replica, its history and this event are replaced.
-            history.add_faults((driver.replicas.describe_restart("started afresh", 0.0),), -1)
+            history.add_faults((describe_restart(restart, "started afresh"),), -1)
         is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
         if is_in_turn or not self._runtime().plan.is_default:
             return None

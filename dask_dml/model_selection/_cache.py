@@ -36,17 +36,14 @@ from dask_dml._data.dask_frames import (
 )
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
-from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._data.zarr.locations import StoreLocation, resolve_location
+from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.overwrite import check_checkpoint_folder
 from dask_dml._engine.checkpoint import Checkpoint
-from dask_dml._jobs.driver import Replicas
+from dask_dml._engine.records import RecordStore, ZarrRecords
 from dask_dml._supervision.client import worker_folder
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.serialization import from_bytes, to_bytes
-from dask_dml._utils.version import __version__
-from dask_dml.errors import CorruptChunkError, StoreFormatError
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +51,6 @@ logger = logging.getLogger(__name__)
 # copy of the data can be as large as the cache.
 _CACHE_FRACTION = 0.25
 _FEW_PARTS = 4
-_KIND = {"kind": "result", "version": __version__}
 
 
 @contextmanager
@@ -245,56 +241,38 @@ def _read(path: Path) -> Any:
         return pickle.load(file)  # noqa: S301 (this search wrote the file itself)
 
 
+def open_records(checkpoint: Checkpoint | str | Path) -> ZarrRecords:
+    """Return the store that a search's ``checkpoint`` names."""
+    settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+    location = resolve_location(resolve_path(settings.store), settings.storage_options)
+    check_checkpoint_folder(location)
+    return ZarrRecords(location)
+
+
 class ResultStore:
     """Saves and loads the results of a search's finished fits, so that the search can resume.
 
-    Each result is stored in the checkpoint's location, under a hash of the data and the fit.
+    Each result is stored under a hash of the data and the fit, which is the same in every process.
     """
 
-    def __init__(self, checkpoint: Checkpoint | str | Path, *data: Any) -> None:
-        settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
-        self._location = resolve_location(resolve_path(settings.store), settings.storage_options)
-        check_checkpoint_folder(self._location)
+    def __init__(self, records: RecordStore, *data: Any) -> None:
+        self._records = records
         self._data_token = _hash_data(*data)
 
-    def _get_location(self, fit: Sequence[Any]) -> StoreLocation:
-        """Return the location of a fit's result, which is the same in every process."""
-        return self._location.at(f"fit-{tokenize(self._data_token, _checkpoint_key(fit))}")
+    def _make_key(self, fit: Sequence[Any]) -> str:
+        return f"fit-{tokenize(self._data_token, _checkpoint_key(fit))}"
 
     def read(self, fit: Sequence[Any]) -> Any:
         """Return the stored result of a fit, or None if there is no valid one.
 
         ``fit`` identifies the fit by its estimator, parameters, scorer and train/test indices.
         """
-        try:
-            arrays, attributes = load_arrays(self._get_location(fit))
-        except (StoreFormatError, CorruptChunkError):
-            return None
-        return from_bytes(arrays["record"].tobytes()) if attributes == _KIND else None
+        record = self._records.get(self._make_key(fit))
+        return None if record is None else from_bytes(record)
 
     def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
         """Store the result of a fit."""
-        record = np.frombuffer(to_bytes(result), np.uint8)
-        save_arrays(self._get_location(fit), {"record": record}, _KIND, True)
-
-
-class ReplicatedResults:
-    """Like `ResultStore`, but keeps the results for the successor of a driver on a worker."""
-
-    def __init__(self, replicas: Replicas, *data: Any) -> None:
-        self._replicas, self._data_token = replicas, _hash_data(*data)
-
-    def _make_key(self, fit: Sequence[Any]) -> str:
-        return str(tokenize(self._data_token, _checkpoint_key(fit)))
-
-    def read(self, fit: Sequence[Any]) -> Any:
-        """Return the result that an earlier driver kept for a fit, or None."""
-        result = self._replicas.get(self._make_key(fit)) if self._replicas.is_restarted else None
-        return None if result is None else pickle.loads(result)  # noqa: S301 - from our driver
-
-    def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
-        """Keep the result of a fit."""
-        self._replicas.put_score(self._make_key(fit), pickle.dumps(result))
+        self._records.put(self._make_key(fit), to_bytes(result))
 
 
 def _hash_data(*data: Any) -> str:

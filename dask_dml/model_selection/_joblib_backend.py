@@ -41,7 +41,7 @@ from sklearn import config_context, get_config
 from sklearn.base import clone
 from sklearn.metrics import get_scorer
 from sklearn.pipeline import Pipeline
-from sklearn.utils import get_tags
+from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.parallel import Parallel, delayed
 
 from dask_dml import compose, decomposition, impute, preprocessing
@@ -67,7 +67,7 @@ from dask_dml._data.packing import pack_call
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.job_context import current_driver
 from dask_dml._matrix.operations import stack_rows
-from dask_dml._supervision.client import is_in_task
+from dask_dml._supervision.client import cluster_client, is_in_task
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import ClusterError, DaskDMLError
@@ -79,7 +79,7 @@ from dask_dml.linear_model._penalty_search import (
     search_penalties,
 )
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
-from dask_dml.model_selection._cache import ReplicatedResults, ResultStore, cache_data
+from dask_dml.model_selection._cache import ResultStore, cache_data
 
 logger = logging.getLogger(__name__)
 
@@ -133,6 +133,21 @@ class _Fit:
         if self.is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
         return fit_and_score(self.estimator, self.X, self.y, **options)
+
+    def with_seeds(self) -> _Fit:
+        """Return a copy in which scikit-learn's estimators get seeds from the global generator.
+
+        In a task, they would otherwise draw from the worker's, which may belong to someone's job.
+        """
+        estimator = self._configure(self.parameters)
+        parameters = estimator.get_params()
+        seeds = {}
+        for name, value in parameters.items():
+            step, _, parameter = name.rpartition("__")
+            is_sklearns = type(parameters.get(step, estimator)).__module__.startswith("sklearn.")
+            if parameter == "random_state" and value is None and is_sklearns:
+                seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
+        return replace(self, options=self.options | {"parameters": self.parameters | seeds})
 
     def raise_error(self) -> None:
         """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
@@ -332,9 +347,7 @@ class SharedPasses(ParallelBackendBase):
     # own default.
     default_n_jobs = 0
 
-    def __init__(
-        self, store: ResultStore | ReplicatedResults | None = None, **options: Any
-    ) -> None:
+    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
         super().__init__(**options)
         self._store = store
         self._fallback_backend = active_backend()
@@ -416,9 +429,12 @@ class SharedPasses(ParallelBackendBase):
         Fits of other libraries' estimators become tasks if there is a cluster. This package's own
         estimators are driven from this process, and spread their work over the cluster themselves.
         """
-        as_tasks = [job for job, fit in fits.items() if job.results is None and fit.suits_a_task]
-        if as_tasks and self._n_jobs != 1 and not is_in_task():
-            for number, result in _run_as_tasks([fits[job] for job in as_tasks]):
+        suitable = {job: fit for job, fit in fits.items() if fit.suits_a_task}
+        if suitable and self._n_jobs != 1 and not is_in_task() and cluster_client() is not None:
+            # Finished fits draw their seeds too, so that a resumed search draws the same ones.
+            seeded = {job: fit.with_seeds() for job, fit in suitable.items()}
+            as_tasks = [job for job in seeded if job.results is None]
+            for number, result in _run_as_tasks([seeded[job] for job in as_tasks]):
                 self._finish([as_tasks[number]], [result])
         pending = [job for job in fits if job.results is None]
         # Lazy data requires threads: other processes have no Dask client, and each would receive a
@@ -435,7 +451,7 @@ class SharedPasses(ParallelBackendBase):
     def _finish(self, jobs: Sequence[_Batch], results: Any) -> None:
         for job, result in zip(jobs, results, strict=True):
             if (driver := current_driver()) is not None:
-                driver.check_stopped()
+                driver.record_progress()
             job.results = [result]
             if self._store is not None and (fit := job.fit) and not result["fit_error"]:
                 self._store.write(fit.describe(), result)
@@ -447,12 +463,11 @@ register_parallel_backend("dask_dml", SharedPasses)
 def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
     """Run fits on the current cluster, and yield the index and result of each as it finishes.
 
-    Nothing is yielded for a task that fails, or if there is no cluster. The caller runs those fits
-    in this process, which helps if the workers cannot import the estimator, for example.
+    Nothing is yielded for a task that fails. The caller runs those fits in this process, which
+    helps if the workers cannot import the estimator, for example.
     """
     with using_cluster() as client, ExitStack() as stack:
-        if client is None:
-            return
+        assert client is not None
         shared: dict[int, Future[Any]] = {}
 
         def submit(key: Hashable, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
@@ -487,7 +502,7 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
         for _ in numbers:
             future = client.sync(anext, completed)  # Unlike `next`, this has the scope's deadline.
             if (driver := current_driver()) is not None:
-                driver.check_stopped()
+                driver.record_progress()
             number = numbers[future]
             try:
                 # If the result has been lost meanwhile, this waits until Dask has it again.

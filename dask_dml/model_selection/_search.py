@@ -50,7 +50,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data
-from dask_dml.model_selection._cache import ReplicatedResults, ResultStore, cache_data
+from dask_dml.model_selection._cache import ResultStore, cache_data, open_records
 from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
 from dask_dml.wrappers import ParallelPostFit
 
@@ -182,16 +182,16 @@ class _Search(FitsNearWorkers):
         return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
-        store: ResultStore | ReplicatedResults | None = None
+        store: ResultStore | None = None
         if self.checkpoint is not None:
             if getattr(self, "random_state", 0) is None:
                 raise IncompatibleError(
                     f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
                     "different candidates when it resumes: set random_state to an integer"
                 )
-            store = ResultStore(self.checkpoint, X, y, *params.values())
+            store = ResultStore(open_records(self.checkpoint), X, y, *params.values())
         elif (driver := current_driver()) is not None:
-            store = ReplicatedResults(driver.replicas, X, y, *params.values())
+            store = ResultStore(driver.replicas, X, y, *params.values())
         backend = SharedPasses(store)
         config = parallel_config(backend=backend)
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend

@@ -20,6 +20,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 from support.clusters import workers_of
 from support.commands import call, call_json
+from support.jobs import check_nothing_stays, get_driver
 
 import dask_dml as dml
 from dask_dml.callbacks import FitEnded, FitStarted, RoundEnded
@@ -33,19 +34,9 @@ ON_WORKER = dml.Runtime(driver="worker")
 
 
 @pytest.fixture(autouse=True)
-def nothing_stays(client, until):
+def nothing_stays(client):
     yield
-
-    def list_remains(dask_scheduler):
-        names = [*dask_scheduler.plugins, *dask_scheduler.clients]
-        return [name for name in names if "dml-job" in name] + [*dask_scheduler.tasks]
-
-    def list_threads(dask_worker):
-        names = [thread.name for thread in threading.enumerate()] + [*dask_worker.extensions]
-        return [name for name in names if name.startswith(("dml-driver", "dml-replicas"))]
-
-    until(lambda: not client.run_on_scheduler(list_remains), "the scheduler is clean")
-    until(lambda: not any(client.run(list_threads).values()), "the workers are clean")
+    check_nothing_stays(client)
 
 
 @pytest.fixture
@@ -55,14 +46,6 @@ def data(problem):
 
 def endless(**arguments):
     return SGDRegressor(max_iter=10**6, tol=None, **arguments)
-
-
-def get_driver(client):
-    def read(dask_scheduler):
-        return [job.worker for job in dask_scheduler.plugins["dml-job-board"]._jobs.values()]
-
-    (worker,) = client.run_on_scheduler(read)
-    return worker
 
 
 def test_a_worker_fits_the_same_model_and_callbacks_run_here(data, descent, local, same_bits):
@@ -81,6 +64,7 @@ def test_a_worker_fits_the_same_model_and_callbacks_run_here(data, descent, loca
     objectives = [event.objective for event, _ in events if isinstance(event, RoundEnded)]
     assert objectives == model.history_["objective"].tolist()
     assert isinstance(events[-1][0], FitEnded)
+    assert dml.jobs().empty
 
 
 @pytest.mark.slow
@@ -160,7 +144,8 @@ def test_another_worker_continues_if_the_driver_is_lost(client, problem, local, 
     first_rounds = []
 
     def is_replicated(dask_scheduler):
-        return dask_scheduler.plugins["dml-job-board"]._jobs["fit"].holder
+        (job,) = dask_scheduler.plugins["dml-job-board"]._jobs.values()
+        return job.holder
 
     class Slow(SGDRegressor):
         """Pauses in each round until its state has been copied, and again until it is killed."""
@@ -169,7 +154,7 @@ def test_another_worker_continues_if_the_driver_is_lost(client, problem, local, 
             from dask_dml._engine.job_context import current_driver
 
             replicas = current_driver().replicas
-            self.callbacks = [*self.callbacks, lambda e: replicas.is_restarted or pause(e)]
+            self.callbacks = [*self.callbacks, lambda e: replicas.restart or pause(e)]
             super().fit(X, y).callbacks = ()
             return self
 
@@ -217,6 +202,7 @@ def test_a_later_client_collects_a_pipeline_whose_persisted_table_outlived_its_c
     np.testing.assert_allclose(
         fitted.predict_proba(table), expected.predict_proba(table), atol=1e-6
     )
+    job.forget()
     with pytest.raises(ClusterError, match="has no job 'a'"):
         dml.attach("a")
 
@@ -229,7 +215,7 @@ def test_two_jobs_run_at_once_and_a_name_is_used_once(client, data, problem):
     with pytest.raises(ClusterError, match=r"no job 'lung'\. It has 'long'"):
         dml.attach("lung")
     assert dml.submit(Ridge(), data[0], problem.number).result().coef_.shape == (6,)
-    assert long.status == "pending"
+    assert long.status == "running"
     long.cancel()
     assert long.status == "cancelled"
     with pytest.raises(CancelledError):
@@ -237,10 +223,10 @@ def test_two_jobs_run_at_once_and_a_name_is_used_once(client, data, problem):
 
 
 @pytest.mark.slow
-def test_a_result_that_nobody_collects_expires(problem):
+def test_a_result_that_nobody_collects_expires(problem, until):
     with dask.config.set({"dml.job-expiry": "100ms"}):
         dml.submit(Ridge(), problem.X, problem.number)
-    # The fixture `nothing_stays` waits for the job to disappear.
+    until(lambda: dml.jobs().empty, "the job has expired")
 
 
 @pytest.mark.slow

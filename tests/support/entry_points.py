@@ -36,8 +36,8 @@ ROWS = TABLE[FEATURES]
 
 # For each module, the names that are settings, results, base classes, or functions of such.
 READS_NO_DATA = {
-    "": "Checkpoint FaultPolicy Job JoinedRows OwnedDataset ProgressBar Runtime export load_model "
-    "save",
+    "": "Checkpoint FaultPolicy Job JoinedRows OwnedDataset ProgressBar Runtime export jobs "
+    "load_model save",
     "callbacks": "*",
     "chaos": "*",
     "compose": "make_column_selector make_column_transformer",

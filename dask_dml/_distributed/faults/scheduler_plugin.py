@@ -455,9 +455,14 @@ class FaultMonitor(SchedulerPlugin):
             return
         tasks = self._graphs.take_over_retries(keys, self._clients)
         # A worker that closes by itself counts too, since a task can make it do so.
-        is_planned = watched.has_notice or (is_expected and not watched.is_condemned)
-        if not is_planned:
+        if not self.is_departure_planned(worker, is_expected=is_expected):
             self._graphs.record_death(watched.state, tasks)
+
+    def is_departure_planned(self, worker: str, *, is_expected: bool) -> bool:
+        """Correct Dask's view of a removal: a preemption is planned, and an eviction is not."""
+        if (watched := self._workers.get(worker)) is None:
+            return is_expected
+        return watched.has_notice or (is_expected and not watched.is_condemned)
 
     # -- watching ---------------------------------------------------------------------------
 

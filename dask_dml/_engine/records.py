@@ -1,0 +1,50 @@
+"""Stores for records, which are the encoded states of fits and the scores of searches."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import numpy as np
+
+from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._data.zarr.locations import StoreLocation, list_names, remove
+from dask_dml._utils.version import __version__
+from dask_dml.errors import CorruptChunkError, StoreFormatError
+
+_ATTRIBUTES = {"kind": "result", "version": __version__}
+
+
+class RecordStore(Protocol):
+    """Keeps records for a later attempt at the same work."""
+
+    def get(self, key: str) -> bytes | None:
+        """Return a record, or None if there is no valid one."""
+
+    def put(self, key: str, record: bytes) -> None:
+        """Add or replace a record."""
+
+
+class ZarrRecords:
+    """A folder or URL with one Zarr store for each record. A record is replaced atomically."""
+
+    def __init__(self, location: StoreLocation) -> None:
+        self._location = location
+
+    def get(self, key: str) -> bytes | None:
+        try:
+            arrays, attributes = load_arrays(self._location.at(key))
+        except (StoreFormatError, CorruptChunkError):
+            return None
+        return arrays["record"].tobytes() if attributes == _ATTRIBUTES else None
+
+    def put(self, key: str, record: bytes) -> None:
+        arrays = {"record": np.frombuffer(record, np.uint8)}
+        save_arrays(self._location.at(key), arrays, _ATTRIBUTES, overwrite=True)
+
+    def remove(self, key: str) -> None:
+        remove(self._location.at(key))
+
+    def read_all(self) -> dict[str, bytes]:
+        """Return all valid records, by their keys."""
+        keys = (name for name in list_names(self._location) if not name.startswith("."))
+        return {key: record for key in keys if (record := self.get(key)) is not None}

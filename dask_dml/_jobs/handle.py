@@ -1,0 +1,350 @@
+"""`Job`, through which a client follows a job on the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import pickle
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import CancelledError
+from contextlib import contextmanager
+from contextvars import Context
+from typing import Any
+
+from distributed import Client, SpecCluster
+
+from dask_dml._compat.distributed import (
+    address_of,
+    call_scheduler,
+    in_loop,
+    is_connected,
+    is_reconnecting,
+    keep_planned_workers,
+    reconnecting_for,
+)
+from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._jobs.messages import (
+    CANCELLED,
+    ENDED,
+    FAILED,
+    FINISHED,
+    QUEUED,
+    EventMessage,
+    LogMessage,
+    Message,
+    Outcome,
+    OutputMessage,
+    WarningMessage,
+)
+from dask_dml._jobs.pickling import PickledCall, Result, unpickle_result
+from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
+from dask_dml._supervision.policy import FaultPolicy
+from dask_dml.errors import ClusterError, FitError
+
+logger = logging.getLogger(__name__)
+
+# The scheduler answers a request for news within this many seconds, even if there are none.
+_POLL_S = 5.0
+# Seconds between attempts to reach the scheduler after the connection was lost.
+_RETRY_S = 0.5
+# Seconds that an interrupted call waits for its driver to stop and write a last checkpoint.
+_INTERRUPT_S = 15.0
+
+
+class DisconnectedError(FitError):
+    """The client has lost its scheduler while it watched a job."""
+
+
+def unknown_job_error(client: Client, name: str, known: Sequence[str] = ()) -> ClusterError:
+    """Return the error for a name that is not among the ``known`` jobs of a cluster."""
+    others = f" It has {', '.join(map(repr, known[-10:]))}." if known else ""
+    return ClusterError(
+        f"the cluster at {address_of(client)} has no job {name!r}.{others} A job is removed when "
+        "it expires (dml.job-expiry), when forget() is called, and when the scheduler restarts: "
+        "check the name and the address, or submit the job again"
+    )
+
+
+class Job:
+    """A fit that runs on the cluster, independently of any client; see `submit` and `attach`.
+
+    Attributes
+    ----------
+    name : str
+        The name by which `attach` finds the job.
+
+    Examples
+    --------
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import Ridge
+    >>> from distributed import Client
+    >>> with Client(processes=False, dashboard_address=None):
+    ...     job = dml.submit(Ridge(), [[0.0], [1.0]], [0.0, 1.0], name="trial")
+    ...     job.cancel()
+    >>> job
+    <Job 'trial': cancelled>
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        token: str,
+        call: PickledCall | None = None,
+        patience_s: float = FaultPolicy.wait_for_workers_s,
+    ) -> None:
+        self.name = name
+        self._client = client
+        self._token = token
+        self._call = call  # only the submitting client has it
+        self._patience_s = patience_s
+        self._status = QUEUED  # as last seen
+        self._outcome: Outcome | None = None
+        self._result = Result()
+        self._n_batches = 0  # the number of batches of messages that were handled
+        self._bars: dict[str, ProgressBar] = {}
+
+    @property
+    def status(self) -> str:
+        """One of "queued", "running", "finished", "failed" and "cancelled".
+
+        A job is queued whenever it waits for a worker to drive it, also after it has lost one.
+        """
+        if self._status not in ENDED:
+            self._poll(first=None, wait_s=0.0)
+        return self._status
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Wait for the job, and return the fitted estimator.
+
+        Meanwhile, progress and warnings are shown, and in the client that submitted the job the
+        estimator's callbacks are called. Ctrl-C stops the waiting, but not the job. Any client can
+        collect the result or the error again, until the job expires or `forget` is called. Only
+        the submitting client gets lazy attributes, such as the `labels_` of Dask data.
+
+        Parameters
+        ----------
+        timeout : float, optional
+            Seconds to wait. By default there is no limit.
+
+        Raises
+        ------
+        TimeoutError
+            If the job has not ended within `timeout`.
+        concurrent.futures.CancelledError
+            If the job was cancelled.
+        FitError
+            If the scheduler has been unreachable for five minutes. The job continues.
+        Exception
+            Any error of the fit.
+        """
+        return self._collect(math.inf if timeout is None else timeout).shared
+
+    def logs(self) -> str:
+        """Return the last 5,000 lines of the job's log, each with its time in UTC.
+
+        The log has the changes of status, the stages and faults of the fit, a round every ten
+        seconds, warnings, what the job has printed, and the traceback of its error.
+        """
+        return str(self._ask_about_job("dml_job_log"))
+
+    def cancel(self) -> None:
+        """Stop the job, and wait until it no longer computes. A job that has ended is left alone.
+
+        If the job stays in compiled code that cannot be interrupted, its worker is restarted. A
+        RuntimeWarning says so if that is impossible, for example because the worker has no nanny.
+        """
+        if self._status in ENDED:
+            return
+        summary = self._ask_about_job("dml_job_cancel", wait_s=None)
+        self._status = summary["status"]
+        if self._status == CANCELLED and summary["error"]:
+            text = f"job {self.name!r} was cancelled, but {summary['error']}"
+            warn_at_call_site(text, RuntimeWarning)
+
+    def forget(self) -> None:
+        """Remove a job that has ended from the cluster, with its result and its log.
+
+        Raises
+        ------
+        ClusterError
+            If the job is queued or running.
+        """
+        reply = self._ask("dml_job_poll", first=None, wait_s=0.0)
+        if reply is None:
+            return
+        self._status, *_ = reply
+        if self._status not in ENDED:
+            raise ClusterError(
+                f"job {self.name!r} is {self._status}, and only a job that has ended can be "
+                "forgotten: call cancel() or result() first"
+            )
+        self._ask("dml_job_forget")
+
+    def __repr__(self) -> str:
+        return f"<Job {self.name!r}: {self._status}>"
+
+    def _keep_workers(self) -> None:
+        """If the client owns the cluster, have it replace lost workers until the job has ended."""
+        client = self._client
+        request = {"token": self._token, "first": None, "wait_s": _POLL_S}
+        if not isinstance(client.cluster, SpecCluster):
+            return
+
+        async def keep() -> None:
+            with keep_planned_workers(client):
+                while is_connected(client) or is_reconnecting(client):
+                    try:
+                        reply = await call_scheduler(client, "dml_job_poll", **request)
+                    except SCHEDULER_ERRORS:
+                        await asyncio.sleep(_RETRY_S if is_reconnecting(client) else 0.0)
+                        continue
+                    if reply is None or reply[0] in ENDED:
+                        return
+
+        Context().run(in_loop, client, keep())  # The caller's context may hold its data.
+
+    @contextmanager
+    def _cancelled_on_error(self) -> Iterator[None]:
+        """Let Ctrl-C, SIGTERM or an error end the job, as they would end a fit in the client."""
+        with _deferring_termination():
+            try:
+                yield
+            except DisconnectedError:
+                raise
+            except BaseException as error:
+                self._patience_s = 0.0
+                try:
+                    self._ask("dml_job_cancel", wait_s=0.0)
+                    self._ask("dml_job_forget")
+                    self._ask("dml_job_poll", first=None, wait_s=_INTERRUPT_S)
+                except DisconnectedError as failure:
+                    error.add_note(str(failure))
+                raise
+
+    def _collect(self, timeout_s: float) -> Result:
+        """Wait for the job, and return its whole result."""
+        if self._outcome is None:
+            with reconnecting_for(self._client, self._patience_s):
+                self._watch(time.monotonic() + timeout_s)
+                outcome = Outcome(*self._ask_about_job("dml_job_fetch"))
+                if outcome.status == FINISHED:
+                    self._result = unpickle_result(outcome.content, self._client, self._call)
+                    outcome = outcome._replace(content=b"")
+                self._outcome = outcome
+                self._wait_for_client()
+        if self._outcome.status == CANCELLED:
+            raise CancelledError(f"job {self.name!r} was cancelled")
+        if self._outcome.status == FAILED:
+            raise self._outcome.rebuild_error()
+        return self._result
+
+    def _watch(self, deadline_s: float) -> None:
+        """Handle the driver's messages until the job has ended."""
+        try:
+            while True:
+                wait_s = min(max(deadline_s - time.monotonic(), 0.0), _POLL_S)
+                batches, self._n_batches = self._poll(self._n_batches, wait_s)
+                for batch in batches:
+                    for message in pickle.loads(batch):  # noqa: S301 - from our driver
+                        self._handle(pickle.loads(message))  # noqa: S301
+                if self._status in ENDED:
+                    return
+                if time.monotonic() >= deadline_s:
+                    raise TimeoutError(f"job {self.name!r} is still {self._status}")
+        finally:
+            callbacks = () if self._call is None else self._call.callbacks
+            for bar in (*self._bars.values(), *callbacks):
+                if isinstance(bar, ProgressBar):
+                    bar.close()
+
+    def _handle(self, message: Message) -> None:
+        match message:
+            case EventMessage(str(name), event):
+                self._bars.setdefault(name, ProgressBar())(event)
+            case EventMessage(int(index), event) if self._call is not None:
+                self._call.callbacks[index](event)
+            case WarningMessage(text, category):
+                warn_at_call_site(text, category)
+            case LogMessage(name, level, text):
+                logging.getLogger(name).log(level, "%s", text)
+            case OutputMessage(text):
+                sys.stdout.write(text)
+
+    def _poll(self, first: int | None, wait_s: float) -> tuple[Sequence[bytes], int]:
+        """Update the status. Returns the batches from number ``first`` on, and the next number."""
+        reply = self._ask_about_job("dml_job_poll", first=first, wait_s=wait_s)
+        self._status, batches, n_batches = reply
+        return batches, n_batches
+
+    def _ask_about_job(self, request: str, **message: object) -> Any:
+        if (reply := self._ask(request, **message)) is None:
+            raise unknown_job_error(self._client, self.name)
+        return reply
+
+    def _ask(self, request: str, **message: object) -> Any:
+        """Call a handler of the job board, and keep trying while the scheduler is unreachable."""
+        client = self._client
+        deadline_s = None
+        cause: Exception | None = None
+        while is_connected(client) or is_reconnecting(client):
+            call = call_scheduler(client, request, token=self._token, **message)
+            future = in_loop(client, call)
+            try:
+                wait_for_reply(client, future, max(self._patience_s, FaultPolicy.unreachable_s))
+                return future.result()
+            except SilentSchedulerError as error:
+                cause = error
+                break
+            except (OSError, CancelledError) as error:
+                cause = error
+            finally:
+                future.cancel()  # ends the request after Ctrl-C
+            if deadline_s is None:
+                deadline_s = time.monotonic() + self._patience_s
+                logger.warning("the scheduler is unreachable; job %r continues", self.name)
+            if time.monotonic() > deadline_s:
+                break
+            time.sleep(_RETRY_S)
+        raise DisconnectedError(
+            f"the connection to the scheduler is lost, but job {self.name!r} continues on the "
+            f"cluster. Connect a new Client, and fetch the result with dask_dml.attach("
+            f"{self.name!r}).result()"
+        ) from cause
+
+    def _wait_for_client(self) -> None:
+        """Wait until Dask has reconnected, so that the caller can use the cluster again."""
+        while is_reconnecting(self._client):
+            time.sleep(_RETRY_S)
+
+
+class _Terminated(KeyboardInterrupt):
+    """Raised in the main thread on SIGTERM."""
+
+
+@contextmanager
+def _deferring_termination() -> Iterator[None]:
+    """Let the context clean up before SIGTERM ends the process, unless the program handles it."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+
+    def interrupt(*_: object) -> None:
+        raise _Terminated
+
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        try:
+            yield
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    except _Terminated:
+        signal.raise_signal(signal.SIGTERM)
+        raise  # The first process of a container ignores the signal.

@@ -1,0 +1,82 @@
+"""Stops the threads of a cancelled job, also if they run code that knows nothing of jobs.
+
+An exception is raised inside the thread, as Ctrl-C does in the main thread. Python delivers it
+between two bytecodes, so a thread that stays in compiled code does not get it. Such a thread is
+*stuck*, and only a restart of its worker ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+
+from dask.typing import Key
+from distributed import Worker
+
+from dask_dml._compat.distributed import holding_cancelled_tasks
+from dask_dml._compat.joblib import get_parent_thread
+
+# A thread gets this many seconds to end by itself, and as many to clean up after an interruption.
+_GRACE_S = 1.0
+# A thread is stuck if it has outlasted this many interruptions.
+_MAX_INTERRUPTIONS = 6
+_POLL_S = 0.05
+# A thread is left alone while it is inside these modules. A half-done import or compilation would
+# break later jobs on the worker, and a last checkpoint is worth the wait.
+_PROTECTED_MODULES = ("importlib", "numba", "llvmlite", "logging", "dask_dml._engine.checkpoint")
+
+
+class Interrupted(BaseException):
+    """Ends a thread of a cancelled job. A KeyboardInterrupt in a task would close the worker."""
+
+
+def stop_thread(thread: threading.Thread) -> bool:
+    """Interrupt a thread and those that joblib has started for it. Returns whether all ended."""
+
+    def belongs(other: threading.Thread | None) -> bool:
+        return other is not None and (other is thread or belongs(get_parent_thread(other)))
+
+    @contextmanager
+    def list_threads() -> Iterator[list[int]]:
+        yield [each.ident for each in threading.enumerate() if each.ident and belongs(each)]
+
+    return _stop(list_threads)
+
+
+async def stop_tasks(keys: Collection[Key], dask_worker: Worker) -> bool:
+    """Interrupt those of the tasks that Dask has cancelled. Returns whether all ended."""
+    await asyncio.sleep(_GRACE_S)  # The cancellation reaches the worker by another connection.
+    return await asyncio.to_thread(_stop, partial(holding_cancelled_tasks, dask_worker, keys))
+
+
+def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool:
+    due_s = time.monotonic() + _GRACE_S
+    n_interruptions = 0
+    while n_interruptions <= _MAX_INTERRUPTIONS:
+        with list_threads() as thread_ids:
+            if not thread_ids:
+                return True
+            if time.monotonic() >= due_s and sum(map(_interrupt, thread_ids)):
+                n_interruptions += 1
+                due_s = time.monotonic() + _GRACE_S
+        time.sleep(_POLL_S)
+    return False
+
+
+def _interrupt(thread_id: int) -> bool:
+    """Raise `Interrupted` in a thread, unless it is protected. Returns whether this was done."""
+    innermost = sys._current_frames().get(thread_id)
+    if innermost is None:
+        return False
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(innermost))
+    if any(str(module).startswith(_PROTECTED_MODULES) for module in modules):
+        return False
+    raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    return bool(raise_in_thread(ctypes.c_ulong(thread_id), ctypes.py_object(Interrupted)))

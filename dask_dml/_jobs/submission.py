@@ -1,0 +1,172 @@
+"""Checks that a call can run on a worker, and hands it to the job board."""
+
+from __future__ import annotations
+
+import getpass
+import math
+import os
+import socket
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+from dask.typing import Key
+from dask.utils import parse_bytes, parse_timedelta
+from distributed import Client
+
+from dask_dml._compat.distributed import address_of, dumps, fetch_workers
+from dask_dml._data.inputs import get_parties
+from dask_dml._engine.job_context import current_driver
+from dask_dml._jobs.board import NAME, JobBoard
+from dask_dml._jobs.call import Call
+from dask_dml._jobs.handle import DisconnectedError, Job
+from dask_dml._jobs.messages import CannotDriveError, JobSettings
+from dask_dml._jobs.pickling import PickledCall, pickle_call
+from dask_dml._supervision.client import (
+    SCHEDULER_ERRORS,
+    SilentSchedulerError,
+    current_client,
+    import_on_scheduler,
+)
+from dask_dml._supervision.policy import Restriction
+from dask_dml._utils.config import read_setting
+from dask_dml._utils.paths import as_local_path
+from dask_dml._utils.version import __version__
+from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
+
+# A job travels through the scheduler as one message, and must then fit into one worker's memory.
+_MAX_CALL_BYTES = 1_000_000_000
+
+
+def start_job(
+    client: Client,
+    call: Call,
+    claim: Key,
+    *,
+    name: str | None = None,
+    max_queue_s: float = math.inf,
+) -> Job:
+    """Give a call to the job board, without waiting for workers; see `JobSettings`."""
+    pickled = _pickle(call)
+    restriction = Restriction.current()
+    stores = [("checkpoint", getattr(each, "store", each)) for each in pickled.checkpoints]
+    folders = [_share_folder(client, restriction, argument, store) for argument, store in stores]
+    token = uuid.uuid4().hex
+    parent = current_driver()
+    settings = JobSettings(
+        name=name or f"{type(call.args[0]).__name__}-{token[:8]}",
+        token=token,
+        owner=_name_owner(),
+        parent="" if parent is None else parent.token,
+        claim=claim,
+        keys=pickled.keys,
+        folders=[*filter(None, folders)],
+        policy=call.policy,
+        restriction=restriction,
+        max_queue_s=max_queue_s,
+        expiry_s=read_expiry_s(),
+        max_state_bytes=read_setting("dml.job-state-bytes", "100 MB", parse_bytes),
+    )
+    job = Job(
+        client,
+        settings.name,
+        token,
+        call=pickled._replace(content=b""),
+        patience_s=call.policy.wait_for_workers_s,
+    )
+    message = {"version": __version__, "call": pickled.content, "settings": dumps(settings)}
+    conflict = None
+    with job._cancelled_on_error():
+        try:
+            import_on_scheduler(client, JobBoard.__module__)
+            # The board may remove itself between two requests, if its last job has just gone.
+            while conflict is None:
+                client.register_plugin(JobBoard(), name=NAME)
+                conflict = job._ask("dml_job_submit", **message)
+        except (OSError, DisconnectedError, NoWorkersError, SilentSchedulerError):
+            raise
+        except SCHEDULER_ERRORS as error:
+            raise CannotDriveError(
+                f"the scheduler at {address_of(client)} does not accept jobs ({error!r}): install "
+                f"dask_dml {__version__} on it"
+            ) from error
+    if conflict:
+        raise ClusterError(f"the cluster at {address_of(client)} {conflict}")
+    return job
+
+
+def read_expiry_s() -> float:
+    """Return how long the cluster keeps a job that has ended."""
+    return float(read_setting("dml.job-expiry", "24h", parse_timedelta))
+
+
+def _name_owner() -> str:
+    user = "unknown"
+    with suppress(KeyError, OSError):  # A container's user may have no name.
+        user = getpass.getuser()
+    return f"{user}@{socket.gethostname()}"
+
+
+def _pickle(call: Call) -> PickledCall:
+    try:
+        pickled = pickle_call(call, [*call.args[1:], *call.kwargs.values()])
+    except IncompatibleError:
+        raise
+    except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
+        raise CannotDriveError(
+            f"the estimator or its data cannot be pickled ({error}): remove locks, open files and "
+            "connections from its parameters, and turn generators into lists"
+        ) from error
+    if len(pickled.content) > _MAX_CALL_BYTES:
+        raise CannotDriveError(
+            f"the data in this process takes {len(pickled.content) / 1e9:.2g} GB, too much to send "
+            "to one worker: write it to Parquet or Zarr where the workers can read it"
+        )
+    return pickled
+
+
+def _share_folder(client: Client, restriction: Restriction, argument: str, store: object) -> str:
+    """Raise an error if a store is a folder of this machine that the workers do not see.
+
+    If no worker has started, this creates the folder and returns it, for the driver to look for.
+    """
+    path = as_local_path(store) if isinstance(store, str | Path) else None
+    if path is None:
+        return ""
+    folder = path.absolute()
+    workers = [at for at, each in fetch_workers(client).items() if restriction.threads(at, each)]
+    try:
+        if not workers:
+            folder.mkdir(parents=True, exist_ok=True)
+            return str(folder)
+        existing = next(each for each in (folder, *folder.parents) if each.is_dir())
+        with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
+            seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
+    except OSError:
+        return ""  # The driver will report it if it cannot write there either.
+    if blind := [worker for worker, exists in seen.items() if not exists]:
+        raise CannotDriveError(
+            f"{argument}={str(store)!r} is a folder of this machine, which worker {blind[0]} does "
+            "not see: use a URL such as s3://..., or a shared file system"
+        )
+    return ""
+
+
+def require_client(client: Any, caller: str) -> Client:
+    """Return the given client or the current one, and raise ClusterError if there is neither."""
+    chosen: Client | None = client or current_client()
+    if chosen is None:
+        raise ClusterError(f"{caller} needs a cluster: create a distributed.Client first")
+    return chosen
+
+
+def refuse_parties(data: Sequence[Any], what: str) -> None:
+    """Raise IncompatibleError if any of the data belongs to parties."""
+    if any(map(get_parties, data)):
+        raise IncompatibleError(
+            f"{what} puts the driver on a worker, where it would see the sums of all parties: "
+            "call fit with the default driver, which stays in the client for such data"
+        )

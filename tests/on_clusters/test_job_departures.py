@@ -1,0 +1,132 @@
+"""Jobs outlive the routine of a cluster: retirements, batch queues and timeouts."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from contextlib import contextmanager
+
+import dask
+import numpy as np
+import pytest
+from distributed import Client, LocalCluster
+from sklearn.dummy import DummyRegressor
+from support.clusters import DEADLINE_S, wait_until
+from support.jobs import get_driver, make_waiter, submit_function, wait_for_line, watch_until
+
+import dask_dml as dml
+from dask_dml._engine import checkpoint
+from dask_dml.callbacks import FitStarted
+from dask_dml.errors import FitError
+from dask_dml.linear_model import SGDRegressor
+from dask_dml.model_selection import GridSearchCV
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def start_cluster(n_workers, **options):
+    options |= {"processes": False, "protocol": "tcp", "host": "127.0.0.1"}
+    with (
+        dask.config.set({"distributed.deploy.lost-worker-timeout": "100ms"}),
+        LocalCluster(n_workers=n_workers, dashboard_address=":0", **options) as cluster,
+        Client(cluster) as client,
+    ):
+        yield client
+
+
+def submit_without_retries(function):
+    with dml.supervise(faults=dml.FaultPolicy(retries=0)):
+        return submit_function(function)
+
+
+def count_records(client):
+    (job,) = client.cluster.scheduler.plugins["dml-job-board"]._jobs.values()
+    return len(job.records)
+
+
+def test_planned_departures_are_no_failures_and_the_workers_are_replaced(tmp_path):
+    with start_cluster(1) as client:
+        departures = [
+            lambda worker: client.retire_workers([worker.address]),
+            lambda worker: client.sync(worker.close_gracefully),  # as at the end of --lifetime
+            lambda worker: client.sync(worker.close),  # as on SIGTERM
+        ]
+        job = submit_without_retries(make_waiter(tmp_path / "go"))
+        for number, depart in enumerate(departures, start=1):
+            wait_for_line(job, " waiting\n", n_times=number)
+            depart(*client.cluster.workers.values())
+        wait_for_line(job, "left as planned", n_times=len(departures))
+        (tmp_path / "go").touch()
+        job.result(DEADLINE_S)
+
+
+def test_a_preemption_is_planned_but_a_frozen_worker_is_a_failure(client, tmp_path):
+    def announce(worker, dask_scheduler):
+        dask_scheduler.handlers["dml_notice"](worker, time.time() + 30.0, "aws", "a test")
+
+    job = submit_without_retries(make_waiter(tmp_path / "never"))
+    wait_for_line(job, " waiting\n")
+    client.run_on_scheduler(announce, get_driver(client))
+    wait_for_line(job, " waiting\n", n_times=2)
+    worker = get_driver(client)
+    os.kill(client.run(os.getpid, workers=[worker])[worker], signal.SIGSTOP)
+    with pytest.raises(FitError, match="was lost 1 times"):
+        job.result(DEADLINE_S)
+
+
+@pytest.mark.parametrize("limit", ["100 MB", "1 B"])
+def test_the_state_survives_a_change_of_all_workers_up_to_a_size(limit, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_REPLICA_S", 0.1)
+    first_rounds = []
+
+    def note(event):
+        if isinstance(event, FitStarted):
+            first_rounds.append(event.first_round)
+
+    with start_cluster(2) as client, dask.config.set({"dml.job-state-bytes": limit}):
+        model = SGDRegressor(max_iter=10**9, tol=None, callbacks=[note])
+        job = dml.submit(model, np.eye(9), np.arange(9.0))
+        watch_until(job, lambda: count_records(client) or "dml.job-state-bytes" in job.logs())
+        client.cluster.scale(0)
+        wait_until(lambda: not client.cluster.workers, "all workers have left")
+        assert job.status == "queued"
+        client.cluster.scale(1)
+        watch_until(job, lambda: len(first_rounds) > 1)
+        job.cancel()
+    assert (first_rounds[-1] > 0) == (limit == "100 MB")
+
+
+def test_finished_scores_survive_a_change_of_all_workers(tmp_path):
+    wait = make_waiter(tmp_path / "go")
+
+    class Candidate(DummyRegressor):
+        def fit(self, X, y):
+            print(f"fitting {self.constant}")
+            if self.constant == 2:
+                wait()
+            return super().fit(X, y)
+
+    search = GridSearchCV(Candidate(), {"constant": [1, 2]}, cv=2, n_jobs=1, refit=False)
+    with start_cluster(1) as client:
+        job = dml.submit(search, np.eye(8), np.arange(8.0))
+        wait_until(lambda: count_records(client) == 2, "the scheduler has two scores")
+        client.retire_workers([*client.nthreads()])
+        (tmp_path / "go").touch()
+        job.result(DEADLINE_S)
+        assert job.logs().count("running") == 2
+        assert job.logs().count("fitting 1") == 2
+
+
+def test_a_job_is_submitted_without_workers_and_is_never_idle():
+    timeouts = {"idle-timeout": "2s", "no-workers-timeout": "1s"}
+    settings = {f"distributed.scheduler.{name}": value for name, value in timeouts.items()}
+    with dask.config.set(settings), start_cluster(0) as client:
+        with pytest.warns(UserWarning, match=r"idle timeout of 2\.00 s.* pass output="):
+            job = submit_function(lambda: threading.Event().wait(5.0))
+        assert job.status == "queued"
+        assert dml.jobs()["started"].isna().all()
+        client.cluster.scale(1)
+        job.result(DEADLINE_S)
