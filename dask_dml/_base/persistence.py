@@ -124,6 +124,32 @@ def save(
     _write(_encode_model(model), store, overwrite, storage_options)
 
 
+def check_savable(estimator: Any) -> None:
+    """Raise IncompatibleError if `save` is going to refuse an estimator after it is fitted."""
+    if isinstance(estimator, Pipeline):
+        for _, step in estimator.steps:
+            if step not in (None, "passthrough"):
+                check_savable(step)
+        return
+    if not isinstance(estimator, Storable | SavedWhole):
+        raise _cannot_save(estimator)
+
+    def get_state(value: Any) -> dict[str, Any] | None:
+        state = get_object_state(value)
+        if isinstance(value, SavedWhole) and state and "transformers" in state:
+            # The fit of a ColumnTransformer replaces its selectors by the columns that they choose.
+            state["transformers"] = [transformer for _, transformer, _ in state["transformers"]]
+        return state
+
+    saved: object = estimator
+    if isinstance(estimator, Storable) and _is_custom(type(estimator)):
+        saved = estimator._plain_params()
+    try:
+        encode(saved, get_state)
+    except TypeError as error:
+        raise IncompatibleError(f"{type(estimator).__name__}.{error}") from None
+
+
 def _write(
     model: Encoded, store: Any, overwrite: bool, storage_options: Mapping[str, Any] | None
 ) -> None:
@@ -207,13 +233,13 @@ def _cannot_save(model: Any) -> IncompatibleError:
 def load_model(
     store: Any, storage_options: Mapping[str, Any] | None = None, **functions: Callable[..., Any]
 ) -> Any:
-    """Load a model that was written by `dask_dml.save` or by an estimator's `save` method.
+    """Load a model that was written by `dask_dml.save`, an estimator's `save` method or a job.
 
     Parameters
     ----------
     store : str, Path or zarr store, or a list of them
         To reassemble a federated model that was saved in one slice per party, pass a list with the
-        stores of all slices, in any order.
+        stores of all slices, in any order. For a job, pass the ``output`` of `submit`.
     storage_options : dict, optional
         Filesystem options for a URL, such as credentials; see `write_dataset`. With a list, they
         apply to every store that is a URL.

@@ -3,7 +3,8 @@
 - In the client, `api` has the public functions, and `placement` decides whether a blocking call
   becomes a job. Both start it with `submission`, and follow it with the `Job` of `handle`.
 - On the scheduler, `board` queues the jobs, restarts lost drivers and keeps the results.
-- On a worker, `driver` makes the call, and `replicas` keeps the state for its successor.
+- On a worker, `driver` makes the call, and `replicas` keeps the state for its successor. If the
+  job has an `output`, the state goes to storage, and so do the status, the log and the model.
 
 `messages` has what the three send each other.
 """

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import pandas as pd
@@ -13,9 +14,11 @@ from distributed import Client
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import call_scheduler, fetch_idle_timeout_s, in_loop
+from dask_dml._data.zarr.locations import check_options
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.handle import Job, unknown_job_error
 from dask_dml._jobs.messages import JobSummary
+from dask_dml._jobs.output import Output
 from dask_dml._jobs.submission import read_expiry_s, refuse_parties, require_client, start_job
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
@@ -28,12 +31,20 @@ from dask_dml.errors import IncompatibleError
 
 
 def submit(
-    estimator: Any, X: Any, y: Any = None, *, name: str | None = None, **fit_params: Any
+    estimator: Any,
+    X: Any,
+    y: Any = None,
+    *,
+    name: str | None = None,
+    output: str | Path | None = None,
+    storage_options: Mapping[str, Any] | None = None,
+    **fit_params: Any,
 ) -> Job:
     """Start fitting an estimator on the cluster, and return without waiting for it.
 
     The fit runs on a worker. It continues if this client disconnects, and moves to another worker
-    if its own is lost. Any client of the cluster can collect the model with `attach`.
+    if its own is lost. Any client of the cluster can collect the model with `attach`. A worker
+    process drives one job at a time, and further jobs are queued.
 
     Parameters
     ----------
@@ -45,6 +56,15 @@ def submit(
     name : str, optional
         The name by which `attach` finds the job. By default, a unique name is generated. The name
         of a job that has ended can be used again.
+    output : str or Path, optional
+        A folder or URL of this job's own, to which the workers write its status, its log, its state
+        and at last its model, for `load_model`. Of a search, that is the ``best_estimator_``. If
+        the cluster is lost, the same call continues the job on any other. If a worker is free,
+        `submit` waits for it to check the output, for at most 20 seconds; otherwise `Job.result`
+        raises what is wrong with it.
+    storage_options : dict, optional
+        Filesystem options for an `output` that is a URL, such as credentials. They are sent to the
+        workers, and never written.
     **fit_params
         Further arguments for the estimator's `fit`.
 
@@ -55,10 +75,20 @@ def submit(
     Raises
     ------
     ClusterError
-        If there is no client, if the name is taken, or if the fit cannot run on a worker because
-        the estimator cannot be pickled or its checkpoint folder exists only on this machine.
+        If there is no client, if a queued or running job has the name or the output, if the
+        estimator cannot be pickled, or if the checkpoint or output exists only on this machine.
     IncompatibleError
-        If the data belongs to several parties, or the runtime keeps the driver in the client.
+        If the data belongs to several parties, if the runtime keeps the driver in the client, or if
+        there is an `output` and `save` cannot store the estimator.
+    StoreError
+        If `output` cannot be written, holds anything but this job on this data, or is still being
+        written from another cluster.
+
+    Warns
+    -----
+    UserWarning
+        If there is no `output`, and the cluster's idle timeout would end the result before it
+        expires.
 
     Examples
     --------
@@ -85,9 +115,15 @@ def submit(
         )
     refuse_parties([X], "submit")
     client = require_client(runtime.client, "submit")
+    check_options(storage_options, output, "output")
+    storage = None if output is None else Output.prepare(output, storage_options, estimator)
     with open_scope(estimator), claim_cluster(client) as claim:
-        _warn_of_idle_timeout(client)
-        job = start_job(client, Call(_fit, (estimator, X, y), fit_params), claim.key, name=name)
+        call = Call(_fit, (estimator, X, y), fit_params)
+        if storage is None:
+            _warn_of_idle_timeout(client)
+        job = start_job(client, call, claim.key, name=name, output=storage)
+        if storage is not None:
+            job._raise_refusal()
         job._keep_workers()
     return job
 
@@ -145,8 +181,9 @@ def attach(name: str, client: Client | None = None) -> Job:
     summaries = {summary["name"]: summary for summary in _fetch_summaries(client)}
     if name not in summaries:
         raise unknown_job_error(client, name, [*summaries])
-    job = Job(client, name, summaries[name]["token"])
-    job._status = summaries[name]["status"]
+    summary = summaries[name]
+    job = Job(client, name, summary["token"], output=summary["output"] or None)
+    job._status = summary["status"]
     job._keep_workers()
     return job
 

@@ -36,6 +36,7 @@ from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
     CANCELLED,
     ENDED,
+    FAILED,
     MAX_LOG_LINES,
     QUEUED,
     RUNNING,
@@ -88,6 +89,7 @@ class _Job:
     progressed_s: float | None = None
     is_listed: bool = True  # False once a later job has taken its name
     is_forgotten: bool = False
+    has_opened_output: bool = False
     is_waiting: bool = False  # whether it lacks nothing but a worker
     # The current attempt: its number, the worker that hosts its driver, the ID of the driver's Dask
     # client, and the number of the last report that was accepted.
@@ -149,6 +151,7 @@ class _Job:
             started_s=self.started_s,
             progressed_s=self.progressed_s,
             error="" if self.outcome is None else self.outcome.error,
+            output=self.settings.output_url,
         )
 
     def post(self, batch: bytes) -> None:
@@ -272,7 +275,18 @@ class JobBoard(SchedulerPlugin):
             remedy = f"or wait for or cancel that job with dask_dml.attach({other.name!r})"
             if other.name == job.name:
                 return f"already has a job {job.name!r}: choose another name, {remedy}"
+            if (url := job.settings.output_url) and url == other.settings.output_url:
+                return f"already has a job that writes to {url}: choose another output, {remedy}"
         return ""
+
+    async def dml_job_refusal(self, token: str, wait_s: float) -> Outcome | None:
+        """If a new job gets a driver at once, return any error of that in opening the output."""
+        if (job := self._jobs.get(token)) is None:
+            return None
+        await job.wait_until(
+            lambda: job.has_opened_output or job.has_ended or job.is_waiting, wait_s
+        )
+        return job.outcome if job.status == FAILED and not job.has_opened_output else None
 
     def dml_job_list(self) -> list[JobSummary]:
         """Return the latest job of each name, oldest first."""
@@ -339,6 +353,7 @@ class JobBoard(SchedulerPlugin):
         job.n_reports = report.number
         job.client = report.client
         job.holder = report.holder or job.holder
+        job.has_opened_output |= report.has_opened_output
         job.log.extend(report.log)
         apply_changes(job.records, report.changes)
         if report.has_progressed:
@@ -411,6 +426,7 @@ class JobBoard(SchedulerPlugin):
         began_s = time.monotonic()
         had_workers_s = began_s
         job.is_waiting = True
+        job.notify()
         while not (job.has_ended or job.is_cancelled):
             now_s = time.monotonic()
             if (worker := self._choose_host(job)) and self._is_next(job):
@@ -595,6 +611,7 @@ class JobBoard(SchedulerPlugin):
         job.outcome = outcome
         job.call = b""
         job.records = {}
+        job.settings = job.settings._replace(output=b"")  # It may hold credentials.
         level = logging.WARNING if outcome.error else logging.INFO
         job.set_status(outcome.status, outcome.error, level)
         self._scheduler.remove_client(job.input_holder)

@@ -6,15 +6,18 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import dask
 import sklearn
 
+from dask_dml._data.fingerprint import hash_data
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._supervision.scope import Scope, current_policy
 from dask_dml._utils.config import Settings, resolve_path
 from dask_dml._utils.paths import is_url
+
+T = TypeVar("T")
 
 
 @dataclass
@@ -34,6 +37,13 @@ class Call:
     policy: FaultPolicy = field(default_factory=current_policy)
 
     def __call__(self) -> tuple[Any, Any]:
+        return self._apply(self.function)
+
+    def hash_data(self) -> str:
+        """Read all arguments but the estimator, and return a hash of their contents."""
+        return self._apply(_hash_arguments)
+
+    def _apply(self, function: Callable[..., T]) -> T:
         with (
             self.settings.applied(),
             dask.annotate(**self.annotations),
@@ -43,7 +53,12 @@ class Call:
             estimator, *data = self.args
             data[:1] = map(_resolve_files, data[:1])
             named = {n: _resolve_files(v) if n == "X" else v for n, v in self.kwargs.items()}
-            return self.function(estimator, *data, **named)
+            return function(estimator, *data, **named)
+
+
+def _hash_arguments(estimator: object, /, *data: object, **named: object) -> str:
+    names = sorted(named)
+    return hash_data(*data, names, *(named[name] for name in names))
 
 
 def names_files(X: Any) -> bool:

@@ -22,12 +22,11 @@ import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from distributed import Client, Status, Worker
 
@@ -54,12 +53,16 @@ from dask_dml._jobs.messages import (
     Report,
 )
 from dask_dml._jobs.outbox import Outbox
-from dask_dml._jobs.pickling import ReceivedCall
+from dask_dml._jobs.pickling import ReceivedCall, Result
 from dask_dml._jobs.replicas import Replicas, SchedulerCopy, StandbyCopy
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.resources import release_arrow_memory
+from dask_dml._utils.threads import start_thread
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
+
+if TYPE_CHECKING:  # The scheduler imports this module, and should not need scikit-learn.
+    from dask_dml._jobs.output import Output, OutputWriter
 
 logger = logging.getLogger(__name__)
 
@@ -83,12 +86,6 @@ def start_driver(version: str, assignment: Assignment, dask_worker: Worker) -> N
     threading.Thread(target=drive, name="dml-driver-reports", daemon=True).start()
 
 
-def _start_thread(name: str, function: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=copy_context().run, args=[function], name=name, daemon=True)
-    thread.start()
-    return thread
-
-
 class Driver:
     """One attempt to run a job on this worker."""
 
@@ -101,6 +98,8 @@ class Driver:
         self._outbox = Outbox()
         self._standby_copy = StandbyCopy(worker, self.token)
         self._scheduler_copy: SchedulerCopy | None = None  # set once the records are loaded
+        self._writer: OutputWriter | None = None  # if set, it takes the place of both copies
+        self._has_opened_output = False
         self._client_id = ""
         self._has_progressed = False
         self._is_cancelled = False
@@ -117,7 +116,8 @@ class Driver:
 
     @property
     def _should_stop(self) -> bool:
-        return self._is_cancelled or self._is_dismissed
+        has_lost_lease = self._writer is not None and self._writer.lost_lease is not None
+        return self._is_cancelled or self._is_dismissed or has_lost_lease
 
     # -- the thread that makes the call -----------------------------------------------------
 
@@ -145,18 +145,33 @@ class Driver:
         self.replicas.start_from(on_standby or assignment.records)
         max_bytes = assignment.settings.max_state_bytes
         self._scheduler_copy = SchedulerCopy(assignment.records, max_bytes)
-        return Outcome(FINISHED, self._make_call(client).pickle_result())
+        received = self._make_call(self._unpickle_call(client), client)
+        return Outcome(FINISHED, received.pickle_result())
 
-    def _make_call(self, client: Client) -> ReceivedCall:
-        while True:
-            call = self._unpickle_call(client)
-            try:
-                call.run()
-            except StaleReplica as error:
-                logger.warning("the job starts afresh: %s", error)
-                self.replicas.start_from({})
-            else:
-                return call
+    def _resume_from_output(self, writer: OutputWriter, client: Client) -> Outcome:
+        received = self._unpickle_call(client)
+        writer.open(received.call.hash_data)
+        self._has_opened_output = True
+        if (model := writer.load_model(received.call.args[0])) is not None:
+            received.result = Result(model)
+            return Outcome(FINISHED, received.pickle_result())
+        writer.record_data(received.call.hash_data)
+        received.keep_random_state(self.replicas)
+        received = self._make_call(received, client)
+        self.record_progress()
+        error = writer.save_model(received.result.shared)
+        return Outcome(FINISHED, received.pickle_result(), error)
+
+    def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
+        """Run a call, and return it or the fresh copy that had to be run in its place."""
+        try:
+            received.run()
+        except StaleReplica as error:
+            logger.warning("the job starts afresh: %s", error)
+            self.replicas.start_from({})
+        else:
+            return received
+        return self._make_call(self._unpickle_call(client), client)
 
     def _unpickle_call(self, client: Client) -> ReceivedCall:
         self.record_progress()
@@ -175,7 +190,11 @@ class Driver:
     def _work(self) -> None:
         try:
             self._check_folders()
-            self._outcome = self._supervise(self._resume_from_cluster)
+            if pickled := self._assignment.settings.output:
+                output = pickle.loads(pickled)  # noqa: S301 - from the job's client
+                self._outcome = self._supervise_with_output(output)
+            else:
+                self._outcome = self._supervise(self._resume_from_cluster)
         except Exception as error:  # noqa: BLE001 - the client raises it
             self._outcome = Outcome.of_error(error)
 
@@ -186,6 +205,19 @@ class Driver:
                     f"{folder} is a folder of the client's machine, which worker {self.address} "
                     "does not see: use a URL such as s3://..., or a shared file system"
                 )
+
+    def _supervise_with_output(self, output: Output) -> Outcome:
+        writer = output.create_writer(self._assignment, self.replicas, self._outbox)
+        self._writer = writer
+        outcome = None
+        try:
+            outcome = self._supervise(partial(self._resume_from_output, writer))
+        finally:
+            moves_on = self._is_dismissed or self._is_worker_closing
+            writer.close(None if moves_on and not self._is_cancelled else outcome)
+        if outcome.status == CANCELLED and writer.lost_lease is not None:
+            return Outcome.of_error(writer.lost_lease)
+        return outcome._replace(error=output.redact(outcome.error))
 
     def _supervise(self, function: Callable[[Client], Outcome]) -> Outcome:
         """Call a function in a thread of its own, until it returns or the job should stop."""
@@ -202,7 +234,7 @@ class Driver:
         with self._outbox.capturing():
             with connect_from_worker(self._worker) as client, using_client(client):
                 self._client_id = client.id
-                thread = _start_thread("dml-driver-call", call)
+                thread = start_thread(call, "dml-driver-call")
                 while not self._should_stop:
                     if wait([outcome], _REPORT_S).done:
                         return outcome.result()
@@ -215,7 +247,7 @@ class Driver:
     def run(self) -> None:
         """Run the job, and report to the board until it has ended or needs this driver no more."""
         with driven_by(self):
-            working = _start_thread("dml-driver", self._work)
+            working = start_thread(self._work, "dml-driver")
         for number in count(1):
             self._wait_for_news(working)
             with driven_by(self):
@@ -224,7 +256,8 @@ class Driver:
             if instruction is None or report.outcome is not None:
                 break
             self._is_cancelled = instruction.is_cancelled
-            self._standby_copy.update(instruction.standby, self.replicas)
+            if self._writer is None:
+                self._standby_copy.update(instruction.standby, self.replicas)
         self._is_dismissed = True
         working.join()
         self._release()
@@ -251,6 +284,7 @@ class Driver:
             batch=self._outbox.take_batch(),
             log=self._outbox.take_lines(),
             has_progressed=has_progressed,
+            has_opened_output=self._has_opened_output,
             holder=self._standby_copy.holder,
             changes={} if copy is None else copy.take_changes(self.replicas),
             outcome=outcome,
@@ -282,5 +316,7 @@ class Driver:
         self._assignment = self._assignment._replace(call=b"", records={})
         self._standby_copy = StandbyCopy(self._worker, self.token)
         self._scheduler_copy = None
+        self._writer = None
         self._outcome = None
+        self._outbox = Outbox()
         self.replicas.start_from({})

@@ -18,6 +18,7 @@ from typing import Any
 
 from distributed import Client, SpecCluster
 
+from dask_dml._base.persistence import load_model
 from dask_dml._compat.distributed import (
     address_of,
     call_scheduler,
@@ -28,6 +29,8 @@ from dask_dml._compat.distributed import (
     reconnecting_for,
 )
 from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._data.zarr.job_folder import has_model, read_stored_job
+from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
     CANCELLED,
     ENDED,
@@ -41,11 +44,12 @@ from dask_dml._jobs.messages import (
     OutputMessage,
     WarningMessage,
 )
+from dask_dml._jobs.output import read_log
 from dask_dml._jobs.pickling import PickledCall, Result, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml.errors import ClusterError, FitError
+from dask_dml.errors import ClusterError, FitError, StoreError
 
 logger = logging.getLogger(__name__)
 
@@ -55,16 +59,22 @@ _POLL_S = 5.0
 _RETRY_S = 0.5
 # Seconds that an interrupted call waits for its driver to stop and write a last checkpoint.
 _INTERRUPT_S = 15.0
+# Seconds that `submit` waits for a driver to accept the output.
+_REFUSAL_S = 20.0
 
 
 class DisconnectedError(FitError):
     """The client has lost its scheduler while it watched a job."""
 
 
+class UnknownJobError(ClusterError):
+    """The cluster does not have a job, or no longer."""
+
+
 def unknown_job_error(client: Client, name: str, known: Sequence[str] = ()) -> ClusterError:
     """Return the error for a name that is not among the ``known`` jobs of a cluster."""
     others = f" It has {', '.join(map(repr, known[-10:]))}." if known else ""
-    return ClusterError(
+    return UnknownJobError(
         f"the cluster at {address_of(client)} has no job {name!r}.{others} A job is removed when "
         "it expires (dml.job-expiry), when forget() is called, and when the scheduler restarts: "
         "check the name and the address, or submit the job again"
@@ -78,6 +88,9 @@ class Job:
     ----------
     name : str
         The name by which `attach` finds the job.
+    output : str or None
+        The path or URL to which the job writes, without secrets. Once the model is there, `status`,
+        `result` and `logs` work even if the cluster is gone.
 
     Examples
     --------
@@ -96,10 +109,13 @@ class Job:
         client: Client,
         name: str,
         token: str,
+        output: StoreLocation | str | None = None,
         call: PickledCall | None = None,
         patience_s: float = FaultPolicy.wait_for_workers_s,
     ) -> None:
         self.name = name
+        self.output = output.url if isinstance(output, StoreLocation) else output
+        self._store = output
         self._client = client
         self._token = token
         self._call = call  # only the submitting client has it
@@ -117,7 +133,8 @@ class Job:
         A job is queued whenever it waits for a worker to drive it, also after it has lost one.
         """
         if self._status not in ENDED:
-            self._poll(first=None, wait_s=0.0)
+            with self._falling_back_on_output():
+                self._poll(first=None, wait_s=0.0)
         return self._status
 
     def result(self, timeout: float | None = None) -> Any:
@@ -144,7 +161,9 @@ class Job:
         Exception
             Any error of the fit.
         """
-        return self._collect(math.inf if timeout is None else timeout).shared
+        with self._falling_back_on_output():
+            return self._collect(math.inf if timeout is None else timeout).shared
+        return load_model(self._store)
 
     def logs(self) -> str:
         """Return the last 5,000 lines of the job's log, each with its time in UTC.
@@ -152,7 +171,9 @@ class Job:
         The log has the changes of status, the stages and faults of the fit, a round every ten
         seconds, warnings, what the job has printed, and the traceback of its error.
         """
-        return str(self._ask_about_job("dml_job_log"))
+        with self._falling_back_on_output():
+            return str(self._ask_about_job("dml_job_log"))
+        return read_log(resolve_location(self._store))
 
     def cancel(self) -> None:
         """Stop the job, and wait until it no longer computes. A job that has ended is left alone.
@@ -170,6 +191,8 @@ class Job:
 
     def forget(self) -> None:
         """Remove a job that has ended from the cluster, with its result and its log.
+
+        What it has written to its `output` stays.
 
         Raises
         ------
@@ -189,6 +212,34 @@ class Job:
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r}: {self._status}>"
+
+    def _raise_refusal(self) -> None:
+        """Raise the error of a new job whose driver cannot use the output, if it comes soon."""
+        with self._cancelled_on_error():
+            if (refusal := self._ask("dml_job_refusal", wait_s=_REFUSAL_S)) is not None:
+                raise Outcome(*refusal).rebuild_error()
+
+    def _has_stored_model(self) -> bool:
+        """Whether this job has written its model, as opposed to one that was there before it."""
+        if self._store is None:
+            return False
+        try:
+            location = resolve_location(self._store)
+            stored = read_stored_job(location)
+            is_own = stored is not None and stored.token == self._token
+            return (is_own or self._status == FINISHED) and has_model(location)
+        except (OSError, StoreError):
+            return False
+
+    @contextmanager
+    def _falling_back_on_output(self) -> Iterator[None]:
+        """Suppress the error that the job or its cluster is gone, if the output has the model."""
+        try:
+            yield
+        except (DisconnectedError, UnknownJobError):
+            if not self._has_stored_model():
+                raise
+            self._status = FINISHED
 
     def _keep_workers(self) -> None:
         """If the client owns the cluster, have it replace lost workers until the job has ended."""
@@ -243,6 +294,8 @@ class Job:
             raise CancelledError(f"job {self.name!r} was cancelled")
         if self._outcome.status == FAILED:
             raise self._outcome.rebuild_error()
+        if self._outcome.error:
+            warn_at_call_site(f"job {self.name!r}: {self._outcome.error}", RuntimeWarning)
         return self._result
 
     def _watch(self, deadline_s: float) -> None:
@@ -294,6 +347,8 @@ class Job:
         deadline_s = None
         cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
+            if is_reconnecting(client) and self._has_stored_model():
+                break
             call = call_scheduler(client, request, token=self._token, **message)
             future = in_loop(client, call)
             try:
@@ -315,7 +370,7 @@ class Job:
         raise DisconnectedError(
             f"the connection to the scheduler is lost, but job {self.name!r} continues on the "
             f"cluster. Connect a new Client, and fetch the result with dask_dml.attach("
-            f"{self.name!r}).result()"
+            f"{self.name!r}).result(). If the cluster itself is gone, submit the job again"
         ) from cause
 
     def _wait_for_client(self) -> None:

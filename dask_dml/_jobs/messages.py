@@ -54,6 +54,8 @@ class JobSettings(NamedTuple):
     max_queue_s: float  # how long it may wait at first while all workers drive other jobs
     expiry_s: float  # how long it is kept after it has ended
     max_state_bytes: int  # the limit on the scheduler's copy of its state
+    output_url: str  # without secrets; empty if it has no output
+    output: bytes  # the pickled `Output`, which only drivers read
 
 
 class JobSummary(TypedDict):
@@ -66,6 +68,7 @@ class JobSummary(TypedDict):
     started_s: float | None
     progressed_s: float | None
     error: str
+    output: str
 
 
 class Outcome(NamedTuple):
@@ -73,7 +76,7 @@ class Outcome(NamedTuple):
 
     status: str
     content: bytes = b""  # the pickled result or error
-    error: str = ""  # in one line
+    error: str = ""  # in one line; also what went wrong after a job has finished or was cancelled
 
     @classmethod
     def of_error(cls, error: BaseException) -> Outcome:
@@ -134,6 +137,7 @@ class Report(NamedTuple):
     batch: bytes  # a pickled list of pickled messages for the client, or nothing
     log: Sequence[str]
     has_progressed: bool
+    has_opened_output: bool
     holder: str  # the worker that has last received a copy of the state
     changes: Changes  # for the scheduler's copy
     outcome: Outcome | None

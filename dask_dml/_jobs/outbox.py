@@ -37,6 +37,7 @@ class Outbox:
     """What a driver has yet to report. Any thread may add to it, and one takes from it."""
 
     def __init__(self) -> None:
+        self.lines: deque[str] = deque(maxlen=MAX_LOG_LINES)  # this driver's part of the log
         self._messages: deque[bytes] = deque()
         self._unsent_lines: deque[str] = deque(maxlen=MAX_LOG_LINES)
         self._open_line = ""  # what has been printed since the last newline
@@ -53,7 +54,9 @@ class Outbox:
 
     def log(self, text: str) -> None:
         """Add lines to the job's log."""
-        self._unsent_lines.extend(as_log_lines(text))
+        lines = as_log_lines(text)
+        self.lines.extend(lines)
+        self._unsent_lines.extend(lines)
 
     def log_event(self, event: Event) -> None:
         """Add an event of a fit to the job's log."""

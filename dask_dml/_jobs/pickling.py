@@ -29,7 +29,10 @@ from dask_dml._data.dask_arrays import LazyRows
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.parties.access import Locked, access_error
 from dask_dml._engine.job_context import ignore_event
+from dask_dml._engine.records import RecordStore
+from dask_dml._utils.serialization import from_bytes, to_bytes
 
+_RANDOM_STATE_KEY = "random-state"
 # The attributes in which this package keeps what it knows about a dask frame.
 _FRAME_NOTES = ("_lengths", "_transformed")
 
@@ -181,17 +184,24 @@ class ReceivedCall:
             client,
             callback=lambda index: self._callbacks.setdefault(index, make_callback(index)),
         )
-        self._call, self._inputs = unpickler.load()
+        self.call, self._inputs = unpickler.load()
         self._runtimes, self._generators, self._global_state = unpickler.load()
         self.keys = unpickler.keys
         self.result = Result()
+
+    def keep_random_state(self, records: RecordStore) -> None:
+        """Use the global random state of the job's first submission, so as to continue its fit."""
+        if (record := records.get(_RANDOM_STATE_KEY)) is None:
+            records.put(_RANDOM_STATE_KEY, to_bytes(self._global_state))
+        else:
+            self._global_state = from_bytes(record)
 
     def run(self) -> None:
         """Make the call with the client's global random state, and set ``result``."""
         generator = _global_generator()
         before = generator.get_state()
         generator.set_state(self._global_state)
-        shared, private = self._call()
+        shared, private = self.call()
         states = [each.get_state() for each in (generator, *self._generators)]
         # A call that was stopped does not get here: the generator may serve the next job by now.
         generator.set_state(before)

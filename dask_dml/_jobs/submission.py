@@ -24,6 +24,7 @@ from dask_dml._jobs.board import NAME, JobBoard
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.handle import DisconnectedError, Job
 from dask_dml._jobs.messages import CannotDriveError, JobSettings
+from dask_dml._jobs.output import Output
 from dask_dml._jobs.pickling import PickledCall, pickle_call
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
@@ -47,12 +48,15 @@ def start_job(
     claim: Key,
     *,
     name: str | None = None,
+    output: Output | None = None,
     max_queue_s: float = math.inf,
 ) -> Job:
     """Give a call to the job board, without waiting for workers; see `JobSettings`."""
     pickled = _pickle(call)
     restriction = Restriction.current()
     stores = [("checkpoint", getattr(each, "store", each)) for each in pickled.checkpoints]
+    if output is not None:
+        stores.append(("output", output.location.folder))
     folders = [_share_folder(client, restriction, argument, store) for argument, store in stores]
     token = uuid.uuid4().hex
     parent = current_driver()
@@ -69,11 +73,14 @@ def start_job(
         max_queue_s=max_queue_s,
         expiry_s=read_expiry_s(),
         max_state_bytes=read_setting("dml.job-state-bytes", "100 MB", parse_bytes),
+        output_url="" if output is None else output.location.url,
+        output=b"" if output is None else dumps(output),
     )
     job = Job(
         client,
         settings.name,
         token,
+        output=None if output is None else output.location,
         call=pickled._replace(content=b""),
         patience_s=call.policy.wait_for_workers_s,
     )

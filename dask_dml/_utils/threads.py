@@ -1,10 +1,12 @@
-"""Threads for short computations in the calling process."""
+"""Threads for short computations and background work in the calling process."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
 from typing import Any, TypeVar
 
 from dask_dml._utils.resources import n_cores
@@ -24,6 +26,30 @@ def map_row_batches(function: Callable[[Any], T], X: Any, n_rows: int) -> list[T
     with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
         starts = range(0, X.shape[0], n_rows)
         return [*pool.map(lambda first: function(X[first : first + n_rows]), starts)]
+
+
+def start_thread(function: Callable[[], None], name: str) -> threading.Thread:
+    """Call a function in a daemon thread, with a copy of the current context variables."""
+    thread = threading.Thread(target=copy_context().run, args=[function], name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+@contextmanager
+def repeating(function: Callable[[], None], interval_s: float, name: str) -> Iterator[None]:
+    """Keep calling a function in the background. Leaving the context waits for the last call."""
+    should_stop = threading.Event()
+
+    def repeat() -> None:
+        while not should_stop.wait(interval_s):
+            function()
+
+    thread = start_thread(repeat, name)
+    try:
+        yield
+    finally:
+        should_stop.set()
+        thread.join()
 
 
 class HelperThreads:

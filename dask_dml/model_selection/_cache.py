@@ -34,6 +34,7 @@ from dask_dml._data.dask_frames import (
     is_dask_frame,
     unchanged,
 )
+from dask_dml._data.fingerprint import hash_data
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._data.zarr.locations import resolve_location
@@ -257,7 +258,7 @@ class ResultStore:
 
     def __init__(self, records: RecordStore, *data: Any) -> None:
         self._records = records
-        self._data_token = _hash_data(*data)
+        self._data_token = hash_data(*data)
 
     def _make_key(self, fit: Sequence[Any]) -> str:
         return f"fit-{tokenize(self._data_token, _checkpoint_key(fit))}"
@@ -273,17 +274,6 @@ class ResultStore:
     def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
         """Store the result of a fit."""
         self._records.put(self._make_key(fit), to_bytes(result))
-
-
-def _hash_data(*data: Any) -> str:
-    """Return a hash of the contents of X, y and the fit parameters."""
-    dataset = open_rows(data[0]).dataset
-    if dataset is not None:
-        data = dataset.X, dataset.y, dataset.sample_weight, *data[1:]
-    parts = [part for v in data if is_dask_collection(v) for part in _to_parts(v).ravel()]
-    tasks = [delayed(tokenize, pure=False)(part) for part in parts]
-    in_memory = [None if is_dask_collection(v) else v for v in data]
-    return str(tokenize(run(tasks, is_local=False) if tasks else (), in_memory))
 
 
 def _checkpoint_key(value: Any) -> Any:

@@ -6,15 +6,20 @@ import os
 import signal
 import threading
 import time
-from contextlib import contextmanager
 
 import dask
 import numpy as np
 import pytest
-from distributed import Client, LocalCluster
 from sklearn.dummy import DummyRegressor
 from support.clusters import DEADLINE_S, wait_until
-from support.jobs import get_driver, make_waiter, submit_function, wait_for_line, watch_until
+from support.jobs import (
+    get_driver,
+    make_waiter,
+    start_threaded_cluster,
+    submit_function,
+    wait_for_line,
+    watch_until,
+)
 
 import dask_dml as dml
 from dask_dml._engine import checkpoint
@@ -24,17 +29,6 @@ from dask_dml.linear_model import SGDRegressor
 from dask_dml.model_selection import GridSearchCV
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def start_cluster(n_workers, **options):
-    options |= {"processes": False, "protocol": "tcp", "host": "127.0.0.1"}
-    with (
-        dask.config.set({"distributed.deploy.lost-worker-timeout": "100ms"}),
-        LocalCluster(n_workers=n_workers, dashboard_address=":0", **options) as cluster,
-        Client(cluster) as client,
-    ):
-        yield client
 
 
 def submit_without_retries(function):
@@ -48,7 +42,7 @@ def count_records(client):
 
 
 def test_planned_departures_are_no_failures_and_the_workers_are_replaced(tmp_path):
-    with start_cluster(1) as client:
+    with start_threaded_cluster(1) as client:
         departures = [
             lambda worker: client.retire_workers([worker.address]),
             lambda worker: client.sync(worker.close_gracefully),  # as at the end of --lifetime
@@ -86,7 +80,7 @@ def test_the_state_survives_a_change_of_all_workers_up_to_a_size(limit, monkeypa
         if isinstance(event, FitStarted):
             first_rounds.append(event.first_round)
 
-    with start_cluster(2) as client, dask.config.set({"dml.job-state-bytes": limit}):
+    with start_threaded_cluster(2) as client, dask.config.set({"dml.job-state-bytes": limit}):
         model = SGDRegressor(max_iter=10**9, tol=None, callbacks=[note])
         job = dml.submit(model, np.eye(9), np.arange(9.0))
         watch_until(job, lambda: count_records(client) or "dml.job-state-bytes" in job.logs())
@@ -110,7 +104,7 @@ def test_finished_scores_survive_a_change_of_all_workers(tmp_path):
             return super().fit(X, y)
 
     search = GridSearchCV(Candidate(), {"constant": [1, 2]}, cv=2, n_jobs=1, refit=False)
-    with start_cluster(1) as client:
+    with start_threaded_cluster(1) as client:
         job = dml.submit(search, np.eye(8), np.arange(8.0))
         wait_until(lambda: count_records(client) == 2, "the scheduler has two scores")
         client.retire_workers([*client.nthreads()])
@@ -123,7 +117,7 @@ def test_finished_scores_survive_a_change_of_all_workers(tmp_path):
 def test_a_job_is_submitted_without_workers_and_is_never_idle():
     timeouts = {"idle-timeout": "2s", "no-workers-timeout": "1s"}
     settings = {f"distributed.scheduler.{name}": value for name, value in timeouts.items()}
-    with dask.config.set(settings), start_cluster(0) as client:
+    with dask.config.set(settings), start_threaded_cluster(0) as client:
         with pytest.warns(UserWarning, match=r"idle timeout of 2\.00 s.* pass output="):
             job = submit_function(lambda: threading.Event().wait(5.0))
         assert job.status == "queued"

@@ -15,7 +15,8 @@ from distributed import Client, LocalCluster
 from moto.server import ThreadedMotoServer
 
 import dask_dml as dml
-from dask_dml.linear_model import LogisticRegression
+from dask_dml.errors import StoreError
+from dask_dml.linear_model import LogisticRegression, Ridge
 
 
 class Server:
@@ -116,3 +117,32 @@ def test_checkpoints_in_a_bucket(bucket, problem, local, same_bits, on_round):
         f"round-{n:06d}" for n in (n_rounds - 1, n_rounds)
     }
     same_bits(model(checkpoint=place).fit(*data), expected)
+
+
+@pytest.mark.slow
+def test_a_job_writes_to_a_bucket_but_not_its_credentials(client, bucket, problem):
+    url, environment = bucket
+    options = {
+        "key": "key-of-the-test",
+        "secret": "secret/of+the-test",
+        "endpoint_url": environment["AWS_ENDPOINT_URL"],
+    }
+
+    class Talkative(Ridge):
+        def fit(self, X, y):
+            print(options)
+            return super().fit(X, y)
+
+    Talkative.__name__ = "Ridge"  # It is saved as one.
+    data = problem.X, problem.number
+    for _ in range(2):
+        job = dml.submit(Talkative(), *data, output=f"{url}/nightly", storage_options=options)
+        fitted = job.result()
+        job.forget()
+    assert [*dml.load_model(job.output, options).coef_] == [*fitted.coef_]
+    filesystem = s3fs.S3FileSystem(**options, skip_instance_cache=True)
+    content = b"".join(filesystem.cat(filesystem.find(url)).values())
+    assert content.count(b"'secret': '...'") == 1
+    assert b"the-test" not in content
+    with pytest.raises(StoreError, match="no-such-bucket"):
+        dml.submit(Ridge(), *data, output="s3://no-such-bucket/a", storage_options=options)

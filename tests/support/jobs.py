@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
+import dask
+from distributed import Client, LocalCluster
 from sklearn.base import BaseEstimator
 
 import dask_dml as dml
 from support.clusters import wait_until
+
+
+@contextmanager
+def start_threaded_cluster(n_workers):
+    """Yield the client of a cluster in this process, which replaces its workers quickly."""
+    options = {"processes": False, "protocol": "tcp", "host": "127.0.0.1"}
+    with (
+        dask.config.set({"distributed.deploy.lost-worker-timeout": "100ms"}),
+        LocalCluster(n_workers=n_workers, dashboard_address=":0", **options) as cluster,
+        Client(cluster) as client,
+    ):
+        yield client
 
 
 def submit_function(function, **arguments):

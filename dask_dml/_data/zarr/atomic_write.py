@@ -191,7 +191,9 @@ def staged_write(
     _WRITING.add(uid)
     try:
         try:
-            write_manifest(staging.location.store, staging.manifest | {"writer": _this_process()})
+            write_manifest(
+                staging.location.store, staging.manifest | {"writer": describe_this_process()}
+            )
             yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
             check_replaceable(location, kind)  # Someone may have written there meanwhile.
             written = _move_into_place(location, staging.location, overwrite)
@@ -352,7 +354,7 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
                 remove(child)
 
 
-def _this_process() -> dict[str, Any]:
+def describe_this_process() -> dict[str, Any]:
     """Describe this process, so that other processes can check whether it is still running."""
     # The start time of the process is left out: in a private model, it would reveal the fit's time.
     return {"machine": _this_machine(), "pid": os.getpid(), "began_s": time.time()}
@@ -370,7 +372,7 @@ def _this_machine() -> str:
 def is_running(writer: dict[str, Any], now_s: float) -> bool:
     """Whether the process described by ``writer`` may still be running.
 
-    ``writer`` is the dict that `_this_process` returned in that process.
+    ``writer`` is the dict that `describe_this_process` returned in that process.
     """
     if writer["machine"] != _this_machine():
         return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S

@@ -137,12 +137,17 @@ class RetryingAccess:
     def _describe(self, error: Exception) -> str:
         """Return an error's type and message, redacting any secrets from the URL and options."""
         text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-        url, options = self._given
-        parts = urlsplit(url)
-        given = [options, parts.password, [value for _, value in parse_qsl(parts.query)]]
-        for secret in sorted(_iter_secrets(given), key=len, reverse=True):
-            text = text.replace(secret, "...").replace(quote(secret, safe=""), "...")
+        for secret in list_secrets(*self._given):
+            text = text.replace(secret, "...")
         return without_secrets(text)
+
+
+def list_secrets(url: str, options: Mapping[str, Any]) -> list[str]:
+    """Return what may be secret in a URL and its options, plain and quoted, the longest first."""
+    parts = urlsplit(url)
+    given = [options, parts.password, [value for _, value in parse_qsl(parts.query)]]
+    secrets = {form for each in _iter_secrets(given) for form in (each, quote(each, safe=""))}
+    return sorted(secrets, key=len, reverse=True)
 
 
 def _iter_secrets(options: Any) -> Iterator[str]:

@@ -42,7 +42,7 @@ _CHECKPOINT_ARRAYS = re.compile(rb'"arrays":\s*\{\s*"record":\s*\d+\s*\}')
 # Matches the keys that we write: metadata, chunks, and zarr's temporary files for either.
 _OWN_KEY = re.compile(r"(.+/)?zarr\.json|.+/c(/\d+)*|.+\.[0-9a-f]{32}\.partial")
 # Matches the files that file managers and NFS leave in folders.
-_SYSTEM_FILE = re.compile(r"(.+/)?(\.DS_Store|\._[^/]+|\.nfs\w+|Thumbs\.db|desktop\.ini)")
+SYSTEM_FILE = re.compile(r"(.+/)?(\.DS_Store|\._[^/]+|\.nfs\w+|Thumbs\.db|desktop\.ini)")
 _DATASET_NAMES = frozenset({"X", "y", "sample_weight", "ids", "sample"})
 CHECKPOINT_NAMES = frozenset({"record"})
 
@@ -234,7 +234,7 @@ def _is_zipped_store(url: str) -> bool:
 
 
 def _iter_content(location: StoreLocation) -> Iterator[str]:
-    return (key for key in iter_keys(location) if not _SYSTEM_FILE.fullmatch(key))
+    return (key for key in iter_keys(location) if not SYSTEM_FILE.fullmatch(key))
 
 
 def _collect_store_names(keys: Collection[str]) -> set[str]:

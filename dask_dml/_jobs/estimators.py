@@ -1,0 +1,102 @@
+"""What a job with an output must know about its estimator: which it is, and what to save of it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from sklearn.base import BaseEstimator, clone
+
+from dask_dml._base.persistence import Storable, check_savable
+from dask_dml._compat.sklearn import get_search_base
+from dask_dml._utils.functions import SavedFunction
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.serialization import encode
+from dask_dml.errors import IncompatibleError
+
+# These parameters say how a fit runs, and may differ when a job is continued.
+_EXECUTION_PARAMETERS = ("runtime", "checkpoint", "callbacks", "n_jobs", "verbose")
+
+
+def get_saved_part(fitted: BaseEstimator) -> BaseEstimator:
+    """Return the model that a job writes, which for a search is its best estimator."""
+    is_search = isinstance(fitted, get_search_base())
+    return get_saved_part(fitted.best_estimator_) if is_search else fitted
+
+
+def check_saved_part(estimator: BaseEstimator) -> None:
+    """Raise IncompatibleError unless `get_saved_part` can be saved after the fit."""
+    if not isinstance(estimator, get_search_base()):
+        check_savable(estimator)
+        return
+    if not estimator.refit:
+        raise IncompatibleError(
+            f"{type(estimator).__name__}(refit=False) has no best_estimator_ to save: set refit"
+        )
+    for candidate in _iter_candidates(estimator):
+        check_saved_part(candidate)
+
+
+def _iter_candidates(search: BaseEstimator) -> Iterator[BaseEstimator]:
+    """Yield a search's estimator with each of the listed values that is not a plain scalar."""
+    yield search.estimator
+    space = getattr(search, "param_grid", None) or getattr(search, "param_distributions", {})
+    known = search.estimator.get_params()
+    for grid in [space] if isinstance(space, Mapping) else space:
+        for name in grid.keys() & known.keys():
+            for value in grid[name] if isinstance(grid[name], list | tuple) else ():
+                if not np.isscalar(value):
+                    yield clone(search.estimator).set_params(**{name: value})
+
+
+def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
+    """Return the parameters that are functions, which `load_model` needs to be given."""
+    steps = (estimator, *estimator.get_params().values())
+    return {
+        name: getattr(step, name)
+        for step in steps
+        if isinstance(step, Storable)
+        for name, value in step._plain_params().items()
+        if isinstance(value, SavedFunction)
+    }
+
+
+def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
+    """Describe all that decides an estimator's result, by name, in the same way in any process."""
+    description = {"the estimator": type(estimator).__name__}
+    for name, value in estimator.get_params().items():
+        is_plain = isinstance(value, str | int | float | None)
+        if is_plain and name.rpartition("__")[2] not in _EXECUTION_PARAMETERS:
+            description[name] = without_secrets(value)
+    encoded = encode(estimator, _get_identity, inline_below=math.inf)
+    digest = hashlib.blake2b(json.dumps(encoded.data).encode(), digest_size=8)
+    for array in encoded.arrays.values():
+        digest.update(array.tobytes())
+    return description | {"the digest of all parameters": digest.hexdigest()}
+
+
+def _get_identity(value: Any) -> Mapping[str, object]:
+    """Return what tells an object among the parameters from others of its class."""
+    if isinstance(value, BaseEstimator):
+        parameters = value.get_params(deep=False).items()
+        own = {name: each for name, each in parameters if name not in _EXECUTION_PARAMETERS}
+        if own.get("warm_start"):
+            fitted = ((name, each) for name, each in vars(value).items() if name.endswith("_"))
+            own |= {name: each for name, each in fitted if isinstance(each, np.ndarray | int)}
+        return own
+    if isinstance(value, np.random.RandomState):
+        return {"state": value.get_state()}
+    if isinstance(value, pd.Series | pd.Index | pd.DataFrame):
+        return {"values": value.to_numpy()}
+    if hasattr(value, "rvs") and hasattr(value, "dist"):  # a distribution of SciPy
+        return {"name": value.dist.name, "args": value.args, "kwds": value.kwds}
+    has_own_text = repr(value) != object.__repr__(value)
+    text = repr(value if has_own_text else getattr(value, "__dict__", None))
+    without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
+    return {"text": without_addresses, "digest": SavedFunction.of("", value).digest}

@@ -1,0 +1,398 @@
+"""A job's output: a folder or URL with its status, its log, its state, and in the end its model.
+
+One driver at a time writes there. Object stores have no locks, so the status file serves as a
+lease. Its driver rewrites it every few seconds, and another submission takes over only once that
+has stopped. A driver reads the file before each write, and gives up if it has been superseded. Two
+drivers can thus overlap for one write at most. That is harmless, since they fit the same estimator
+to the same data, and every write is atomic.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+from sklearn.base import BaseEstimator
+from zarr.buffer.cpu import Buffer
+
+from dask_dml._base.persistence import load_model, save
+from dask_dml._compat.zarr import sync
+from dask_dml._data.zarr.archive import is_archive
+from dask_dml._data.zarr.atomic_write import describe_this_process, is_running
+from dask_dml._data.zarr.job_folder import (
+    LOG_FILE,
+    MODEL_FOLDER,
+    STATE_FOLDER,
+    STATUS_FILE,
+    StoredJob,
+    has_model,
+    read_stored_job,
+)
+from dask_dml._data.zarr.locations import (
+    StoreLocation,
+    is_file,
+    is_process_local,
+    list_names,
+    list_secrets,
+    remove,
+    resolve_location,
+)
+from dask_dml._data.zarr.overwrite import SYSTEM_FILE, check_outside_stores
+from dask_dml._data.zarr.store import read_file
+from dask_dml._engine.records import ZarrRecords
+from dask_dml._jobs.estimators import (
+    check_saved_part,
+    collect_functions,
+    describe_estimator,
+    get_saved_part,
+)
+from dask_dml._jobs.messages import (
+    FAILED,
+    FINISHED,
+    MAX_LOG_LINES,
+    RUNNING,
+    Assignment,
+    Outcome,
+    as_log_lines,
+    summarise_error,
+)
+from dask_dml._jobs.outbox import Outbox
+from dask_dml._jobs.replicas import Replicas, compute_changes
+from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._utils.config import resolve_path
+from dask_dml._utils.threads import repeating
+from dask_dml._utils.version import __version__
+from dask_dml.errors import IncompatibleError, StoreError, StoreExistsError, StoreVersionError
+
+logger = logging.getLogger(__name__)
+
+# A driver rewrites the status file at the first interval, and is given up after the second.
+_HEARTBEAT_S = 2.0
+_LEASE_S = 15.0
+# The clocks of two clusters are assumed to differ by less than this.
+_CLOCK_SKEW_S = 300.0
+_POLL_S = 0.25
+# What a driver leaves if it is killed in the middle of a write.
+_LEFTOVER = re.compile(r"(job|log|\.model)\.[0-9a-f]{32}\.partial")
+# The names of environment variables whose values are kept out of the log.
+_SECRET_VARIABLE = re.compile(r"(SECRET|PASSWORD|TOKEN|_KEY|_KEY_ID|CONNECTION_STRING)$")
+_MIN_SECRET_LENGTH = 8
+
+
+@dataclass(frozen=True)
+class Output:
+    """Where a job writes, and the description of its estimator."""
+
+    location: StoreLocation
+    parameters: dict[str, str]
+    secrets: Sequence[str] = field(repr=False)
+
+    @classmethod
+    def prepare(
+        cls,
+        url: str | Path,
+        storage_options: Mapping[str, object] | None,
+        estimator: BaseEstimator,
+    ) -> Output:
+        """Check the arguments of `submit`. A URL is left to the workers, which may have a role."""
+        if not (isinstance(url, str | Path) and str(url).strip()):
+            raise TypeError(f"submit(output=...) must be a path, a URL or None, got {url!r}")
+        location = resolve_location(resolve_path(url), storage_options)
+        if is_archive(url) or is_process_local(location.store):
+            raise IncompatibleError(
+                f"a job cannot write to {location.url}: its output must be a folder that all "
+                "workers can reach, and neither a .zip file nor in one process's memory"
+            )
+        try:
+            check_saved_part(estimator)
+        except IncompatibleError as error:
+            raise IncompatibleError(
+                f"submit(output=...) saves the model, but {error}. Without output, the model stays "
+                "on the cluster"
+            ) from None
+        secrets = list_secrets(str(url), storage_options or {})
+        output = cls(location, describe_estimator(estimator), secrets)
+        if location.folder is not None and os.access(location.folder, os.R_OK):
+            output.inspect()
+        return output
+
+    def inspect(self) -> StoredJob | None:
+        """Return the job's status, or None if the location is empty. Refuses any other content."""
+        url = self.location.url
+        if is_file(self.location):
+            raise self.refusal("is a file")
+        # The listing comes first, since another driver may create the status file meanwhile.
+        names = list_names(self.location)
+        if (stored := read_stored_job(self.location)) is None:
+            check_outside_stores(self.location)
+            for name in names:
+                if not (_LEFTOVER.fullmatch(name) or SYSTEM_FILE.fullmatch(name)):
+                    raise self.refusal(f"holds other data ({name})")
+            return None
+        if stored.version != __version__:
+            raise StoreVersionError(
+                f"output {url} holds job {stored.name!r} of dask_dml {stored.version}, and this is "
+                f"{__version__}: continue it with that version, or choose another output"
+            )
+        for name, here in self.parameters.items():
+            if (there := stored.parameters.get(name, "absent")) != here:
+                difference = f"{name} is {there} there and {here} here"
+                raise self.refusal(f"holds another job, {stored.name!r} ({difference})")
+        return stored
+
+    def refusal(self, obstacle: str) -> StoreExistsError:
+        """Return the error for a location that belongs to someone else."""
+        return StoreExistsError(
+            f"output {self.location.url} {obstacle}, so it is left alone: choose another output"
+        )
+
+    def redact(self, text: str) -> str:
+        """Remove the output's credentials from a text, and those in this process's environment."""
+        variables = (value for name, value in os.environ.items() if _SECRET_VARIABLE.search(name))
+        secrets = [*self.secrets, *(each for each in variables if len(each) >= _MIN_SECRET_LENGTH)]
+        for secret in sorted(secrets, key=len, reverse=True):
+            text = text.replace(secret, "...")
+        return text
+
+    def create_writer(
+        self, assignment: Assignment, replicas: Replicas, outbox: Outbox
+    ) -> OutputWriter:
+        """Return the object through which a driver uses this output."""
+        return OutputWriter(self, assignment, replicas, outbox)
+
+
+def read_log(location: StoreLocation) -> str:
+    """Return the log in a job's output."""
+    try:
+        return bytes(read_file(location.store, LOG_FILE)).decode(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+class OutputWriter:
+    """One driver's use of an output. Call `open`, `record_data`, `save_model` and `close`.
+
+    ``lost_lease`` is the error to end the job with, once another driver has taken over.
+    """
+
+    def __init__(
+        self, output: Output, assignment: Assignment, replicas: Replicas, outbox: Outbox
+    ) -> None:
+        self.lost_lease: StoreExistsError | None = None
+        self._output = output
+        self._location = output.location
+        self._replicas = replicas
+        self._outbox = outbox
+        self._records = ZarrRecords(output.location.at(STATE_FOLDER))
+        self._written_records: dict[str, bytes] = {}
+        self._earlier_log: list[str] = []
+        self._written_log = ""
+        self._failing: set[str] = set()  # what could not be written at the last attempt
+        self._threads = ExitStack()
+        self._status_lock = threading.Lock()
+        self._has_lease = False
+        self._job = StoredJob(
+            name=assignment.settings.name,
+            owner=assignment.settings.owner,
+            status=RUNNING,
+            error="",
+            updated_s=time.time(),
+            version=__version__,
+            parameters=output.parameters,
+            data_hash="",
+            token=assignment.settings.token,
+            attempt=assignment.attempt,
+            writer=describe_this_process(),
+        )
+
+    # -- beginning --------------------------------------------------------------------------
+
+    def open(self, hash_data: Callable[[], str]) -> None:
+        """Check that the output is this job's, take its lease, and load the state in it."""
+        with self._explaining_errors():
+            stored = self._output.inspect()
+        if stored is not None:
+            if stored.token != self._job.token:
+                self._check_succession(stored, hash_data)
+            if stored.status == FINISHED and has_model(self._location):
+                self._job = stored
+                return
+            self._job = replace(self._job, data_hash=stored.data_hash)
+        with self._explaining_errors():
+            self._write_status()
+        self._has_lease = True
+        started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running")
+        self._earlier_log = [*read_log(self._location).splitlines(), *started]
+        self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
+        if stored is not None:
+            self._load_state(stored)
+        self._keep_writing("state", self._write_state, _POLL_S)
+
+    def record_data(self, hash_data: Callable[[], str]) -> None:
+        """Tie a new output to the job's data. This must come before any state is kept."""
+        if not self._job.data_hash:
+            self._job = replace(self._job, data_hash=hash_data())
+            with self._explaining_errors():
+                self._send_heartbeat()
+
+    def _check_succession(self, stored: StoredJob, hash_data: Callable[[], str]) -> None:
+        """Raise an error unless an earlier submission has stopped, and had the same data."""
+        is_recent = time.time() - stored.updated_s < _CLOCK_SKEW_S
+        may_be_alive = stored.status == RUNNING and is_recent
+        deadline_s = time.monotonic() + (_LEASE_S if may_be_alive else 0.0)
+        while time.monotonic() < deadline_s and is_running(stored.writer, time.time()):
+            time.sleep(_POLL_S)
+            self._check_unchanged(stored)
+        if stored.data_hash and stored.data_hash != hash_data():
+            raise self._output.refusal(
+                f"holds job {stored.name!r} on other data (the values, their order or their "
+                "chunks differ)"
+            )
+        self._check_unchanged(stored)
+
+    def _check_unchanged(self, stored: StoredJob) -> None:
+        if (latest := read_stored_job(self._location) or stored) != stored:
+            raise StoreExistsError(
+                f"job {latest.name!r} of {latest.owner} is still writing to output "
+                f"{self._location.url} from another cluster: wait for it, cancel it there, or "
+                "choose another output"
+            )
+
+    def _load_state(self, stored: StoredJob) -> None:
+        self._written_records = self._records.read_all()
+        self._replicas.start_from(self._written_records)
+        if self._replicas.restart is None:
+            evidence = f"{self._location.url} holds job {stored.name!r}, which was {stored.status}"
+            action = "it was submitted again"
+            self._replicas.restart = FaultEvent(
+                time.time(), "checkpoint-resumed", "", evidence, action
+            )
+
+    @contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except StoreError:
+            raise
+        except OSError as error:
+            raise StoreError(
+                f"the workers cannot write to output {self._location.url} ({error}): check its "
+                "permissions and its free space, or choose another output"
+            ) from error
+
+    # -- during the fit ---------------------------------------------------------------------
+
+    def _keep_writing(self, what: str, write: Callable[[], None], interval_s: float) -> None:
+        # Each has a thread of its own, so that a large state does not hold up the lease.
+        attempt = partial(self._attempt, what, write)
+        self._threads.enter_context(repeating(attempt, interval_s, name=f"dml-driver-{what}"))
+
+    def _attempt(self, what: str, write: Callable[[], None]) -> None:
+        """Write something that the fit can do without, and warn once if that keeps failing."""
+        try:
+            write()
+        except (OSError, StoreError) as error:
+            if what not in self._failing and self.lost_lease is None:
+                url = self._location.url
+                logger.warning(
+                    "the job goes on, but cannot write its %s to %s: %s", what, url, error
+                )
+            self._failing.add(what)
+        else:
+            self._failing.discard(what)
+
+    def _check_lease(self) -> None:
+        stored = read_stored_job(self._location) or self._job
+        if stored.token != self._job.token or stored.attempt > self._job.attempt:
+            self.lost_lease = StoreExistsError(
+                f"job {stored.name!r} of {stored.owner} has taken over output "
+                f"{self._location.url}, so this one stops: wait for that one, or choose another "
+                "output"
+            )
+        if self.lost_lease is not None:
+            raise self.lost_lease
+
+    def _send_heartbeat(self) -> None:
+        with self._status_lock:
+            self._check_lease()
+            self._write_status()
+            self._write_log()
+
+    def _write_status(self) -> None:
+        job = replace(self._job, updated_s=time.time(), error=self._output.redact(self._job.error))
+        self._write_file(STATUS_FILE, json.dumps(asdict(job), indent=2))
+
+    def _write_log(self, *last_lines: str) -> None:
+        lines = [*self._earlier_log, *self._outbox.lines.copy(), *last_lines]
+        text = "".join(f"{line}\n" for line in lines[-MAX_LOG_LINES:])
+        if text != self._written_log:
+            self._write_file(LOG_FILE, self._output.redact(text))
+            self._written_log = text
+
+    def _write_file(self, name: str, text: str) -> None:
+        sync(self._location.store.set(name, Buffer.from_bytes(text.encode(errors="replace"))))
+
+    def _write_state(self) -> None:
+        changes = compute_changes(self._written_records, self._replicas.snapshot())
+        for key, record in changes.items():
+            self._check_lease()
+            if record is None:
+                self._records.remove(key)
+                del self._written_records[key]
+            else:
+                self._records.put(key, record)
+                self._written_records[key] = record
+
+    # -- ending -----------------------------------------------------------------------------
+
+    def load_model(self, estimator: BaseEstimator) -> BaseEstimator | None:
+        """Return the model of ``estimator`` if an earlier driver has written it."""
+        if not has_model(self._location):
+            return None
+        self._outbox.log(f"nothing is left to do: {self._location.url} has the model")
+        return load_model(self._location, **collect_functions(estimator))
+
+    def save_model(self, fitted: BaseEstimator) -> str:
+        """Write the model and return "", or return the reason why it could not be written."""
+        try:
+            self._check_lease()
+            # What this may overwrite is the half-written model of a driver that was killed.
+            save(get_saved_part(fitted), self._location.at(MODEL_FOLDER), overwrite=True)
+        except Exception as error:  # noqa: BLE001 - no error may cost the fitted model
+            return (
+                f"the model could not be written to {self._location.url} "
+                f"({summarise_error(error)}), and is only on the cluster: collect it and save it "
+                "elsewhere, or submit the job again once there is room"
+            )
+        return ""
+
+    def close(self, outcome: Outcome | None) -> None:
+        """Write how the job has ended. Without an ``outcome``, another driver continues it."""
+        self._threads.close()
+        if not self._has_lease:
+            return
+        if outcome is None or outcome.error or outcome.status != FINISHED:
+            self._attempt("state", self._write_state)
+        if outcome is not None:
+            self._attempt("status", partial(self._write_end, outcome))
+
+    def _write_end(self, outcome: Outcome) -> None:
+        self._check_lease()
+        # For those who only read the storage, a job whose model is missing there has failed.
+        status = FAILED if outcome.error else outcome.status
+        self._job = replace(self._job, status=status, error=outcome.error)
+        if status == FINISHED:
+            leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))
+            for name in (STATE_FOLDER, *leftovers):
+                remove(self._location.at(name))
+        self._write_status()
+        self._write_log(*as_log_lines(f"{status}: {outcome.error}" if outcome.error else status))

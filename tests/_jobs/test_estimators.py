@@ -1,0 +1,69 @@
+"""Before a job with an output starts, its estimator is identified, and known to be savable."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from scipy import stats
+from sklearn import preprocessing
+from sklearn.metrics import make_scorer, mean_pinball_loss
+from sklearn.pipeline import make_pipeline
+from sklearn.tree import DecisionTreeRegressor
+
+import dask_dml as dml
+from dask_dml._jobs.estimators import check_saved_part, describe_estimator
+from dask_dml.cluster import KMeans
+from dask_dml.compose import make_column_selector, make_column_transformer
+from dask_dml.errors import IncompatibleError
+from dask_dml.feature_extraction.text import CountVectorizer
+from dask_dml.linear_model import Ridge
+from dask_dml.model_selection import GridSearchCV, KFold, RandomizedSearchCV
+from dask_dml.optimize import Minimizer
+from dask_dml.preprocessing import StandardScaler, TableVectorizer
+
+# Each function returns another estimator for each number.
+SAVABLE = {
+    "step": lambda n: make_pipeline(TableVectorizer(), "passthrough", Ridge(alpha=n)),
+    "array": lambda n: KMeans(2, init=np.full((2, 2), n)),
+    "function": lambda n: Minimizer(lambda theta, X, y: n * theta, np.zeros(2)),
+    "selector": lambda n: make_column_transformer(
+        (preprocessing.StandardScaler(), make_column_selector(f"x{n}"))
+    ),
+    "types": lambda n: make_column_transformer(
+        (StandardScaler(), make_column_selector(dtype_include=[[int, float][n - 1]]))
+    ),
+    "grid": lambda n: GridSearchCV(Ridge(), {"alpha": np.arange(n + 1)}),
+    "folds": lambda n: GridSearchCV(Ridge(), {}, cv=KFold(n + 1)),
+    "scorer": lambda n: GridSearchCV(
+        Ridge(), {}, scoring=make_scorer(mean_pinball_loss, alpha=n / 10)
+    ),
+    "distribution": lambda n: RandomizedSearchCV(Ridge(), {"alpha": stats.uniform(scale=n)}),
+    "generator": lambda n: RandomizedSearchCV(Ridge(), {}, random_state=np.random.RandomState(n)),
+}
+UNSAVABLE = [
+    make_pipeline(preprocessing.StandardScaler(), Ridge()),
+    make_column_transformer((preprocessing.FunctionTransformer(np.log), [0])),
+    CountVectorizer(tokenizer=str.split),
+    GridSearchCV(Ridge(), {}, refit=False),
+    GridSearchCV(DecisionTreeRegressor(), {}),
+    GridSearchCV(make_pipeline(Ridge()), {"ridge": [Ridge(), DecisionTreeRegressor()]}),
+]
+
+
+@pytest.mark.parametrize("make", SAVABLE.values(), ids=SAVABLE)
+def test_equal_estimators_and_no_others_have_equal_descriptions(make):
+    check_saved_part(make(1))
+    assert describe_estimator(make(1)) == describe_estimator(make(1))
+    assert describe_estimator(make(1)) != describe_estimator(make(2))
+
+
+def test_a_job_may_be_continued_with_another_runtime():
+    patient = dml.Runtime(faults=dml.FaultPolicy(wait_for_workers_s=3600))
+    other = Ridge(runtime=patient, callbacks=[print])
+    assert describe_estimator(make_pipeline(other)) == describe_estimator(make_pipeline(Ridge()))
+
+
+@pytest.mark.parametrize("estimator", UNSAVABLE)
+def test_what_cannot_be_saved_is_known_before_the_fit(estimator):
+    with pytest.raises(IncompatibleError, match=r"without pickle|set refit"):
+        check_saved_part(estimator)

@@ -1,0 +1,201 @@
+"""A job with an output outlives its cluster, and never touches what is not its own."""
+
+from __future__ import annotations
+
+import errno
+import json
+import threading
+
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+from sklearn.pipeline import make_pipeline
+from sklearn.tree import DecisionTreeRegressor
+from support.clusters import DEADLINE_S, wait_until
+from support.jobs import start_threaded_cluster, wait_for_line
+
+import dask_dml as dml
+from dask_dml._engine import checkpoint
+from dask_dml._jobs import output as job_output
+from dask_dml._jobs.outbox import Outbox
+from dask_dml.errors import (
+    ClusterError,
+    DataError,
+    IncompatibleError,
+    StoreError,
+    StoreExistsError,
+    StoreFormatError,
+)
+from dask_dml.linear_model import Ridge, SGDRegressor
+from dask_dml.model_selection import RandomizedSearchCV
+from dask_dml.preprocessing import TableVectorizer
+
+pytestmark = pytest.mark.slow
+
+X = np.random.default_rng(0).normal(size=(60, 3))
+Y = X @ [1.0, 2.0, 3.0]
+
+
+@pytest.fixture
+def threaded():
+    with start_threaded_cluster(1) as client:
+        yield client
+
+
+@pytest.fixture
+def output(tmp_path):
+    return tmp_path / "nightly"
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def read_status(output):
+    return json.loads((output / "job.json").read_text())
+
+
+def submit_endless(output):
+    return dml.submit(SGDRegressor(max_iter=10**9, tol=None), X, Y, output=output)
+
+
+def test_the_same_call_continues_on_another_cluster_and_the_result_needs_none(output, monkeypatch):
+    def pause(outbox, event):
+        while getattr(event, "round", None) == 3:
+            threading.Event().wait(0.01)
+
+    model = SGDRegressor(max_iter=8, tol=None)
+    with start_threaded_cluster(1), monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "_REPLICA_S", 0.0)
+        patch.setattr(Outbox, "log_event", pause)
+        job = dml.submit(model, X, Y, output=output)
+        wait_until(lambda: any(output.glob("state/state-*")), "a state is written")
+        job.cancel()
+    with pytest.raises(StoreFormatError, match=r"no model yet.*'cancelled'.*submit it again"):
+        dml.load_model(output)
+    with start_threaded_cluster(1):
+        job = dml.submit(model, X, Y, output=output)
+        faults = dml.attach(job.name).result(DEADLINE_S).faults_
+    assert "resumed after round" in faults.set_index("kind").loc["checkpoint-resumed", "action"]
+    assert job.status == read_status(output)["status"] == "finished"
+    assert job.logs().count("is running") == 2
+    assert sorted(path.name for path in output.iterdir()) == ["job.json", "log.txt", "model"]
+    model.fit(X, Y)
+    for loaded in (dml.load_model(output), job.result()):
+        np.testing.assert_array_equal(loaded.coef_, model.coef_)
+
+
+@pytest.mark.usefixtures("threaded")
+def test_a_finished_job_is_not_repeated_and_not_mistaken_for_another(output, tmp_path):
+    def submit(alpha=1.0):
+        frame = dd.read_parquet(tmp_path / "rows.parquet")
+        model = make_pipeline(TableVectorizer(), Ridge(alpha=alpha))
+        return dml.submit(model, frame[["km", "city"]], frame["y"], name="a", output=output)
+
+    table = pd.DataFrame({"km": X[:, 0], "city": ["Rome", None, "Oslo"] * 20, "y": Y})
+    table.to_parquet(tmp_path / "rows.parquet")
+    fitted = submit().result()
+    files = read_files(output)
+    np.testing.assert_array_equal(submit().result().predict(table), fitted.predict(table))
+    with pytest.raises(StoreExistsError, match=r"another job, 'a' \(ridge__alpha is 1.0 there"):
+        submit(alpha=2.0)
+    table.loc[59, "city"] = "Rome"
+    table.to_parquet(tmp_path / "rows.parquet")
+    with pytest.raises(StoreExistsError, match="on other data"):
+        submit()
+    assert read_files(output) == files
+
+
+@pytest.mark.usefixtures("threaded")
+def test_an_unusable_output_is_refused_and_left_alone(output, tmp_path):
+    Ridge().fit(X, Y).save(tmp_path / "model.zarr")
+    (tmp_path / "job.json").write_text('{"of": "another program"}')
+    files = read_files(tmp_path)
+    for path, reason in {
+        tmp_path: "holds other data",
+        tmp_path / "model.zarr": "holds other data",
+        tmp_path / "model.zarr" / "job": "inside the Zarr store",
+        tmp_path / "job.json": "is a file",
+        tmp_path / "job.json" / "job": "cannot write",
+    }.items():
+        with pytest.raises(StoreError, match=reason):
+            dml.submit(Ridge(), X, Y, output=path)
+    for url in (tmp_path / "model.zip", "memory://job"):
+        with pytest.raises(IncompatibleError, match="must be a folder"):
+            dml.submit(Ridge(), X, Y, output=url)
+    with pytest.raises(IncompatibleError, match="DecisionTreeRegressor cannot be saved"):
+        dml.submit(DecisionTreeRegressor(), X, Y, output=output)
+    assert read_files(tmp_path) == files
+    assert dml.jobs().empty
+
+
+def test_without_workers_the_error_comes_from_the_result(output, tmp_path):
+    (tmp_path / "file").touch()
+    with start_threaded_cluster(0) as client:
+        unwritable = dml.submit(Ridge(), X, Y, output=tmp_path / "file" / "job")
+        unshared = dml.submit(Ridge(), X, Y, output=output)
+        output.rmdir()  # as it is on another machine
+        client.cluster.scale(1)
+        with pytest.raises(StoreError, match="the workers cannot write"):
+            unwritable.result(DEADLINE_S)
+        with pytest.raises(ClusterError, match="does not see: use a URL"):
+            unshared.result(DEADLINE_S)
+
+
+@pytest.mark.usefixtures("threaded")
+def test_only_one_job_writes_at_a_time(output, monkeypatch):
+    monkeypatch.setattr(job_output, "_HEARTBEAT_S", 0.1)
+    first = submit_endless(output)
+    wait_for_line(first, "round 0")
+    with pytest.raises(ClusterError, match="already has a job that writes to"):
+        submit_endless(output)
+    with start_threaded_cluster(1):
+        with pytest.raises(StoreExistsError, match=r"still writing .* from another cluster"):
+            submit_endless(output)
+        assert first.status == "running"
+
+        # The first driver now falls silent for longer than its lease, and then wakes up.
+        is_silent = threading.Event()
+        monkeypatch.setattr(job_output, "_LEASE_S", 0.3)
+        with monkeypatch.context() as patch:
+            patch.setattr(job_output.OutputWriter, "_check_lease", lambda _: fail(is_silent))
+            assert is_silent.wait(DEADLINE_S)
+            second = submit_endless(output)
+        with pytest.raises(StoreExistsError, match="has taken over"):
+            first.result(DEADLINE_S)
+        assert read_status(output)["name"] == second.name
+        second.cancel()
+
+
+def fail(has_failed):
+    has_failed.set()
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+@pytest.mark.usefixtures("threaded")
+def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, monkeypatch):
+    search = RandomizedSearchCV(Ridge(), {"alpha": stats.uniform()}, n_iter=2, cv=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(job_output, "save", lambda *_, **__: fail(threading.Event()))
+        job = dml.submit(search, X, Y, output=output)
+        with pytest.warns(RuntimeWarning, match="No space left.*only on the cluster"):
+            kept = job.result()
+    assert "No space left" in dml.jobs()["error"].item()
+    with pytest.raises(StoreFormatError, match="No space left"):
+        dml.load_model(output)
+    np.random.seed(None)  # noqa: NPY002 - as in a new process
+    continued = dml.submit(search, X, Y, output=output).result()
+    assert [*continued.cv_results_["mean_fit_time"]] == [*kept.cv_results_["mean_fit_time"]]
+    np.testing.assert_array_equal(dml.load_model(output).coef_, kept.best_estimator_.coef_)
+
+
+@pytest.mark.usefixtures("threaded")
+def test_a_failure_is_in_the_output(output):
+    job = dml.submit(Ridge(), X * np.nan, Y, output=output)
+    with pytest.raises(DataError, match="NaN"):
+        job.result()
+    assert read_status(output)["status"] == "failed"
+    assert "NaN" in read_status(output)["error"]
+    assert "Traceback" in (output / "log.txt").read_text()
