@@ -96,6 +96,8 @@ def _get_identity(value: Any) -> Mapping[str, object]:
         return {"values": value.to_numpy()}
     if hasattr(value, "rvs") and hasattr(value, "dist"):  # a distribution of SciPy
         return {"name": value.dist.name, "args": value.args, "kwds": value.kwds}
+    if hasattr(value, "get_n_splits"):  # The text of a splitter omits the state of its generator.
+        return dict(vars(value))
     has_own_text = repr(value) != object.__repr__(value)
     text = repr(value if has_own_text else getattr(value, "__dict__", None))
     without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)

@@ -33,7 +33,7 @@ SAVABLE = {
         (StandardScaler(), make_column_selector(dtype_include=[[int, float][n - 1]]))
     ),
     "grid": lambda n: GridSearchCV(Ridge(), {"alpha": np.arange(n + 1)}),
-    "folds": lambda n: GridSearchCV(Ridge(), {}, cv=KFold(n + 1)),
+    "folds": lambda n: GridSearchCV(Ridge(), {}, cv=KFold(shuffle=True, random_state=np.random.RandomState(n))),
     "scorer": lambda n: GridSearchCV(
         Ridge(), {}, scoring=make_scorer(mean_pinball_loss, alpha=n / 10)
     ),
