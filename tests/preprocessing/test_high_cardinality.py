@@ -9,6 +9,7 @@ import pytest
 import sklearn.preprocessing
 from sklearn.metrics import log_loss
 from sklearn.pipeline import make_pipeline
+from support.clicks import make_clicks
 from support.tables import count_reads
 
 import dask_dml as dml
@@ -225,3 +226,10 @@ def test_an_id_without_effect_does_no_harm(for_trees, ids, order):
     # loss about as much as another order of the rows does.
     is_seen_by_trees = for_trees and ids == "sessions"
     assert losses[1] < (1.005 if is_seen_by_trees else 1.0005) * losses[0]
+
+
+def test_ids_that_were_all_rare_or_missing_in_training_are_no_mismatch():
+    table = make_clicks(20_000)[0].to_pandas()
+    X = table[["I1", "C12", "C19", "C26"]]
+    vectorizer = TableVectorizer(for_trees=True, on_mismatch="raise").fit(X, table["label"])
+    assert len(vectorizer.transform(X)) == len(X)

@@ -266,6 +266,9 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
     if sum(each.n_unusable for each in findings) < n_rows:
         return ""
     n_unseen = 0 if findings[0].expected else sum(each.n_odd for each in findings)
+    is_as_in_training = min(schema.missing + schema.rare, 1.0) ** n_rows > _UNLIKELY
+    if n_unseen and is_as_in_training:
+        return ""
     chance = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
     if chance * max(schema.rare, _RAREST) ** n_unseen > _UNLIKELY:
         return ""
