@@ -14,7 +14,6 @@ import pandas as pd
 from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
-from scipy import sparse
 
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import unwrap_array
@@ -24,18 +23,22 @@ from dask_dml._data.inputs import open_rows
 
 def hash_data(X: object, *others: object) -> str:
     """Read X and other arguments of a fit once, and return a hash that any process would get."""
-    rows = open_rows(X, reads_files=True)
-    dataset = rows.dataset
-    data = [rows.X]
-    if dataset is not None:
-        data = [dataset.X, dataset.y, dataset.sample_weight, [*dataset.feature_names]]
-    data += _flatten(others)
+    data = [*_open_features(X), *_flatten(others)]
     check_partition_sizes(*filter(is_dask_frame, data))
     parts = [part for values in filter(is_dask_collection, data) for part in _list_parts(values)]
     tasks = [delayed(_hash_values, pure=False)(part) for part in parts]
     lazy_hashes = run(tasks, is_local=False) if tasks else ()
     in_memory = [None if is_dask_collection(values) else values for values in data]
     return _hash_values([*lazy_hashes, *in_memory])
+
+
+def _open_features(X: object) -> list[object]:
+    if is_dask_collection(X) and hasattr(X, "to_delayed"):  # This includes a Bag of documents.
+        return [X]
+    rows = open_rows(X, reads_files=True)
+    if (dataset := rows.dataset) is None:
+        return [rows.X]
+    return [dataset.X, dataset.y, dataset.sample_weight, [*dataset.feature_names]]
 
 
 def _flatten(value: object) -> Iterator[object]:
@@ -74,8 +77,8 @@ def _iter_bytes(values: Any) -> Iterator[bytes | memoryview]:
         yield from _iter_bytes([(str(name), column) for name, column in values.items()])
     elif isinstance(values, pd.Series):
         yield from _iter_bytes([str(values.dtype), _hash_rows(values)])
-    elif sparse.issparse(values):
-        rows = sparse.csr_array(values).sorted_indices()
+    elif hasattr(values, "tocsr"):
+        rows = values.tocsr().sorted_indices()
         yield from _iter_bytes([rows.shape, rows.indptr, rows.indices, rows.data])
     elif isinstance(values, np.ma.MaskedArray):
         yield from _iter_bytes([np.ma.getmaskarray(values), values.filled(0)])
@@ -95,4 +98,4 @@ def _hash_rows(column: pd.Series[Any]) -> NDArray[np.uint64]:
         hashes = pd.util.hash_pandas_object(column, index=False)
     except (TypeError, ValueError, NotImplementedError):  # Its values are lists, for example.
         hashes = pd.util.hash_pandas_object(column.map(_hash_values), index=False)
-    return hashes.to_numpy()
+    return np.asarray(hashes, np.uint64)

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from dask.utils import format_time
 from distributed import Client
 
 from dask_dml._base.runtime import Runtime, get_runtime
@@ -140,8 +139,8 @@ def _warn_of_idle_timeout(client: Client) -> None:
         return  # The scheduler runs no code of its clients, so it will refuse the job too.
     if idle_timeout_s < (expiry_s := read_expiry_s()):
         warnings.warn(
-            f"this cluster has an idle timeout of {format_time(idle_timeout_s)}, and the job's "
-            f"result is lost when it shuts down, instead of being kept for {format_time(expiry_s)} "
+            f"this cluster has an idle timeout of {idle_timeout_s:g} s, and the job's "
+            f"result is lost when it shuts down, instead of being kept for {expiry_s / 3600:.3g} h "
             "(dml.job-expiry): pass output=... to have the model written to storage",
             stacklevel=3,
         )

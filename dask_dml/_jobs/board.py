@@ -28,6 +28,7 @@ from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
 from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, run_on_worker
+from dask_dml._distributed.faults.graphs import list_unfinished
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
 from dask_dml._distributed.tasks import is_ours
@@ -36,7 +37,6 @@ from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
     CANCELLED,
     ENDED,
-    FAILED,
     MAX_LOG_LINES,
     QUEUED,
     RUNNING,
@@ -54,7 +54,7 @@ from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
 from dask_dml._supervision.policy import Restriction
 from dask_dml._utils.version import __version__
-from dask_dml.errors import ClusterError, FitError, NoWorkersError, WorkerPackageError
+from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError
 
 # Under this name, the lines are a part of the scheduler's log, as in `Client.get_scheduler_logs`.
 logger = logging.getLogger("distributed.scheduler.dml")
@@ -87,9 +87,10 @@ class _Job:
     outcome: Outcome | None = None
     started_s: float | None = None
     progressed_s: float | None = None
-    is_listed: bool = True  # False once a later job has taken its name
+    superseded_by: str = ""  # the token of the later job that has taken its name
     is_forgotten: bool = False
     has_opened_output: bool = False
+    has_reported_end: bool = False  # False if the board has had to end it
     is_waiting: bool = False  # whether it lacks nothing but a worker
     # The current attempt: its number, the worker that hosts its driver, the ID of the driver's Dask
     # client, and the number of the last report that was accepted.
@@ -105,9 +106,10 @@ class _Job:
     holder: str = ""
     standbys: set[str] = field(default_factory=set)
     records: dict[str, bytes] = field(default_factory=dict)
-    # For a cancellation: the tasks that were released while they ran, the workers on which the job
-    # does not stop, and whether all that can be done about them has been done.
+    # For a cancellation: the driver's tasks, those of them that were released while they ran, the
+    # workers on which the job does not stop, and whether all has been done that can be done.
     is_cancelled: bool = False
+    unfinished_tasks: set[Key] = field(default_factory=set)
     cancelled_tasks: set[Key] = field(default_factory=set)
     stuck_workers: set[str] = field(default_factory=set)
     is_cleaned_up: bool = False
@@ -125,7 +127,7 @@ class _Job:
         return self.status in ENDED
 
     @property
-    def input_holder(self) -> str:
+    def pseudo_client(self) -> str:
         """The name under which the job holds data on the scheduler, as if it were a client."""
         return f"dml-job-{self.settings.token}"
 
@@ -226,12 +228,22 @@ class JobBoard(SchedulerPlugin):
         for job in self._list_active():
             job.unfit.pop(worker, None)  # Its successor may get the same address.
 
+    def update_graph(
+        self, scheduler: Scheduler, *, client: str, tasks: list[Key], **kwargs: Any
+    ) -> None:
+        """Note the tasks that a driver submits before it learns of its cancellation."""
+        for job in self._list_active():
+            if job.is_cancelled and job.client == client:
+                job.unfinished_tasks.update(tasks)
+
     def transition(self, key: Key, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
-        """Collect the tasks that cancelled jobs leave running. Those of a round end soon anyway."""
-        if start == "processing" and finish == "released" and not is_ours(key):
-            for job in self._jobs.values():
-                if job.is_cancelled and not job.is_cleaned_up:
-                    job.cancelled_tasks.add(key)
+        """Collect the tasks that cancelled jobs leave running."""
+        if start != "processing" or finish != "released":
+            return
+        is_part_of_round = is_ours(key)  # Such a task ends soon anyway.
+        for job in self._jobs.values():
+            if key in job.unfinished_tasks and not is_part_of_round:
+                job.cancelled_tasks.add(key)
 
     def add_client(self, scheduler: Scheduler, client: str) -> None:
         """Keep track of a replaced driver's tasks, if its client reconnects.
@@ -261,37 +273,41 @@ class JobBoard(SchedulerPlugin):
             if conflict := self._describe_conflict(new):
                 return conflict
             for other in self._jobs.values():
-                other.is_listed &= other.name != new.name
+                if other.name == new.name and not other.superseded_by:
+                    other.superseded_by = token
             self._jobs[token] = new
             new.set_status(QUEUED)
             self._spawn(self._supervise(new), new)
         # The client may release the input as soon as it has the reply.
         job = self._jobs[token]
-        await job.wait_until(lambda: job.input_holder in self._scheduler.clients or job.has_ended)
+        await job.wait_until(lambda: job.pseudo_client in self._scheduler.clients or job.has_ended)
         return ""
 
     def _describe_conflict(self, job: _Job) -> str:
         for other in self._list_active():
-            remedy = f"or wait for or cancel that job with dask_dml.attach({other.name!r})"
+            remedy = f"or wait for {other.name!r} or cancel it (dask_dml.attach, dask dml cancel)"
             if other.name == job.name:
                 return f"already has a job {job.name!r}: choose another name, {remedy}"
             if (url := job.settings.output_url) and url == other.settings.output_url:
                 return f"already has a job that writes to {url}: choose another output, {remedy}"
         return ""
 
-    async def dml_job_refusal(self, token: str, wait_s: float) -> Outcome | None:
-        """If a new job gets a driver at once, return any error of that in opening the output."""
+    async def dml_job_opening(self, token: str, wait_s: float) -> tuple[str, bool] | None:
+        """Return a new job's status, and whether it has opened its output.
+
+        If the job gets a driver at once, this waits up to ``wait_s`` seconds for its attempt.
+        """
         if (job := self._jobs.get(token)) is None:
             return None
         await job.wait_until(
             lambda: job.has_opened_output or job.has_ended or job.is_waiting, wait_s
         )
-        return job.outcome if job.status == FAILED and not job.has_opened_output else None
+        return job.status, job.has_opened_output
 
     def dml_job_list(self) -> list[JobSummary]:
         """Return the latest job of each name, oldest first."""
         jobs = self._jobs.values()
-        return [job.summarise() for job in jobs if job.is_listed and not job.is_forgotten]
+        return [job.summarise() for job in jobs if not (job.superseded_by or job.is_forgotten)]
 
     async def dml_job_poll(
         self, token: str, first: int | None, wait_s: float
@@ -321,20 +337,33 @@ class JobBoard(SchedulerPlugin):
         job = self._jobs.get(token)
         return None if job is None else "".join(f"{line}\n" for line in job.log)
 
-    async def dml_job_cancel(self, token: str, wait_s: float | None) -> JobSummary | None:
-        """Cancel a job unless it has ended, and wait up to ``wait_s`` until all of it stops."""
+    async def dml_job_cancel(self, token: str) -> JobSummary | None:
+        """Cancel a job unless it has ended, and wait until all of it has stopped."""
         if (job := self._jobs.get(token)) is None:
             return None
-        job.is_cancelled |= not job.has_ended
-        job.notify()
-        await job.wait_until(lambda: job.is_cleaned_up, wait_s)
+        self._cancel(job)
+        await job.wait_until(lambda: job.is_cleaned_up)
         return job.summarise()
 
+    async def dml_job_withdraw(self, token: str, wait_s: float) -> None:
+        """Undo a submission, and wait up to ``wait_s`` seconds for its driver to stop."""
+        if (job := self._jobs.get(token)) is None:
+            return
+        self._cancel(job)
+        for other in self._jobs.values():
+            if other.superseded_by == token:
+                other.superseded_by = job.superseded_by
+        self.dml_job_forget(token)
+        await job.wait_until(lambda: job.has_ended, wait_s)
+
     def dml_job_forget(self, token: str) -> None:
-        """Remove a job as soon as it has ended."""
-        if (job := self._jobs.get(token)) is not None:
-            job.is_forgotten = True
-            job.notify()
+        """Remove a job as soon as it has ended, and the earlier jobs whose name it has taken."""
+        tokens = {token}
+        for job in reversed(self._jobs.values()):
+            if job.settings.token == token or job.superseded_by in tokens:
+                tokens.add(job.settings.token)
+                job.is_forgotten = True
+                job.notify()
 
     # -- reports of drivers -----------------------------------------------------------------
 
@@ -363,7 +392,12 @@ class JobBoard(SchedulerPlugin):
         if report.is_stuck:
             job.stuck_workers.add(job.worker)
         if report.outcome is not None:
-            self._end(job, Outcome(CANCELLED) if job.is_cancelled else report.outcome)
+            # What the driver has written to an output stands, even if a cancellation was under way.
+            is_overruled = job.is_cancelled and not job.has_opened_output
+            job.has_reported_end = True
+            self._end(job, Outcome(CANCELLED) if is_overruled else report.outcome)
+        elif job.is_cancelled:
+            self._cancel(job)  # Its client may have been unknown so far.
         job.notify()
 
     # -- choosing workers -------------------------------------------------------------------
@@ -398,7 +432,9 @@ class JobBoard(SchedulerPlugin):
         Failing that, a job may join the one that has submitted it, which may be waiting for it.
         """
         workers = self._scheduler.workers
-        running = {other for other in self._list_active() if other.worker in workers}
+        # A cancelled job keeps its worker until it has stopped, since that may take a restart.
+        present = (other for other in self._jobs.values() if not other.is_cleaned_up)
+        running = {other for other in present if other.worker in workers}
         for rivals in (running, running.difference(self._iter_ancestors(job))):
             taken = {(workers[other.worker].host, workers[other.worker].pid) for other in rivals}
             for ws in self._rank_workers(job):
@@ -473,6 +509,8 @@ class JobBoard(SchedulerPlugin):
         """Run a job to its end, and keep it until it is forgotten or expires."""
         await asyncio.wait([self._spawn(self._run(job), job)])  # `_spawn` handles any error.
         job.is_cleaned_up = True
+        job.unfinished_tasks.clear()
+        job.settings = job.settings._replace(pickled_output=b"")  # It may hold credentials.
         job.notify()
         await job.wait_until(lambda: job.is_forgotten, job.settings.expiry_s)
         del self._jobs[job.settings.token]
@@ -490,6 +528,8 @@ class JobBoard(SchedulerPlugin):
             self._end(job, Outcome.of_error(error))
         if job.is_cancelled:
             await self._stop(job)
+        if job.attempt and job.settings.pickled_output and not job.has_reported_end:
+            await asyncio.to_thread(_record_end, job.settings, job.outcome)
 
     async def _hold_input(self, job: _Job) -> None:
         """Keep the job's input on the cluster."""
@@ -510,7 +550,7 @@ class JobBoard(SchedulerPlugin):
                     f"{len(unknown) - 1} more keys): persist it again"
                 )
             await asyncio.sleep(_POLL_S)
-        scheduler.client_desires_keys(keys, job.input_holder)
+        scheduler.client_desires_keys(keys, job.pseudo_client)
         job.notify()
 
     async def _start_plugins(self, job: _Job) -> None:
@@ -522,8 +562,8 @@ class JobBoard(SchedulerPlugin):
             # two fits, and the monitor must evict it then too.
             await scheduler.register_scheduler_plugin(FaultMonitor(), idempotent=True)
             scheduler.handlers["dml_watch"](
-                run=job.input_holder,
-                client=job.input_holder,
+                run=job.pseudo_client,
+                client=job.pseudo_client,
                 version=__version__,
                 demands=dumps((job.settings.policy, Restriction())),
             )
@@ -611,15 +651,22 @@ class JobBoard(SchedulerPlugin):
         job.outcome = outcome
         job.call = b""
         job.records = {}
-        job.settings = job.settings._replace(output=b"")  # It may hold credentials.
         level = logging.WARNING if outcome.error else logging.INFO
         job.set_status(outcome.status, outcome.error, level)
-        self._scheduler.remove_client(job.input_holder)
+        self._scheduler.remove_client(job.pseudo_client)
         pool = self._scheduler.rpc
         for worker in job.standbys & self._scheduler.workers.keys():
             self._spawn(run_on_worker(pool, worker, _START_S, drop_copy, job.settings.token), job)
 
     # -- stopping a cancelled job -----------------------------------------------------------
+
+    def _cancel(self, job: _Job) -> None:
+        if job.has_ended:
+            return
+        job.is_cancelled = True
+        if (client := self._scheduler.clients.get(job.client)) is not None:
+            job.unfinished_tasks.update(task.key for task in list_unfinished(client.wants_what))
+        job.notify()
 
     async def _stop(self, job: _Job) -> None:
         """Stop the job's driver, then its tasks, and last the workers on which neither helps."""
@@ -664,7 +711,8 @@ class JobBoard(SchedulerPlugin):
         if others := self._list_driven_by(worker):
             return f"it drives job {others[0].name!r}"
         # This moves its data to the other workers, if there are any.
-        await scheduler.retire_workers([worker], close_workers=False, remove=False)
+        retiring = scheduler.retire_workers([worker], close_workers=False, remove=False)
+        await asyncio.wait([self._spawn(retiring, job)], timeout=_STOP_S)
         if any(task.run_spec is None and task.who_has == {ws} for task in ws.has_what):
             return "it has the only copy of scattered data"
         logger.warning("Restarting %s, on which cancelled job %r does not stop", worker, job.name)
@@ -673,3 +721,11 @@ class JobBoard(SchedulerPlugin):
             scheduler.rpc, ws.nanny, "kill", _STOP_S, timeout=_KILL_S, reason="dml-job-cancelled"
         )
         return f"its nanny failed with {reply!r}" if isinstance(reply, Exception) else ""
+
+
+def _record_end(settings: JobSettings, outcome: Outcome | None) -> None:
+    """Write to a job's output how it has ended, since it had no driver to do so."""
+    try:
+        loads(settings.pickled_output).record_end(settings.token, outcome)
+    except (ImportError, OSError, StoreError) as error:
+        logger.warning("The scheduler cannot update %s: %s", settings.output_url, error)

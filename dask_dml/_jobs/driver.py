@@ -2,11 +2,12 @@
 
 The *driver* of a fit runs the solver and sends a query to the workers in every round. Here it lives
 in a worker's process, with a Dask client of its own. It is not a task, because Dask would give up
-on a task after a few lost workers, and rerun it if its result was lost. It has three threads:
+on a task after a few lost workers, and rerun it if its result was lost. Its threads are these:
 
 - One makes the call. It does nothing else, since it may be interrupted at any point.
 - One prepares the call, stops it if necessary, and cleans up after it.
 - One reports to the `JobBoard`, and learns from the replies whether the job should go on.
+- If the job has an output, two more write to it; see `OutputWriter`.
 
 If the worker is lost, the next driver makes the call again, and each fit resumes from its record in
 `Replicas` as it would from a checkpoint.
@@ -123,11 +124,14 @@ class Driver:
 
     def record_progress(self, event: Event | None = None) -> None:
         """Note a step of the job. Raises KeyboardInterrupt if the job should stop."""
-        if self._should_stop:
-            raise KeyboardInterrupt
+        self._check_stopped()
         self._has_progressed = True
         if event is not None:
             self._outbox.log_event(event)
+
+    def _check_stopped(self) -> None:
+        if self._should_stop:
+            raise KeyboardInterrupt
 
     def forward(self, receiver: int | str, event: Event) -> None:
         """Send an event to the client."""
@@ -139,7 +143,7 @@ class Driver:
             event = replace(event, summary=replace(summary, total=None, placement=None))
         self._outbox.send(EventMessage(receiver, event))
 
-    def _resume_from_cluster(self, client: Client) -> Outcome:
+    def _call_with_replicas(self, client: Client) -> Outcome:
         assignment = self._assignment
         on_standby = self._standby_copy.fetch(assignment.holder) if assignment.holder else {}
         self.replicas.start_from(on_standby or assignment.records)
@@ -148,7 +152,7 @@ class Driver:
         received = self._make_call(self._unpickle_call(client), client)
         return Outcome(FINISHED, received.pickle_result())
 
-    def _resume_from_output(self, writer: OutputWriter, client: Client) -> Outcome:
+    def _call_with_output(self, writer: OutputWriter, client: Client) -> Outcome:
         received = self._unpickle_call(client)
         writer.open(received.call.hash_data)
         self._has_opened_output = True
@@ -156,25 +160,26 @@ class Driver:
             received.result = Result(model)
             return Outcome(FINISHED, received.pickle_result())
         writer.record_data(received.call.hash_data)
-        received.keep_random_state(self.replicas)
         received = self._make_call(received, client)
-        self.record_progress()
+        self._check_stopped()
         error = writer.save_model(received.result.shared)
         return Outcome(FINISHED, received.pickle_result(), error)
 
     def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
         """Run a call, and return it or the fresh copy that had to be run in its place."""
+        if self._writer is not None:
+            received.keep_random_state(self.replicas)
         try:
             received.run()
         except StaleReplica as error:
             logger.warning("the job starts afresh: %s", error)
-            self.replicas.start_from({})
+            self.replicas.drop_states()
         else:
             return received
         return self._make_call(self._unpickle_call(client), client)
 
     def _unpickle_call(self, client: Client) -> ReceivedCall:
-        self.record_progress()
+        self._check_stopped()
         try:
             call = ReceivedCall(self._assignment.call, client, partial(EventForwarder, self))
         except (ImportError, AttributeError) as error:
@@ -190,11 +195,11 @@ class Driver:
     def _work(self) -> None:
         try:
             self._check_folders()
-            if pickled := self._assignment.settings.output:
+            if pickled := self._assignment.settings.pickled_output:
                 output = pickle.loads(pickled)  # noqa: S301 - from the job's client
                 self._outcome = self._supervise_with_output(output)
             else:
-                self._outcome = self._supervise(self._resume_from_cluster)
+                self._outcome = self._supervise(self._call_with_replicas)
         except Exception as error:  # noqa: BLE001 - the client raises it
             self._outcome = Outcome.of_error(error)
 
@@ -211,7 +216,7 @@ class Driver:
         self._writer = writer
         outcome = None
         try:
-            outcome = self._supervise(partial(self._resume_from_output, writer))
+            outcome = self._supervise(partial(self._call_with_output, writer))
         finally:
             moves_on = self._is_dismissed or self._is_worker_closing
             writer.close(None if moves_on and not self._is_cancelled else outcome)

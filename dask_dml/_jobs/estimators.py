@@ -7,6 +7,9 @@ import json
 import math
 import re
 from collections.abc import Iterator, Mapping
+from functools import partial
+from numbers import Number
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -101,4 +104,15 @@ def _get_identity(value: Any) -> Mapping[str, object]:
     has_own_text = repr(value) != object.__repr__(value)
     text = repr(value if has_own_text else getattr(value, "__dict__", None))
     without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
-    return {"text": without_addresses, "digest": SavedFunction.of("", value).digest}
+    digests = [SavedFunction.of("", each).digest for each in (value, *_list_constants(value))]
+    return {"text": without_addresses, "digests": digests}
+
+
+def _list_constants(function: object) -> list[object]:
+    """Return the global numbers, arrays and functions that a function reads."""
+    while isinstance(function, partial):
+        function = function.func
+    if not isinstance(function, FunctionType):
+        return []
+    values = map(function.__globals__.get, function.__code__.co_names)
+    return [each for each in values if isinstance(each, Number | np.ndarray | FunctionType)]

@@ -29,7 +29,7 @@ from dask_dml._compat.distributed import (
     reconnecting_for,
 )
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._data.zarr.job_folder import has_model, read_stored_job
+from dask_dml._data.zarr.job_folder import read_stored_job
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
     CANCELLED,
@@ -71,6 +71,9 @@ class UnknownJobError(ClusterError):
     """The cluster does not have a job, or no longer."""
 
 
+_GONE_ERRORS = (DisconnectedError, UnknownJobError)
+
+
 def unknown_job_error(client: Client, name: str, known: Sequence[str] = ()) -> ClusterError:
     """Return the error for a name that is not among the ``known`` jobs of a cluster."""
     others = f" It has {', '.join(map(repr, known[-10:]))}." if known else ""
@@ -89,7 +92,7 @@ class Job:
     name : str
         The name by which `attach` finds the job.
     output : str or None
-        The path or URL to which the job writes, without secrets. Once the model is there, `status`,
+        The path or URL to which the job writes, without secrets. Once the job has ended, `status`,
         `result` and `logs` work even if the cluster is gone.
 
     Examples
@@ -116,6 +119,7 @@ class Job:
         self.name = name
         self.output = output.url if isinstance(output, StoreLocation) else output
         self._store = output
+        self._has_opened_output = False
         self._client = client
         self._token = token
         self._call = call  # only the submitting client has it
@@ -133,8 +137,10 @@ class Job:
         A job is queued whenever it waits for a worker to drive it, also after it has lost one.
         """
         if self._status not in ENDED:
-            with self._falling_back_on_output():
+            try:
                 self._poll(first=None, wait_s=0.0)
+            except _GONE_ERRORS as error:
+                self._adopt_stored_end(error)
         return self._status
 
     def result(self, timeout: float | None = None) -> Any:
@@ -144,6 +150,9 @@ class Job:
         estimator's callbacks are called. Ctrl-C stops the waiting, but not the job. Any client can
         collect the result or the error again, until the job expires or `forget` is called. Only
         the submitting client gets lazy attributes, such as the `labels_` of Dask data.
+
+        If the result is only in the job's `output`, this returns what `load_model` does. That lacks
+        `history_`, and for a search it is the ``best_estimator_``.
 
         Parameters
         ----------
@@ -161,8 +170,10 @@ class Job:
         Exception
             Any error of the fit.
         """
-        with self._falling_back_on_output():
+        try:
             return self._collect(math.inf if timeout is None else timeout).shared
+        except _GONE_ERRORS as error:
+            self._adopt_stored_end(error)
         return load_model(self._store)
 
     def logs(self) -> str:
@@ -171,8 +182,11 @@ class Job:
         The log has the changes of status, the stages and faults of the fit, a round every ten
         seconds, warnings, what the job has printed, and the traceback of its error.
         """
-        with self._falling_back_on_output():
+        try:
             return str(self._ask_about_job("dml_job_log"))
+        except _GONE_ERRORS:
+            if self._read_stored_status() is None:
+                raise
         return read_log(resolve_location(self._store))
 
     def cancel(self) -> None:
@@ -183,7 +197,7 @@ class Job:
         """
         if self._status in ENDED:
             return
-        summary = self._ask_about_job("dml_job_cancel", wait_s=None)
+        summary = self._ask_about_job("dml_job_cancel")
         self._status = summary["status"]
         if self._status == CANCELLED and summary["error"]:
             text = f"job {self.name!r} was cancelled, but {summary['error']}"
@@ -192,7 +206,7 @@ class Job:
     def forget(self) -> None:
         """Remove a job that has ended from the cluster, with its result and its log.
 
-        What it has written to its `output` stays.
+        Earlier jobs of the same name go with it. What it has written to its `output` stays.
 
         Raises
         ------
@@ -215,31 +229,30 @@ class Job:
 
     def _raise_refusal(self) -> None:
         """Raise the error of a new job whose driver cannot use the output, if it comes soon."""
-        with self._cancelled_on_error():
-            if (refusal := self._ask("dml_job_refusal", wait_s=_REFUSAL_S)) is not None:
-                raise Outcome(*refusal).rebuild_error()
+        with self._withdrawn_on_error():
+            reply = self._ask_about_job("dml_job_opening", wait_s=_REFUSAL_S)
+            self._status, self._has_opened_output = reply
+            if self._status == FAILED and not self._has_opened_output:
+                self._collect(timeout_s=0.0)
 
-    def _has_stored_model(self) -> bool:
-        """Whether this job has written its model, as opposed to one that was there before it."""
+    def _read_stored_status(self) -> str | None:
+        """Return the status in the output, or None if it is unknown or may be another job's."""
         if self._store is None:
-            return False
+            return None
         try:
-            location = resolve_location(self._store)
-            stored = read_stored_job(location)
-            is_own = stored is not None and stored.token == self._token
-            return (is_own or self._status == FINISHED) and has_model(location)
+            stored = read_stored_job(resolve_location(self._store))
         except (OSError, StoreError):
-            return False
+            return None
+        is_accepted = self._has_opened_output or self._status == FINISHED
+        if stored is not None and (is_accepted or stored.token == self._token):
+            return stored.status
+        return None
 
-    @contextmanager
-    def _falling_back_on_output(self) -> Iterator[None]:
-        """Suppress the error that the job or its cluster is gone, if the output has the model."""
-        try:
-            yield
-        except (DisconnectedError, UnknownJobError):
-            if not self._has_stored_model():
-                raise
-            self._status = FINISHED
+    def _adopt_stored_end(self, error: Exception) -> None:
+        """Take the status from the output if the job has ended there, or else raise ``error``."""
+        if (status := self._read_stored_status()) not in ENDED:
+            raise error
+        self._status = str(status)
 
     def _keep_workers(self) -> None:
         """If the client owns the cluster, have it replace lost workers until the job has ended."""
@@ -262,8 +275,8 @@ class Job:
         Context().run(in_loop, client, keep())  # The caller's context may hold its data.
 
     @contextmanager
-    def _cancelled_on_error(self) -> Iterator[None]:
-        """Let Ctrl-C, SIGTERM or an error end the job, as they would end a fit in the client."""
+    def _withdrawn_on_error(self) -> Iterator[None]:
+        """Cancel and forget the job on Ctrl-C, SIGTERM or an error, which would end a local fit."""
         with _deferring_termination():
             try:
                 yield
@@ -272,9 +285,7 @@ class Job:
             except BaseException as error:
                 self._patience_s = 0.0
                 try:
-                    self._ask("dml_job_cancel", wait_s=0.0)
-                    self._ask("dml_job_forget")
-                    self._ask("dml_job_poll", first=None, wait_s=_INTERRUPT_S)
+                    self._ask("dml_job_withdraw", wait_s=_INTERRUPT_S)
                 except DisconnectedError as failure:
                     error.add_note(str(failure))
                 raise
@@ -347,7 +358,7 @@ class Job:
         deadline_s = None
         cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
-            if is_reconnecting(client) and self._has_stored_model():
+            if is_reconnecting(client) and self._read_stored_status() in ENDED:
                 break
             call = call_scheduler(client, request, token=self._token, **message)
             future = in_loop(client, call)

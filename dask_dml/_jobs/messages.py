@@ -55,7 +55,7 @@ class JobSettings(NamedTuple):
     expiry_s: float  # how long it is kept after it has ended
     max_state_bytes: int  # the limit on the scheduler's copy of its state
     output_url: str  # without secrets; empty if it has no output
-    output: bytes  # the pickled `Output`, which only drivers read
+    pickled_output: bytes  # its `Output`, which may hold credentials
 
 
 class JobSummary(TypedDict):

@@ -3,8 +3,8 @@
 One driver at a time writes there. Object stores have no locks, so the status file serves as a
 lease. Its driver rewrites it every few seconds, and another submission takes over only once that
 has stopped. A driver reads the file before each write, and gives up if it has been superseded. Two
-drivers can thus overlap for one write at most. That is harmless, since they fit the same estimator
-to the same data, and every write is atomic.
+drivers can thus overlap for one write at most. Every write is atomic, and records are named after
+the fit that they belong to, so that neither driver can resume from a wrong one.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+import pandas as pd
 from sklearn.base import BaseEstimator
 from zarr.buffer.cpu import Buffer
 
@@ -31,6 +32,7 @@ from dask_dml._data.zarr.atomic_write import describe_this_process, is_running
 from dask_dml._data.zarr.job_folder import (
     LOG_FILE,
     MODEL_FOLDER,
+    SCORES_FILE,
     STATE_FOLDER,
     STATUS_FILE,
     StoredJob,
@@ -66,6 +68,7 @@ from dask_dml._jobs.messages import (
     summarise_error,
 )
 from dask_dml._jobs.outbox import Outbox
+from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.config import resolve_path
@@ -82,7 +85,7 @@ _LEASE_S = 15.0
 _CLOCK_SKEW_S = 300.0
 _POLL_S = 0.25
 # What a driver leaves if it is killed in the middle of a write.
-_LEFTOVER = re.compile(r"(job|log|\.model)\.[0-9a-f]{32}\.partial")
+_LEFTOVER = re.compile(r"(job|log|cv_results|\.model)\.[0-9a-f]{32}\.partial")
 # The names of environment variables whose values are kept out of the log.
 _SECRET_VARIABLE = re.compile(r"(SECRET|PASSWORD|TOKEN|_KEY|_KEY_ID|CONNECTION_STRING)$")
 _MIN_SECRET_LENGTH = 8
@@ -126,7 +129,7 @@ class Output:
         return output
 
     def inspect(self) -> StoredJob | None:
-        """Return the job's status, or None if the location is empty. Refuses any other content."""
+        """Return the job's status, or None if it can start anew. Refuses any other content."""
         url = self.location.url
         if is_file(self.location):
             raise self.refusal("is a file")
@@ -138,6 +141,8 @@ class Output:
                 if not (_LEFTOVER.fullmatch(name) or SYSTEM_FILE.fullmatch(name)):
                     raise self.refusal(f"holds other data ({name})")
             return None
+        if stored.status == FAILED and not self._has_work():
+            return None  # A mistake in the call should not use up its output.
         if stored.version != __version__:
             raise StoreVersionError(
                 f"output {url} holds job {stored.name!r} of dask_dml {stored.version}, and this is "
@@ -149,10 +154,15 @@ class Output:
                 raise self.refusal(f"holds another job, {stored.name!r} ({difference})")
         return stored
 
+    def _has_work(self) -> bool:
+        keys = list_names(self.location.at(STATE_FOLDER))
+        return has_model(self.location) or any(RANDOM_STATE_KEY not in key for key in keys)
+
     def refusal(self, obstacle: str) -> StoreExistsError:
         """Return the error for a location that belongs to someone else."""
         return StoreExistsError(
-            f"output {self.location.url} {obstacle}, so it is left alone: choose another output"
+            f"output {self.location.url} {obstacle}, so it is left alone: choose another output, "
+            "or delete this one if nobody needs it"
         )
 
     def redact(self, text: str) -> str:
@@ -163,11 +173,32 @@ class Output:
             text = text.replace(secret, "...")
         return text
 
+    def write_status(self, job: StoredJob) -> None:
+        """Write the status file, with the current time."""
+        job = replace(job, updated_s=time.time(), error=self.redact(job.error))
+        _write_file(self.location, STATUS_FILE, json.dumps(asdict(job), indent=2))
+
+    def record_end(self, token: str, outcome: Outcome) -> None:
+        """Write how a submission has ended, unless the output is no longer its own."""
+        stored = read_stored_job(self.location)
+        if stored is None or stored.token != token or stored.status == FINISHED:
+            return
+        # For those who only read the storage, a job whose model is missing there has failed.
+        is_unsaved = outcome.status == FINISHED and bool(outcome.error)
+        status = FAILED if is_unsaved else outcome.status
+        self.write_status(replace(stored, status=status, error=outcome.error))
+        (line,) = as_log_lines(f"{status}: {outcome.error}" if outcome.error else status)
+        _write_file(self.location, LOG_FILE, f"{read_log(self.location)}{self.redact(line)}\n")
+
     def create_writer(
         self, assignment: Assignment, replicas: Replicas, outbox: Outbox
     ) -> OutputWriter:
         """Return the object through which a driver uses this output."""
         return OutputWriter(self, assignment, replicas, outbox)
+
+
+def _write_file(location: StoreLocation, name: str, text: str) -> None:
+    sync(location.store.set(name, Buffer.from_bytes(text.encode(errors="replace"))))
 
 
 def read_log(location: StoreLocation) -> str:
@@ -227,10 +258,15 @@ class OutputWriter:
                 self._job = stored
                 return
             self._job = replace(self._job, data_hash=stored.data_hash)
-        with self._explaining_errors():
-            self._write_status()
+        if stored is not None and stored.token == self._job.token:
+            self._attempt("status", self._write_status)  # A disk that has filled up ends no job.
+        else:
+            with self._explaining_errors():
+                self._write_status()
         self._has_lease = True
-        started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running")
+        restart = self._replicas.restart
+        cause = "" if restart is None else f" again, since {restart.worker} has left"
+        started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running{cause}")
         self._earlier_log = [*read_log(self._location).splitlines(), *started]
         self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
         if stored is not None:
@@ -300,7 +336,7 @@ class OutputWriter:
         """Write something that the fit can do without, and warn once if that keeps failing."""
         try:
             write()
-        except (OSError, StoreError) as error:
+        except Exception as error:  # noqa: BLE001 - no error may cost the fit or its model
             if what not in self._failing and self.lost_lease is None:
                 url = self._location.url
                 logger.warning(
@@ -311,11 +347,13 @@ class OutputWriter:
             self._failing.discard(what)
 
     def _check_lease(self) -> None:
-        stored = read_stored_job(self._location) or self._job
-        if stored.token != self._job.token or stored.attempt > self._job.attempt:
+        # If someone has emptied the folder, it is used again, unless it holds other data by now.
+        stored = read_stored_job(self._location) or self._output.inspect() or self._job
+        is_superseded = stored.token != self._job.token or stored.attempt > self._job.attempt
+        if is_superseded or stored.status != RUNNING:
             self.lost_lease = StoreExistsError(
                 f"job {stored.name!r} of {stored.owner} has taken over output "
-                f"{self._location.url}, so this one stops: wait for that one, or choose another "
+                f"{self._location.url}, and is {stored.status}: use its result, or choose another "
                 "output"
             )
         if self.lost_lease is not None:
@@ -328,18 +366,14 @@ class OutputWriter:
             self._write_log()
 
     def _write_status(self) -> None:
-        job = replace(self._job, updated_s=time.time(), error=self._output.redact(self._job.error))
-        self._write_file(STATUS_FILE, json.dumps(asdict(job), indent=2))
+        self._output.write_status(self._job)
 
-    def _write_log(self, *last_lines: str) -> None:
-        lines = [*self._earlier_log, *self._outbox.lines.copy(), *last_lines]
+    def _write_log(self) -> None:
+        lines = [*self._earlier_log, *self._outbox.lines.copy()]
         text = "".join(f"{line}\n" for line in lines[-MAX_LOG_LINES:])
         if text != self._written_log:
-            self._write_file(LOG_FILE, self._output.redact(text))
+            _write_file(self._location, LOG_FILE, self._output.redact(text))
             self._written_log = text
-
-    def _write_file(self, name: str, text: str) -> None:
-        sync(self._location.store.set(name, Buffer.from_bytes(text.encode(errors="replace"))))
 
     def _write_state(self) -> None:
         changes = compute_changes(self._written_records, self._replicas.snapshot())
@@ -358,20 +392,23 @@ class OutputWriter:
         """Return the model of ``estimator`` if an earlier driver has written it."""
         if not has_model(self._location):
             return None
-        self._outbox.log(f"nothing is left to do: {self._location.url} has the model")
+        logger.warning("nothing is fitted, since %s has this job's model", self._location.url)
         return load_model(self._location, **collect_functions(estimator))
 
     def save_model(self, fitted: BaseEstimator) -> str:
         """Write the model and return "", or return the reason why it could not be written."""
         try:
             self._check_lease()
+            if hasattr(fitted, "best_estimator_"):
+                scores = pd.DataFrame(fitted.cv_results_).to_csv(index=False)
+                _write_file(self._location, SCORES_FILE, self._output.redact(scores))
             # What this may overwrite is the half-written model of a driver that was killed.
             save(get_saved_part(fitted), self._location.at(MODEL_FOLDER), overwrite=True)
         except Exception as error:  # noqa: BLE001 - no error may cost the fitted model
             return (
                 f"the model could not be written to {self._location.url} "
                 f"({summarise_error(error)}), and is only on the cluster: collect it and save it "
-                "elsewhere, or submit the job again once there is room"
+                "elsewhere, or remove the cause and submit the job again"
             )
         return ""
 
@@ -387,12 +424,9 @@ class OutputWriter:
 
     def _write_end(self, outcome: Outcome) -> None:
         self._check_lease()
-        # For those who only read the storage, a job whose model is missing there has failed.
-        status = FAILED if outcome.error else outcome.status
-        self._job = replace(self._job, status=status, error=outcome.error)
-        if status == FINISHED:
+        if outcome.status == FINISHED and not outcome.error:
             leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))
             for name in (STATE_FOLDER, *leftovers):
                 remove(self._location.at(name))
-        self._write_status()
-        self._write_log(*as_log_lines(f"{status}: {outcome.error}" if outcome.error else status))
+        self._attempt("status", self._send_heartbeat)
+        self._output.record_end(self._job.token, outcome)

@@ -32,7 +32,7 @@ from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.records import RecordStore
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
-_RANDOM_STATE_KEY = "random-state"
+RANDOM_STATE_KEY = "random-state"
 # The attributes in which this package keeps what it knows about a dask frame.
 _FRAME_NOTES = ("_lengths", "_transformed")
 
@@ -191,8 +191,8 @@ class ReceivedCall:
 
     def keep_random_state(self, records: RecordStore) -> None:
         """Use the global random state of the job's first submission, so as to continue its fit."""
-        if (record := records.get(_RANDOM_STATE_KEY)) is None:
-            records.put(_RANDOM_STATE_KEY, to_bytes(self._global_state))
+        if (record := records.get(RANDOM_STATE_KEY)) is None:
+            records.put(RANDOM_STATE_KEY, to_bytes(self._global_state))
         else:
             self._global_state = from_bytes(record)
 

@@ -147,7 +147,7 @@ def _run_as_job(client: Client, call: Call, max_queue_s: float) -> tuple[Any, An
     with claim_cluster(client) as claim:
         WorkerRegistry(client, call.policy.wait_for_workers_s)  # waits for them, and checks them
         job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
-        with job._cancelled_on_error():
+        with job._withdrawn_on_error():
             result = job._collect(math.inf)
         with suppress(DisconnectedError):
             job._ask("dml_job_forget")

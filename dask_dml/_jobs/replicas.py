@@ -55,6 +55,13 @@ class Replicas:
             self._inherited = set(records)
             self._n_uses.clear()
 
+    def drop_states(self) -> None:
+        """Forget the states of all fits, so that the call can be made afresh."""
+        records = self.snapshot()
+        for key in _list_states(records):
+            del records[key]
+        self.start_from(records)
+
     def make_state_key(self, token: str) -> str:
         """Return a key for the next fit with this ``token``, which is the same in every attempt."""
         with self._lock:

@@ -74,7 +74,7 @@ def start_job(
         expiry_s=read_expiry_s(),
         max_state_bytes=read_setting("dml.job-state-bytes", "100 MB", parse_bytes),
         output_url="" if output is None else output.location.url,
-        output=b"" if output is None else dumps(output),
+        pickled_output=b"" if output is None else dumps(output),
     )
     job = Job(
         client,
@@ -86,7 +86,7 @@ def start_job(
     )
     message = {"version": __version__, "call": pickled.content, "settings": dumps(settings)}
     conflict = None
-    with job._cancelled_on_error():
+    with job._withdrawn_on_error():
         try:
             import_on_scheduler(client, JobBoard.__module__)
             # The board may remove itself between two requests, if its last job has just gone.

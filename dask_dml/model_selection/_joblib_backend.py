@@ -25,6 +25,7 @@ from contextlib import ExitStack
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from inspect import signature
 from typing import Any, NamedTuple
 
 import dask
@@ -144,8 +145,8 @@ class _Fit:
         seeds = {}
         for name, value in parameters.items():
             step, _, parameter = name.rpartition("__")
-            is_sklearns = type(parameters.get(step, estimator)).__module__.startswith("sklearn.")
-            if parameter == "random_state" and value is None and is_sklearns:
+            is_unseeded = parameter == "random_state" and value is None
+            if is_unseeded and _uses_global_generator(type(parameters.get(step, estimator))):
                 seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
         return replace(self, options=self.options | {"parameters": self.parameters | seeds})
 
@@ -458,6 +459,12 @@ class SharedPasses(ParallelBackendBase):
 
 
 register_parallel_backend("dask_dml", SharedPasses)
+
+
+def _uses_global_generator(cls: type) -> bool:
+    """Whether a class's ``random_state`` is scikit-learn's. For LightGBM, None is a fixed seed."""
+    bases = (base for base in cls.__mro__ if base.__module__.startswith("sklearn."))
+    return any("random_state" in signature(base).parameters for base in bases)
 
 
 def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:

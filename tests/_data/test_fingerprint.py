@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 
 import dask.array as da
+import dask.bag as db
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
@@ -32,12 +33,13 @@ INPUTS = {
     "frame": lambda n: dd.from_pandas(make_table(n), npartitions=2),
     "sparse": lambda n: sparse.csc_array(np.eye(3, k=n)),
     "documents": lambda n: ["a cat", f"{n} dogs"],
+    "bag": lambda n: db.from_sequence(["a cat", f"{n} dogs"]),
     "one name": lambda n: da.from_array(np.full((2, 2), n), name="rows"),
 }
 
 
 @pytest.mark.parametrize("make", INPUTS.values(), ids=INPUTS)
 def test_equal_data_and_no_other_has_an_equal_hash(make):
-    assert hash_data(make(1)) == hash_data(pickle.loads(pickle.dumps(make(1))))
+    assert hash_data(make(1)) == hash_data(pickle.loads(pickle.dumps(make(1))))  # noqa: S301
     assert hash_data(make(1)) != hash_data(make(2))
     assert hash_data([[0]], [(make(1), 0)]) != hash_data([[0]], [(make(2), 0)])

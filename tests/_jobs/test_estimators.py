@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import FunctionType
+
 import numpy as np
 import pytest
 from scipy import stats
@@ -26,6 +28,7 @@ SAVABLE = {
     "step": lambda n: make_pipeline(TableVectorizer(), "passthrough", Ridge(alpha=n)),
     "array": lambda n: KMeans(2, init=np.full((2, 2), n)),
     "function": lambda n: Minimizer(lambda theta, X, y: n * theta, np.zeros(2)),
+    "global": lambda n: Minimizer(FunctionType((lambda: np).__code__, {"np": n}), np.zeros(2)),
     "selector": lambda n: make_column_transformer(
         (preprocessing.StandardScaler(), make_column_selector(f"x{n}"))
     ),
@@ -33,7 +36,9 @@ SAVABLE = {
         (StandardScaler(), make_column_selector(dtype_include=[[int, float][n - 1]]))
     ),
     "grid": lambda n: GridSearchCV(Ridge(), {"alpha": np.arange(n + 1)}),
-    "folds": lambda n: GridSearchCV(Ridge(), {}, cv=KFold(shuffle=True, random_state=np.random.RandomState(n))),
+    "folds": lambda n: GridSearchCV(
+        Ridge(), {}, cv=KFold(shuffle=True, random_state=np.random.RandomState(n))
+    ),
     "scorer": lambda n: GridSearchCV(
         Ridge(), {}, scoring=make_scorer(mean_pinball_loss, alpha=n / 10)
     ),

@@ -118,7 +118,7 @@ def test_a_job_is_submitted_without_workers_and_is_never_idle():
     timeouts = {"idle-timeout": "2s", "no-workers-timeout": "1s"}
     settings = {f"distributed.scheduler.{name}": value for name, value in timeouts.items()}
     with dask.config.set(settings), start_threaded_cluster(0) as client:
-        with pytest.warns(UserWarning, match=r"idle timeout of 2\.00 s.* pass output="):
+        with pytest.warns(UserWarning, match=r"idle timeout of 2 s.* pass output="):
             job = submit_function(lambda: threading.Event().wait(5.0))
         assert job.status == "queued"
         assert dml.jobs()["started"].isna().all()

@@ -64,10 +64,9 @@ def test_results_and_errors_are_kept_until_they_are_forgotten(client):
     assert [dml.attach("nightly").result().value_ for _ in range(2)] == [7, 7]
     job.cancel()
     assert job.result().value_ == 7
+    assert "price" in failing.logs()
     job.forget()
     assert dml.jobs().empty
-    assert "price" in failing.logs()
-    failing.forget()
 
 
 def test_jobs_wait_their_turn_and_keep_their_generator_and_output(client, tmp_path):
@@ -152,7 +151,9 @@ def test_cancelling_interrupts_another_librarys_code(client, tmp_path, where):
         dml.attach(job.name).result()
 
 
-def test_cancelling_restarts_a_worker_that_stays_in_compiled_code_and_keeps_its_data(client):
+def test_cancelling_restarts_a_worker_that_stays_in_compiled_code_and_keeps_its_data(
+    client, tmp_path
+):
     pids = client.run(os.getpid)
     job = submit_function(
         lambda: print("hashing") or hashlib.pbkdf2_hmac("sha512", b"", b"", 2**30)
@@ -160,7 +161,12 @@ def test_cancelling_restarts_a_worker_that_stays_in_compiled_code_and_keeps_its_
     wait_for_line(job, "hashing")
     worker = get_driver(client)
     scattered = client.scatter("someone else's", workers=[worker])
+    others = [submit_function(make_waiter(tmp_path / "go")) for _ in pids]  # One is queued.
     job.cancel()
+    (tmp_path / "go").touch()
+    for other in others:
+        other.result(DEADLINE_S)
+        assert other.logs().count("running") == 1
     with pytest.raises(ProcessLookupError):
         os.kill(pids[worker], 0)
     assert scattered.result() == "someone else's"

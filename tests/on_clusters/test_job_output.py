@@ -106,6 +106,7 @@ def test_a_finished_job_is_not_repeated_and_not_mistaken_for_another(output, tmp
     with pytest.raises(StoreExistsError, match="on other data"):
         submit()
     assert read_files(output) == files
+    assert dml.attach("a").status == "finished"
 
 
 @pytest.mark.usefixtures("threaded")
@@ -189,6 +190,7 @@ def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, 
     continued = dml.submit(search, X, Y, output=output).result()
     assert [*continued.cv_results_["mean_fit_time"]] == [*kept.cv_results_["mean_fit_time"]]
     np.testing.assert_array_equal(dml.load_model(output).coef_, kept.best_estimator_.coef_)
+    assert len(pd.read_csv(output / "cv_results.csv")) == 2
 
 
 @pytest.mark.usefixtures("threaded")
@@ -198,4 +200,17 @@ def test_a_failure_is_in_the_output(output):
         job.result()
     assert read_status(output)["status"] == "failed"
     assert "NaN" in read_status(output)["error"]
+    dml.submit(Ridge(), X, Y, output=output).result()  # There was no work to protect.
     assert "Traceback" in (output / "log.txt").read_text()
+
+
+def test_a_failure_without_a_driver_is_in_the_output_too(output):
+    with start_threaded_cluster(1) as client:
+        with dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=0.5)):
+            job = submit_endless(output)
+        client.cluster.scale(0)
+        wait_until(lambda: "NoWorkersError" in job_output.read_log(job._store), "it has failed")
+    assert job.status == "failed"
+    assert "NoWorkersError" in job.logs()
+    with pytest.raises(StoreFormatError, match="NoWorkersError"):
+        job.result()

@@ -13,6 +13,7 @@ from dask_dml.errors import StoreFormatError
 
 STATUS_FILE = "job.json"
 LOG_FILE = "log.txt"
+SCORES_FILE = "cv_results.csv"
 STATE_FOLDER = "state"
 MODEL_FOLDER = "model"
 

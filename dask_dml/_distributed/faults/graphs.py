@@ -99,7 +99,7 @@ class GraphKeeper:
             if task.worker_restrictions == {worker.address}
             and _SHUFFLE_ANNOTATION in (task.annotations or ())
         }
-        return bool(bound and bound & _list_unfinished(self._list_wanted(clients)))
+        return bool(bound and bound & list_unfinished(self._list_wanted(clients)))
 
     def detect_stall(self, client: str) -> Shortage | None:
         """Explain it if all that is left of a client's work is tasks that no worker may run."""
@@ -118,7 +118,7 @@ class GraphKeeper:
         blocked = {task for task in parked if not self._list_candidates(task)}
         if not blocked:
             return None
-        needed = _list_unfinished(self._list_wanted([client]))
+        needed = list_unfinished(self._list_wanted([client]))
         is_moving = any(task.state in ("processing", "queued") for task in needed - blocked)
         if is_moving or not needed & blocked:
             return None
@@ -150,7 +150,7 @@ class GraphKeeper:
             return []
         wanted = self._list_wanted(clients)
         attempts = [task for task in wanted if attempt_of(task.key) is not None]
-        plain = _list_unfinished(wanted) - _list_unfinished(attempts)
+        plain = list_unfinished(wanted) - list_unfinished(attempts)
         tasks = []
         for key in keys:
             task = self._scheduler.tasks.get(key)
@@ -260,7 +260,7 @@ def _explain_poison(what: str, victims: list[str], out_of_memory: Mapping[str, i
     )
 
 
-def _list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
+def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
     """Return all that has yet to run for ``tasks``, including these themselves."""
     unfinished: set[TaskState] = set()
     pending = list(tasks)
