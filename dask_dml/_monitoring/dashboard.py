@@ -1,4 +1,4 @@
-"""The scheduler side of the dashboard page: it stores recent fits and serves them over HTTP."""
+"""The scheduler side of the dashboard page: it serves recent fits and the jobs over HTTP."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
+from dask_dml._monitoring.job_list import JobList
 from dask_dml._supervision.fault_events import STEPS_TOPIC, TOPIC
 from dask_dml._utils.version import __version__
 
@@ -188,6 +189,7 @@ class DashboardPlugin(SchedulerPlugin):
         """Add the page to the scheduler's HTTP server, if it has one."""
         self._scheduler = scheduler
         self._board = Board()
+        self._jobs = JobList(scheduler)
         self._responses: dict[str, bytes] = {}  # cached JSON, keyed by the selected fit
         self._cached_s = 0.0
         self._opened = ExitStack()
@@ -218,8 +220,9 @@ class DashboardPlugin(SchedulerPlugin):
         with suppress(ImportError, ValueError):
             from prometheus_client import REGISTRY
 
-            REGISTRY.register(self._board)
-            self._opened.callback(REGISTRY.unregister, self._board)
+            for collector in (self._board, self._jobs):
+                REGISTRY.register(collector)
+                self._opened.callback(REGISTRY.unregister, collector)
 
     async def close(self) -> None:
         """Unregister the metrics, since the Prometheus registry outlives the scheduler."""
@@ -243,13 +246,18 @@ class DashboardPlugin(SchedulerPlugin):
         self._board.forget(client)
 
     def snapshot(self, chosen: str) -> bytes:
-        """Return the JSON that the page needs to render the selected fit."""
+        """Return the JSON that the page needs to render the jobs and the selected fit."""
         now_s = time.time()
         if now_s > self._cached_s + _CACHE_S:
             self._responses, self._cached_s = {}, now_s
         if chosen not in self._responses:
             fits = self._board.fits(self._scheduler.workers.keys(), chosen)
-            content = {"version": __version__, "now_s": now_s, "fits": fits}
+            content = {
+                "version": __version__,
+                "now_s": now_s,
+                "fits": fits,
+                "jobs": self._jobs.read(),
+            }
             self._responses[chosen] = json.dumps(content).encode()
         return self._responses[chosen]
 

@@ -15,10 +15,13 @@ import numpy as np
 import pandas as pd
 import pytest
 from distributed import Client, Event, LocalCluster, get_client
+from prometheus_client.parser import text_string_to_metric_families
 from sklearn.pipeline import make_pipeline
 from support.browser import open_page
 from support.clusters import wait_until
+from support.jobs import check_nothing_stays, make_waiter, submit_function
 
+import dask_dml as dml
 from dask_dml._base.runtime import Runtime
 from dask_dml._engine.loop import StageStarted
 from dask_dml.errors import DataError
@@ -208,3 +211,45 @@ def test_a_client_of_another_version_is_not_shown(client, rows, monkeypatch, cap
     assert LogisticRegression(runtime=Runtime(client)).fit(*rows).gap_ < 1e-8
     wait_until(lambda: "the client has dask_dml 0.0.9, the scheduler" in caplog.text, "a reason")
     assert last_fit(client)["id"] == shown
+
+
+def scrape(client, metric, label):
+    """Return the values of a Prometheus metric by one of its labels."""
+    with urlopen(address_of(client, "metrics")) as answer:
+        families = text_string_to_metric_families(answer.read().decode())
+    (family,) = (family for family in families if family.name == metric)
+    return {sample.labels[label]: sample.value for sample in family.samples}
+
+
+@pytest.mark.slow
+def test_the_page_and_prometheus_show_the_jobs(client, page, tmp_path):
+    submit_function(int, name="done").result()
+    with pytest.raises(ValueError, match="convert"):
+        submit_function(lambda: float("<img src=x>"), name="<b>broken</b>").result()
+    wait = make_waiter(tmp_path / "go")
+    waiting = [submit_function(wait, name=name) for name in ("first", 'the "second"', "third")]
+    submit_function(wait, name="unwanted").cancel()
+    wait_until(lambda: all(job.status == "running" for job in waiting[:2]), "two jobs run")
+
+    page.goto(address_of(client, "dml"))
+    page.get_by_text("Jobs: 6").wait_for()
+    lines = page.locator("section", has_text="Jobs: 6").locator("tr").all_inner_texts()
+    header, *cells = (line.split("\t") for line in lines)
+    shown = pd.DataFrame(cells[::-1], columns=header)
+    for column in ("name", "owner", "status", "error"):
+        assert [*shown[column]] == [*dml.jobs()[column]]
+    assert [*shown["started"].eq("")] == [*dml.jobs()["started"].isna()]
+
+    counts = {"queued": 1, "running": 2, "finished": 1, "failed": 1, "cancelled": 1}
+    assert scrape(client, "dask_dml_jobs", "status") == counts
+    earlier_s = scrape(client, "dask_dml_job_seconds_since_progress", "name")
+    later_s = scrape(client, "dask_dml_job_seconds_since_progress", "name")
+    assert [*earlier_s] == ["first", 'the "second"']
+    assert 0 < earlier_s["first"] < later_s["first"] < 600
+
+    (tmp_path / "go").touch()
+    for job in waiting:
+        job.result()
+    check_nothing_stays(client)
+    page.get_by_text("Jobs:").wait_for(state="detached")
+    assert scrape(client, "dask_dml_jobs", "status") == dict.fromkeys(counts, 0)
