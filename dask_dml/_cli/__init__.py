@@ -53,9 +53,15 @@ class Commands(click.Group):
 
 
 def _commands() -> dict[str, click.Command]:
-    from dask_dml._cli import cluster_commands, dataset_commands, deploy_commands, model_commands
+    from dask_dml._cli import (
+        cluster_commands,
+        dataset_commands,
+        deploy_commands,
+        job_commands,
+        model_commands,
+    )
 
-    modules = (model_commands, deploy_commands, dataset_commands, cluster_commands)
+    modules = (model_commands, job_commands, deploy_commands, dataset_commands, cluster_commands)
     members = (value for module in modules for value in vars(module).values())
     return {str(value.name): value for value in members if isinstance(value, click.Command)}
 

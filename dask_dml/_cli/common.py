@@ -140,6 +140,7 @@ def one_line(message: object, command: click.Command | None) -> str:
     For example, ``missing='drop'`` becomes ``--missing drop`` if the command has that option.
     """
     text = " ".join(str(message).split()) or type(message).__name__
+    text = text.replace("output=...", "--model")  # `fit --detach` gives that option to `submit`.
     for option in () if command is None else command.params:
         if isinstance(option, click.Option):
             argument = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"

@@ -16,7 +16,7 @@ import click
 import dask
 import numpy as np
 import pandas as pd
-from sklearn.base import is_classifier
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml import ensemble, linear_model, open_dataset
@@ -36,6 +36,7 @@ from dask_dml._cli.common import (
     use_cluster,
 )
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset, count_target_numbers
@@ -55,7 +56,8 @@ from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.overwrite import check_free
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
-from dask_dml._jobs.api import attach, submit
+from dask_dml._jobs.api import submit
+from dask_dml._monitoring.history import History
 from dask_dml._supervision.client import current_client
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import shows_progress_bars
@@ -63,7 +65,7 @@ from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import OWN_SOLVERS
 from dask_dml.metrics._evaluate import evaluate
 from dask_dml.model_selection import train_test_split
@@ -318,7 +320,12 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
 
 @click.command("fit")
 @stores_argument
-@click.option("--model", metavar="STORE", help="Output path for the fitted model.")
+@click.option(
+    "--model",
+    metavar="STORE",
+    help="Output path for the fitted model. With --detach, a folder or URL that the workers write; "
+    "the same command continues an interrupted job from there.",
+)
 @click.option(
     "--detach",
     is_flag=True,
@@ -392,9 +399,17 @@ def fit_command(
     joined by id. CSV and Parquet files may have columns of any type. The columns are converted to
     features automatically, and the saved model applies the same conversion when it predicts.
     """
-    if detach and (model is not None or get_option("scheduler") is None):
+    if detach and get_option("scheduler") is None:
+        raise click.UsageError("--detach needs --scheduler, a cluster that outlives this command")
+    if detach and overwrite:
         raise click.UsageError(
-            "--detach needs --scheduler and no --model: `dask dml attach` saves the model later"
+            "--overwrite does not go with --detach, because a job continues what it finds at "
+            "--model: to start again, remove that folder or choose another"
+        )
+    if detach and get_option("owner"):
+        raise IncompatibleError(
+            "--detach runs the fit on a worker, which would see the sums of all parties: leave it "
+            "out for data with an --owner"
         )
     if not detach and (model is None or name is not None):
         raise click.UsageError("give --model to save the model, or --detach to --name the fit")
@@ -413,63 +428,63 @@ def fit_command(
         if issubclass(kind, TreeEstimator):
             raise click.UsageError(f"--{option} is for linear models, and trees do not need it")
     given |= _read_settings(kind, settings)
-    if model is not None:
+    if not detach:
         check_model_free(model, overwrite)
     fitted = kind(**given, callbacks=[_print_progress])
-    use_cluster()
-    X, y = open_inputs(stores, target, drop, missing)
-    if is_classifier(fitted):
-        _check_classes(X, y)
+    client = use_cluster()
+    # A job may wait for its first worker for hours, and this command must not wait with it.
+    reads_locally = detach and client is not None and not fetch_workers(client)
+    if reads_locally:
+        print_status("the cluster has no worker yet, so this process checks the input")
+    with dask.config.set({"scheduler": "threads"} if reads_locally else {}):
+        X, y = open_inputs(stores, target, drop, missing)
+        if is_classifier(fitted):
+            _check_classes(X, y)
     table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator), **encoding)
     whole: Any = fitted if y is None else make_pipeline(table, fitted)
-    if model is None:
-        print_result({"job": submit(whole, X, y, name=name).name})
+    if detach:
+        job = submit(whole, X, y, name=name, output=model)
+        print_result({"job": job.name} | ({} if job.output is None else {"model": job.output}))
         return
     started = time.perf_counter()
     whole.fit(X, y)
-    _save_and_describe(whole, model, overwrite, estimator, time.perf_counter() - started)
-
-
-@click.command("attach")
-@click.argument("name")
-@click.option("--model", required=True, metavar="STORE", help="Output path for the fitted model.")
-@cluster_options
-@overwrite_option
-@json_option
-def attach_command(name: str, model: str, overwrite: bool) -> None:
-    """Wait for a fit that `dask dml fit --detach` has started, and save its model."""
-    check_model_free(model, overwrite)
-    if use_cluster() is None:
-        raise click.UsageError("give the cluster on which the fit runs with --scheduler")
-    whole = attach(name).result()
-    *_, fitted = iter_steps(whole)
-    seconds = float(fitted.history_["seconds"].sum())
-    _save_and_describe(whole, model, overwrite, type(fitted).__name__, seconds)
-
-
-def _save_and_describe(
-    whole: Any, model: str, overwrite: bool, estimator: str, seconds: float
-) -> None:
-    """Save a fitted estimator or pipeline to the store ``model``, and print how its fit went."""
+    elapsed_s = time.perf_counter() - started
     save(whole, model, overwrite=overwrite)
-    *_, fitted = iter_steps(whole)
+    summary = describe_fit(whole) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+    print_result({"model": without_secrets(model), **summary})
+
+
+def describe_fit(model: BaseEstimator) -> dict[str, object]:
+    """Describe the fit of a model's last step, with None for what that step does not record.
+
+    Transformers, loaded models and the estimators of other libraries have no history.
+    """
+    *_, fitted = iter_steps(model)
+    summary: dict[str, object] = {
+        "estimator": type(fitted).__name__,
+        "stopped": None,
+        "objective": None,
+        "gap": getattr(fitted, "gap_", None),
+        "rounds": None,
+        "passes": getattr(fitted, "n_passes_", None),
+        "seconds": None,
+        "n_rows": None,
+        "n_features": getattr(fitted, "n_features_in_", None),
+        "classes": getattr(fitted, "classes_", None),
+        "faults": None,
+    }
+    if not isinstance(getattr(fitted, "_history", None), History):
+        return summary
     fit = fitted._history.describe()
-    print_result(
-        {
-            "model": model,
-            "estimator": estimator,
-            "stopped": fit["reason"],
-            "objective": fitted.history_["objective"].iloc[-1],
-            "gap": getattr(fitted, "gap_", None),
-            "rounds": len(fitted.history_),
-            "passes": fitted.n_passes_,
-            "seconds": round(seconds, 3),
-            "n_rows": fit["n_rows"],
-            "n_features": fitted.n_features_in_,
-            "classes": getattr(fitted, "classes_", None),
-            "faults": fitted.faults_.astype({"when": str}).to_dict("records"),
-        }
-    )
+    rounds = fitted.history_
+    return summary | {
+        "stopped": fit["reason"],
+        "objective": None if rounds.empty else rounds["objective"].iloc[-1],
+        "rounds": len(rounds),
+        "seconds": round(float(rounds["seconds"].sum()), 3),
+        "n_rows": fit["n_rows"],
+        "faults": fitted.faults_.astype({"when": str}).to_dict("records"),
+    }
 
 
 def _print_progress(event: Event) -> None:

@@ -16,7 +16,7 @@ from dask_dml._cli import main
 
 COMMANDS = (
     "demo", "split", "ingest", "info", "repartition", "profile", "compare", "fit", "predict",
-    "evaluate", "doctor", "chaos", "faults", "attach", "export", "report",
+    "evaluate", "doctor", "chaos", "faults", "attach", "export", "report", "jobs", "logs", "cancel",
 )  # fmt: skip
 
 
