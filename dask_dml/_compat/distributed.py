@@ -72,6 +72,7 @@ __all__ = [
     "in_loop",
     "install_scheduler_plugin",
     "intercept_waits",
+    "is_around_task",
     "is_connected",
     "is_loop_closed",
     "is_reconnecting",
@@ -416,6 +417,14 @@ def holding_cancelled_tasks(worker: Worker, keys: Collection[Hashable]) -> Itera
             for thread_id, key in worker.active_threads.items()
             if key in keys and getattr(tasks.get(key), "state", None) == "cancelled"
         ]
+
+
+def is_around_task(modules: Collection[str]) -> bool:
+    """Whether a thread whose stack has these modules is in Dask's code before or after a task.
+
+    An exception there would leave the task running for ever, as far as the worker knows.
+    """
+    return "distributed.threadpoolexecutor" in modules and "dask._task_spec" not in modules
 
 
 def get_pause_bytes(worker: Worker) -> float:

@@ -281,13 +281,16 @@ class Driver:
         has_progressed = self._has_progressed
         self._has_progressed = False
         copy = self._scheduler_copy if outcome is None else None
+        lines = self._outbox.take_lines()
+        if lines and self._writer is not None:
+            lines = self._writer.output.redact("\n".join(lines)).splitlines()
         return Report(
             token=self.token,
             attempt=self._assignment.attempt,
             number=number,
             client=self._client_id,
             batch=self._outbox.take_batch(),
-            log=self._outbox.take_lines(),
+            log=lines,
             has_progressed=has_progressed,
             has_opened_output=self._has_opened_output,
             holder=self._standby_copy.holder,

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future, wait
 from contextlib import contextmanager
 from contextvars import Context
 from typing import Any
@@ -55,6 +55,8 @@ logger = logging.getLogger(__name__)
 
 # The scheduler answers a request for news within this many seconds, even if there are none.
 _POLL_S = 5.0
+# The scheduler's answer may come this many seconds after the caller's timeout.
+_REPLY_S = 5.0
 # Seconds between attempts to reach the scheduler after the connection was lost.
 _RETRY_S = 0.5
 # Seconds that an interrupted call waits for its driver to stop and write a last checkpoint.
@@ -314,7 +316,7 @@ class Job:
         try:
             while True:
                 wait_s = min(max(deadline_s - time.monotonic(), 0.0), _POLL_S)
-                batches, self._n_batches = self._poll(self._n_batches, wait_s)
+                batches, self._n_batches = self._poll(self._n_batches, wait_s, deadline_s)
                 for batch in batches:
                     for message in pickle.loads(batch):  # noqa: S301 - from our driver
                         self._handle(pickle.loads(message))  # noqa: S301
@@ -341,27 +343,30 @@ class Job:
             case OutputMessage(text):
                 sys.stdout.write(text)
 
-    def _poll(self, first: int | None, wait_s: float) -> tuple[Sequence[bytes], int]:
+    def _poll(
+        self, first: int | None, wait_s: float, deadline_s: float = math.inf
+    ) -> tuple[Sequence[bytes], int]:
         """Update the status. Returns the batches from number ``first`` on, and the next number."""
-        reply = self._ask_about_job("dml_job_poll", first=first, wait_s=wait_s)
+        reply = self._ask_about_job("dml_job_poll", deadline_s, first=first, wait_s=wait_s)
         self._status, batches, n_batches = reply
         return batches, n_batches
 
-    def _ask_about_job(self, request: str, **message: object) -> Any:
-        if (reply := self._ask(request, **message)) is None:
+    def _ask_about_job(self, request: str, deadline_s: float = math.inf, **message: object) -> Any:
+        if (reply := self._ask(request, deadline_s, **message)) is None:
             raise unknown_job_error(self._client, self.name)
         return reply
 
-    def _ask(self, request: str, **message: object) -> Any:
+    def _ask(self, request: str, deadline_s: float = math.inf, **message: object) -> Any:
         """Call a handler of the job board, and keep trying while the scheduler is unreachable."""
         client = self._client
-        deadline_s = None
+        give_up_s = None
         cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
             if is_reconnecting(client) and self._read_stored_status() in ENDED:
                 break
             call = call_scheduler(client, request, token=self._token, **message)
             future = in_loop(client, call)
+            self._wait_until(future, deadline_s)
             try:
                 wait_for_reply(client, future, max(self._patience_s, FaultPolicy.unreachable_s))
                 return future.result()
@@ -372,10 +377,10 @@ class Job:
                 cause = error
             finally:
                 future.cancel()  # ends the request after Ctrl-C
-            if deadline_s is None:
-                deadline_s = time.monotonic() + self._patience_s
+            if give_up_s is None:
+                give_up_s = time.monotonic() + self._patience_s
                 logger.warning("the scheduler is unreachable; job %r continues", self.name)
-            if time.monotonic() > deadline_s:
+            if time.monotonic() > give_up_s:
                 break
             time.sleep(_RETRY_S)
         raise DisconnectedError(
@@ -383,6 +388,13 @@ class Job:
             f"cluster. Connect a new Client, and fetch the result with dask_dml.attach("
             f"{self.name!r}).result(). If the cluster itself is gone, submit the job again"
         ) from cause
+
+    def _wait_until(self, reply: Future[Any], deadline_s: float) -> None:
+        """Enforce the caller's timeout on a silent scheduler, if it ends before our patience."""
+        left_s = deadline_s + _REPLY_S - time.monotonic()
+        if left_s < self._patience_s and not wait([reply], max(left_s, 0.0)).done:
+            reply.cancel()
+            raise TimeoutError(f"the scheduler has not answered about job {self.name!r}")
 
     def _wait_for_client(self) -> None:
         """Wait until Dask has reconnected, so that the caller can use the cluster again."""

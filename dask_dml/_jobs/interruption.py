@@ -20,13 +20,14 @@ from functools import partial
 from dask.typing import Key
 from distributed import Worker
 
-from dask_dml._compat.distributed import holding_cancelled_tasks
+from dask_dml._compat.distributed import holding_cancelled_tasks, is_around_task
 from dask_dml._compat.joblib import get_parent_thread
 
-# A thread gets this many seconds to end by itself, and as many to clean up after an interruption.
+# Seconds that a thread gets to end by itself, and to clean up after an interruption.
 _GRACE_S = 1.0
+_CLEAN_UP_S = 2.0
 # A thread is stuck if it has outlasted this many interruptions.
-_MAX_INTERRUPTIONS = 6
+_MAX_INTERRUPTIONS = 3
 _POLL_S = 0.05
 # A thread is left alone while it is inside these modules. A half-done import or compilation would
 # break later jobs on the worker, and a last checkpoint is worth the wait.
@@ -65,7 +66,7 @@ def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool
                 return True
             if time.monotonic() >= due_s and sum(map(_interrupt, thread_ids)):
                 n_interruptions += 1
-                due_s = time.monotonic() + _GRACE_S
+                due_s = time.monotonic() + _CLEAN_UP_S
         time.sleep(_POLL_S)
     return False
 
@@ -75,8 +76,12 @@ def _interrupt(thread_id: int) -> bool:
     innermost = sys._current_frames().get(thread_id)
     if innermost is None:
         return False
-    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(innermost))
-    if any(str(module).startswith(_PROTECTED_MODULES) for module in modules):
+    frames = (frame for frame, _ in traceback.walk_stack(innermost))
+    modules = {str(frame.f_globals.get("__name__")) for frame in frames}
+    if is_around_task(modules) or any(name.startswith(_PROTECTED_MODULES) for name in modules):
         return False
     raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    return bool(raise_in_thread(ctypes.c_ulong(thread_id), ctypes.py_object(Interrupted)))
+    target = ctypes.c_ulong(thread_id)
+    error = ctypes.py_object(Interrupted)
+    has_moved_on = sys._current_frames().get(thread_id) is not innermost
+    return not has_moved_on and bool(raise_in_thread(target, error))

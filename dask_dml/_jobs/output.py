@@ -219,7 +219,7 @@ class OutputWriter:
         self, output: Output, assignment: Assignment, replicas: Replicas, outbox: Outbox
     ) -> None:
         self.lost_lease: StoreExistsError | None = None
-        self._output = output
+        self.output = output
         self._location = output.location
         self._replicas = replicas
         self._outbox = outbox
@@ -250,7 +250,7 @@ class OutputWriter:
     def open(self, hash_data: Callable[[], str]) -> None:
         """Check that the output is this job's, take its lease, and load the state in it."""
         with self._explaining_errors():
-            stored = self._output.inspect()
+            stored = self.output.inspect()
         if stored is not None:
             if stored.token != self._job.token:
                 self._check_succession(stored, hash_data)
@@ -289,7 +289,7 @@ class OutputWriter:
             time.sleep(_POLL_S)
             self._check_unchanged(stored)
         if stored.data_hash and stored.data_hash != hash_data():
-            raise self._output.refusal(
+            raise self.output.refusal(
                 f"holds job {stored.name!r} on other data (the values, their order or their "
                 "chunks differ)"
             )
@@ -348,7 +348,7 @@ class OutputWriter:
 
     def _check_lease(self) -> None:
         # If someone has emptied the folder, it is used again, unless it holds other data by now.
-        stored = read_stored_job(self._location) or self._output.inspect() or self._job
+        stored = read_stored_job(self._location) or self.output.inspect() or self._job
         is_superseded = stored.token != self._job.token or stored.attempt > self._job.attempt
         if is_superseded or stored.status != RUNNING:
             self.lost_lease = StoreExistsError(
@@ -366,13 +366,13 @@ class OutputWriter:
             self._write_log()
 
     def _write_status(self) -> None:
-        self._output.write_status(self._job)
+        self.output.write_status(self._job)
 
     def _write_log(self) -> None:
         lines = [*self._earlier_log, *self._outbox.lines.copy()]
         text = "".join(f"{line}\n" for line in lines[-MAX_LOG_LINES:])
         if text != self._written_log:
-            _write_file(self._location, LOG_FILE, self._output.redact(text))
+            _write_file(self._location, LOG_FILE, self.output.redact(text))
             self._written_log = text
 
     def _write_state(self) -> None:
@@ -401,7 +401,7 @@ class OutputWriter:
             self._check_lease()
             if hasattr(fitted, "best_estimator_"):
                 scores = pd.DataFrame(fitted.cv_results_).to_csv(index=False)
-                _write_file(self._location, SCORES_FILE, self._output.redact(scores))
+                _write_file(self._location, SCORES_FILE, self.output.redact(scores))
             # What this may overwrite is the half-written model of a driver that was killed.
             save(get_saved_part(fitted), self._location.at(MODEL_FOLDER), overwrite=True)
         except Exception as error:  # noqa: BLE001 - no error may cost the fitted model
@@ -429,4 +429,4 @@ class OutputWriter:
             for name in (STATE_FOLDER, *leftovers):
                 remove(self._location.at(name))
         self._attempt("status", self._send_heartbeat)
-        self._output.record_end(self._job.token, outcome)
+        self.output.record_end(self._job.token, outcome)

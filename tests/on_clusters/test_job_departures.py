@@ -23,6 +23,7 @@ from support.jobs import (
 
 import dask_dml as dml
 from dask_dml._engine import checkpoint
+from dask_dml._jobs import handle
 from dask_dml.callbacks import FitStarted
 from dask_dml.errors import FitError
 from dask_dml.linear_model import SGDRegressor
@@ -124,3 +125,14 @@ def test_a_job_is_submitted_without_workers_and_is_never_idle():
         assert dml.jobs()["started"].isna().all()
         client.cluster.scale(1)
         job.result(DEADLINE_S)
+
+
+def test_a_timeout_holds_if_the_scheduler_does_not_answer(monkeypatch):
+    monkeypatch.setattr(handle, "_REPLY_S", 0.1)
+    with start_threaded_cluster(0) as client:
+        job = submit_function(int)
+        thaw = threading.Event()
+        client.loop.add_callback(thaw.wait, DEADLINE_S)
+        with pytest.raises(TimeoutError, match="has not answered"):
+            job.result(timeout=0.1)
+        thaw.set()

@@ -11,6 +11,7 @@ import sys
 import threading
 from concurrent.futures import CancelledError
 
+import dask
 import joblib
 import numpy as np
 import pandas as pd
@@ -149,6 +150,25 @@ def test_cancelling_interrupts_another_librarys_code(client, tmp_path, where):
     assert client.run(os.getpid) == pids
     with pytest.raises(CancelledError):
         dml.attach(job.name).result()
+
+
+def test_cancelling_never_interrupts_dasks_own_handling_of_a_task(client, tmp_path):
+    class SlowError(Exception):
+        def __reduce__(self):
+            if not (tmp_path / "pickling").exists():
+                (tmp_path / "pickling").touch()
+                threading.Event().wait(4.0)
+            return ValueError, ()
+
+    def fail():
+        raise SlowError
+
+    pids = client.run(os.getpid)
+    job = submit_function(dask.delayed(fail)().compute)
+    wait_until((tmp_path / "pickling").exists, "Dask handles the task's error")
+    job.cancel()
+    for worker, pid in pids.items():
+        assert client.submit(os.getpid, workers=[worker], pure=False).result(10.0) == pid
 
 
 def test_cancelling_restarts_a_worker_that_stays_in_compiled_code_and_keeps_its_data(

@@ -138,6 +138,7 @@ def test_a_job_writes_to_a_bucket_but_not_its_credentials(client, bucket, proble
     for _ in range(2):
         job = dml.submit(Talkative(), *data, output=f"{url}/nightly", storage_options=options)
         fitted = job.result()
+        assert "the-test" not in job.logs()
         job.forget()
     assert [*dml.load_model(job.output, options).coef_] == [*fitted.coef_]
     filesystem = s3fs.S3FileSystem(**options, skip_instance_cache=True)
