@@ -35,7 +35,7 @@ from distributed import (
 from distributed.client import _current_client
 from distributed.metrics import monotonic
 from distributed.protocol.pickle import dumps, loads
-from distributed.protocol.serialize import Serialize
+from distributed.protocol.serialize import Serialize, Serialized, deserialize
 from distributed.scheduler import TaskState, WorkerState
 from distributed.utils import LoopRunner, get_ip
 from distributed.versions import get_versions
@@ -172,7 +172,13 @@ async def run_on_worker(
     reply = await call_handler(pool, worker, "run", limit_s, **message)
     if isinstance(reply, Exception):
         return reply
-    return reply["result"] if reply["status"] == "OK" else RuntimeError(reply["exception_text"])
+    if reply["status"] != "OK":
+        return RuntimeError(reply["exception_text"])
+    result = reply["result"]
+    # The scheduler's connections leave results serialised, or wrapped if they stay in its process.
+    if isinstance(result, Serialized):
+        return deserialize(result.header, result.frames)
+    return result.data if isinstance(result, Serialize) else result
 
 
 # -- clients --------------------------------------------------------------------------------------

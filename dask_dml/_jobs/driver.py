@@ -24,7 +24,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -154,12 +154,13 @@ class Driver:
 
     def _call_with_output(self, writer: OutputWriter, client: Client) -> Outcome:
         received = self._unpickle_call(client)
-        writer.open(received.call.hash_data)
+        hash_data = cache(received.call.hash_data)
+        writer.open(hash_data)
         self._has_opened_output = True
         if (model := writer.load_model(received.call.args[0])) is not None:
             received.result = Result(model)
             return Outcome(FINISHED, received.pickle_result())
-        writer.record_data(received.call.hash_data)
+        writer.record_data(hash_data)
         received = self._make_call(received, client)
         self._check_stopped()
         error = writer.save_model(received.result.shared)

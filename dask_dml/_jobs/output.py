@@ -274,11 +274,16 @@ class OutputWriter:
         self._keep_writing("state", self._write_state, _POLL_S)
 
     def record_data(self, hash_data: Callable[[], str]) -> None:
-        """Tie a new output to the job's data. This must come before any state is kept."""
-        if not self._job.data_hash:
-            self._job = replace(self._job, data_hash=hash_data())
-            with self._explaining_errors():
-                self._send_heartbeat()
+        """Tie the output to the data that this driver reads, before any state is kept."""
+        earlier_hash = self._job.data_hash
+        self._job = replace(self._job, data_hash=hash_data())
+        if self._job.data_hash == earlier_hash:
+            return
+        if earlier_hash:
+            logger.warning("the job starts afresh, since its rows or their order have changed")
+            self._replicas.drop_states()
+        with self._explaining_errors():
+            self._send_heartbeat()
 
     def _check_succession(self, stored: StoredJob, hash_data: Callable[[], str]) -> None:
         """Raise an error unless an earlier submission has stopped, and had the same data."""

@@ -548,3 +548,8 @@ def test_cancelling_a_key_in_the_middle_of_a_graph_keeps_the_clients_other_resul
     assert last.result() == 2
     compat.cancel_keys(client, [first.key])
     assert client.submit(max, kept, 0).result(timeout=30) == 1
+
+
+def test_the_scheduler_can_read_what_a_function_returns_on_a_worker(client, scheduler, worker):
+    request = compat.run_on_worker(scheduler.rpc, worker.address, DEADLINE_S, lambda: False)
+    assert compat.in_loop(client, request).result() is False

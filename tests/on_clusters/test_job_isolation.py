@@ -193,6 +193,19 @@ def test_cancelling_restarts_a_worker_that_stays_in_compiled_code_and_keeps_its_
     client.wait_for_workers(len(pids), DEADLINE_S)
 
 
+def test_cancelling_restarts_a_worker_whose_task_stays_in_compiled_code(client, tmp_path):
+    def compute():
+        (tmp_path / str(os.getpid())).touch()
+        hashlib.pbkdf2_hmac("sha512", b"", b"", 2**30)
+
+    job = submit_function(dask.delayed(compute)().compute)
+    wait_until(lambda: any(tmp_path.iterdir()), "the task runs")
+    job.cancel()
+    (marker,) = tmp_path.iterdir()
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(marker.name), 0)
+
+
 def test_sigterm_cancels_a_blocking_fit(client, tmp_path):
     program = """if True:
         import sys, distributed, numpy, dask_dml as dml

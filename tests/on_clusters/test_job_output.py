@@ -6,6 +6,8 @@ import errno
 import json
 import threading
 
+import dask
+import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
@@ -214,3 +216,19 @@ def test_a_failure_without_a_driver_is_in_the_output_too(output):
     assert "NoWorkersError" in job.logs()
     with pytest.raises(StoreFormatError, match="NoWorkersError"):
         job.result()
+
+
+def test_data_that_changes_between_two_drivers_is_noticed(threaded, output, tmp_path):
+    path = tmp_path / "rows.npy"
+    np.save(path, X)
+    lazy = da.from_delayed(dask.delayed(np.load)(path), X.shape, X.dtype)
+    job = dml.submit(SGDRegressor(max_iter=10**9, tol=None), lazy, Y, output=output)
+    wait_for_line(job, "training on")
+    first_hash = read_status(output)["data_hash"]
+    np.save(path, X[::-1])
+    (worker,) = threaded.cluster.workers.values()
+    threaded.sync(worker.close)
+    wait_for_line(job, "training on", n_times=2)
+    job.cancel()
+    assert "rows or their order have changed" in job.logs()
+    assert read_status(output)["data_hash"] != first_hash
