@@ -15,6 +15,7 @@ import click
 import fsspec
 from distributed import CancelledError, Client, KilledWorker, LocalCluster, Security
 
+from dask_dml._cli.gateway import connect_to_gateway
 from dask_dml._data.zarr.locations import explain_access_errors
 from dask_dml._data.zarr.overwrite import check_output_file
 from dask_dml._engine.blas import blas_environment
@@ -106,6 +107,8 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
                     "configuration; see https://distributed.dask.org/en/stable/tls.html"
                 )
             cluster = scheduler
+            if scheduler.startswith("gateway://"):
+                cluster = opened.enter_context(connect_to_gateway(scheduler))
         client = opened.enter_context(Client(cluster))
         opened.enter_context(Scope())
         if find_spec("bokeh") is not None:
