@@ -5,6 +5,7 @@ PEERS := .venv-bench
 TRIAL := .venv-trial
 NEWEST := .venv-newest
 LOWEST := .venv-lowest
+DEPLOYMENTS := .venv-deployments
 PLATFORMS := .platforms
 NODE_MODULES := docs/examples/node_modules
 NEWEST_PYTHON := 3.14
@@ -12,7 +13,7 @@ TORCH := 2.13.0
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: help install demo test test-all test-newest test-lowest test-platforms coverage lint format docs dist bench clean
+.PHONY: help install demo test test-all test-newest test-lowest test-platforms test-deployments coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -20,6 +21,7 @@ help:
 	@echo "make test      run the quick tests      make test-all  with the slow ones"
 	@echo "make coverage  report what they cover   make test-newest, test-lowest  with other versions"
 	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
+	@echo "make test-deployments  run jobs on a real Slurm and dask-gateway, on this machine"
 	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
@@ -97,6 +99,13 @@ $(LOWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
 	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python --compile-bytecode -c $(LOWEST)/pins.txt --editable '.[test]'
 	@touch $@
 
+# Slurm comes from Debian 12, and runs from this folder, without rights.
+$(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_slurm.sh | $(VENV)/.stamp-dev
+	$(BIN)/uv venv -q --clear -p $(BIN)/python $(DEPLOYMENTS)
+	$(BIN)/uv pip install -q -p $(DEPLOYMENTS)/bin/python --compile-bytecode --group deployments --editable '.[gateway,test]'
+	tests/deployments/unpack_slurm.sh $(DEPLOYMENTS)/slurm
+	@touch $@
+
 # $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). Tests on clusters mostly wait for other processes, so
 # more of them run at a time than there are cores; the tests of a file share one cluster. Each process
 # gets one BLAS thread, since more threads than cores would spin.
@@ -133,6 +142,10 @@ test-platforms: $(VENV)/.stamp-dev
 	  grep -q '^passed' $(PLATFORMS)/log || exit; \
 	done
 
+# These tests mostly wait for time limits, so four run at a time. They print what they have measured.
+test-deployments: $(DEPLOYMENTS)/.stamp
+	$(call PYTEST,$(DEPLOYMENTS)) -n 4 --dist worksteal -raP tests/deployments
+
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: $(NEWEST)/.stamp
 	$(NEWEST)/bin/coverage erase
@@ -168,5 +181,5 @@ bench: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:
-	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(DEPLOYMENTS) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

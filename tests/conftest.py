@@ -9,6 +9,9 @@ import pytest
 from distributed.utils import get_mp_context
 from hypothesis import HealthCheck, settings
 
+# These need other programs, and run only when their folder is named: see `make test-deployments`.
+collect_ignore = ["deployments"]
+
 # No deadlines, since machines are busy at times; the same examples each time, so that a failure
 # comes from a change.
 settings.register_profile(

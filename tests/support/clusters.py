@@ -14,13 +14,13 @@ from dask_dml._compat.distributed import fetch_workers
 DEADLINE_S = 60.0
 
 
-def wait_until(condition, what):
+def wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.02):
     """Wait for a condition that no event signals."""
     pause = threading.Event()
-    end_s = time.monotonic() + DEADLINE_S
+    end_s = time.monotonic() + deadline_s
     while not condition():
-        assert time.monotonic() < end_s, f"not within {DEADLINE_S} s: {what}"
-        pause.wait(0.02)
+        assert time.monotonic() < end_s, f"not within {deadline_s} s: {what}"
+        pause.wait(interval_s)
 
 
 def workers_of(client):
