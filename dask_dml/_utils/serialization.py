@@ -115,7 +115,9 @@ def encode(
             for i, (key, item) in enumerate(entries.items())
         }
 
-    return Encoded(write(value, ()), arrays)
+    encoded = Encoded(write(value, ()), dict(arrays))
+    arrays.clear()  # `write` refers to itself, and would keep them until the collector runs.
+    return encoded
 
 
 def _allow_nothing(name: str) -> Any:

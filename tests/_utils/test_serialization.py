@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import pickle
+import weakref
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -93,3 +95,15 @@ def test_packed_bytes_are_never_read_as_pointers():
     frame = b"".join(pack(None, {"a": np.ones(1, "<i8")})).replace(b"<i8", b"|O8")
     with pytest.raises(ValueError, match="expected numbers"):
         unpack(frame)
+
+
+def test_encoding_leaves_no_array_for_the_garbage_collector():
+    array = np.zeros(3)
+    reference = weakref.ref(array)
+    gc.disable()
+    try:
+        encode({"coef": array})
+        del array
+        assert reference() is None
+    finally:
+        gc.enable()

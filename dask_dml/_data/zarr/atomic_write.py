@@ -141,7 +141,7 @@ def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
     if kind in "UT" or (kind == "O" and all(isinstance(v, str) for v in values.ravel())):
         return values.astype(object)
     if kind in "biufc":
-        return values.astype(values.dtype.newbyteorder("="))
+        return values.astype(values.dtype.newbyteorder("="), copy=False)
     raise DataError(f"array {name!r} holds {values.dtype} values: numbers or strings are needed")
 
 
