@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 from distributed import Client, LocalCluster, Status, wait
 from support.clusters import DEADLINE_S, wait_until, workers_of
+from support.jobs import forget_jobs
 
 import dask_dml as dml
 
@@ -100,6 +101,7 @@ def client(cluster: LocalCluster, no_collector: None) -> Iterator[Client]:
         client.wait_for_workers(N_WORKERS, timeout=DEADLINE_S)
         yield client
         restore(cluster, client)
+        forget_jobs(client)
         left = tasks_of(client)
         assert not left, f"tasks left on the scheduler: {sorted(map(str, left))}"
 

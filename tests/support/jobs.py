@@ -72,6 +72,11 @@ def get_driver(client):
     return worker
 
 
+def forget_jobs(client):
+    for name in dml.jobs(client)["name"]:
+        dml.attach(name, client).forget()
+
+
 def check_nothing_stays(client):
     """Forget all jobs, which must have ended, and wait until the cluster has no trace of them."""
 
@@ -83,7 +88,6 @@ def check_nothing_stays(client):
         names = [thread.name for thread in threading.enumerate()] + [*dask_worker.extensions]
         return [name for name in names if name.startswith(("dml-driver", "dml-replicas"))]
 
-    for name in dml.jobs(client)["name"]:
-        dml.attach(name, client).forget()
+    forget_jobs(client)
     wait_until(lambda: not client.run_on_scheduler(list_remains), "the scheduler is clean")
     wait_until(lambda: not any(client.run(list_threads).values()), "the workers are clean")
