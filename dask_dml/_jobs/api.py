@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from distributed import Client
+from distributed import Client, Scheduler
 
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
-from dask_dml._compat.distributed import call_scheduler, fetch_idle_timeout_s, in_loop
+from dask_dml._compat.distributed import fetch_idle_timeout_s
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.handle import Job, unknown_job_error
@@ -23,9 +23,8 @@ from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
     require_connection,
     require_synchronous,
-    wait_for_reply,
 )
-from dask_dml._supervision.scope import current_policy
+from dask_dml._supervision.scope import Scope
 from dask_dml.errors import IncompatibleError
 
 
@@ -234,6 +233,11 @@ def jobs(client: Client | None = None) -> pd.DataFrame:
 def _fetch_summaries(client: Client) -> Sequence[JobSummary]:
     require_synchronous(client)
     require_connection(client)
-    listing = in_loop(client, call_scheduler(client, "dml_job_list"))
-    wait_for_reply(client, listing, current_policy().scheduler_silence_s)
-    return listing.result() or ()
+
+    # Without jobs there is no board, and a request to it would put a traceback in Dask's log.
+    def list_jobs(dask_scheduler: Scheduler) -> object:
+        return dask_scheduler.handlers.get("dml_job_list", tuple)()
+
+    with Scope():
+        summaries: Sequence[JobSummary] = client.run_on_scheduler(list_jobs)
+    return summaries

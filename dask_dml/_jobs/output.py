@@ -355,7 +355,8 @@ class OutputWriter:
         # If someone has emptied the folder, it is used again, unless it holds other data by now.
         stored = read_stored_job(self._location) or self.output.inspect() or self._job
         is_superseded = stored.token != self._job.token or stored.attempt > self._job.attempt
-        if is_superseded or stored.status != RUNNING:
+        is_ended_by_board = stored.attempt == self._job.attempt and stored.status != RUNNING
+        if is_superseded or is_ended_by_board:
             self.lost_lease = StoreExistsError(
                 f"job {stored.name!r} of {stored.owner} has taken over output "
                 f"{self._location.url}, and is {stored.status}: use its result, or choose another "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import hashlib
+import logging
 import os
 import signal
 import subprocess
@@ -68,6 +69,13 @@ def test_results_and_errors_are_kept_until_they_are_forgotten(client):
     assert "price" in failing.logs()
     job.forget()
     assert dml.jobs().empty
+
+
+def test_listing_no_jobs_logs_no_traceback(monkeypatch):
+    records = []
+    monkeypatch.setattr(logging.getLogger("distributed.core"), "handle", records.append)
+    assert dml.jobs().shape == (0, 6)
+    assert not any(record.exc_info for record in records)
 
 
 def test_jobs_wait_their_turn_and_keep_their_generator_and_output(client, tmp_path):
