@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import signal
+import threading
 import uuid
 from functools import partial
 
@@ -150,6 +151,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
             here = ClusterEvent(name)
             if here.is_set():
                 here.clear()
+                threading.Event().wait(0.5)  # The lost work must stand out from a round's noise.
                 os.kill(os.getpid(), signal.SIGKILL)
         return block
 
@@ -160,12 +162,12 @@ def test_a_worker_killed_in_the_middle_of_a_round(
     else:
         # Blocks are read anew every round.
         monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
-        callbacks.append(on_round(1, armed.set))
+        callbacks.append(on_round(4, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)
     same_bits(fitted, undisturbed)
     lost = fitted.faults_[fitted.faults_["kind"] == "worker-lost"]
-    assert list(lost["round"]) == ([-1] if when == "summary" else [2])
+    assert list(lost["round"]) == ([-1] if when == "summary" else [5])
     assert lost["cost_s"].iloc[0] > 0.0
     assert not armed.is_set()
     if when == "round":
