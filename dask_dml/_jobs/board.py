@@ -65,6 +65,9 @@ DRIVER_RESOURCE = "dml-driver"
 # The board keeps this many batches of messages for each job. A client that was away for longer
 # misses the oldest ones.
 _MAX_BATCHES = 10_000
+# A job fails once this many workers in a row have left as planned before it had a new state. Its
+# own code may close them, or each may live too briefly, and it would start again for ever.
+_MAX_FRUITLESS_DEPARTURES = 20
 # Timeout for starting a driver, in seconds. It is long because the worker's first import is slow.
 _START_S = 120.0
 # Seconds to wait until the scheduler knows a job's input, which its client may have just persisted.
@@ -99,6 +102,7 @@ class _Job:
     client: str = ""
     n_reports: int = 0
     is_departure_planned: bool = False  # of that worker
+    has_new_state: bool = False  # see `Report`
     unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
     # The worker that should receive the driver's state, the worker that last received it, all
     # workers that ever did, and the scheduler's own copy.
@@ -383,6 +387,7 @@ class JobBoard(SchedulerPlugin):
         job.client = report.client
         job.holder = report.holder or job.holder
         job.has_opened_output |= report.has_opened_output
+        job.has_new_state = report.has_new_state
         job.log.extend(report.log)
         apply_changes(job.records, report.changes)
         if report.has_progressed:
@@ -572,6 +577,7 @@ class JobBoard(SchedulerPlugin):
         """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
         lost_worker = ""
         n_failures = 0
+        n_fruitless = 0
         while (worker := await self._wait_for_host(job)) is not None:
             assignment = self._assign(job, worker, lost_worker)
             starting = self._spawn(self._start_driver(job, worker, assignment), job)
@@ -585,6 +591,17 @@ class JobBoard(SchedulerPlugin):
                 continue
             lost_worker = worker
             self._disconnect_driver(job)
+            if job.has_new_state:
+                n_fruitless = 0
+            elif job.is_departure_planned:
+                n_fruitless += 1
+            if n_fruitless >= _MAX_FRUITLESS_DEPARTURES:
+                raise FitError(
+                    f"{n_fruitless} workers in a row have left before job {job.name!r} had a new "
+                    f"state to resume from, last {worker}. Check that its code does not close its "
+                    "worker, or give the workers a longer lifetime",
+                    worker=worker,
+                )
             if job.is_departure_planned:
                 job.set_status(QUEUED, f"{worker} has left as planned")
                 continue
@@ -604,6 +621,7 @@ class JobBoard(SchedulerPlugin):
         job.worker = worker
         job.n_reports = 0
         job.is_departure_planned = False
+        job.has_new_state = False
         if job.started_s is None:
             job.started_s = time.time()
             job.progressed_s = job.started_s

@@ -293,6 +293,7 @@ class Driver:
             batch=self._outbox.take_batch(),
             log=lines,
             has_progressed=has_progressed,
+            has_new_state=self.replicas.has_new_state,
             has_opened_output=self._has_opened_output,
             holder=self._standby_copy.holder,
             changes={} if copy is None else copy.take_changes(self.replicas),

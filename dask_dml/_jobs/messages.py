@@ -137,6 +137,7 @@ class Report(NamedTuple):
     batch: bytes  # a pickled list of pickled messages for the client, or nothing
     log: Sequence[str]
     has_progressed: bool
+    has_new_state: bool  # whether this driver has made a record for its successor
     has_opened_output: bool
     holder: str  # the worker that has last received a copy of the state
     changes: Changes  # for the scheduler's copy

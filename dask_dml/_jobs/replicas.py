@@ -43,6 +43,7 @@ class Replicas:
 
     def __init__(self, restart: FaultEvent | None) -> None:
         self.restart = restart
+        self.has_new_state = False
         self._lock = threading.Lock()
         self._records: dict[str, bytes] = {}  # oldest first
         self._inherited: set[str] = set()
@@ -77,6 +78,7 @@ class Replicas:
         with self._lock:
             self._records.pop(key, None)
             self._records[key] = record
+            self.has_new_state = True
             for old in _list_states(self._records)[:-_MAX_STATES]:
                 del self._records[old]
 

@@ -23,7 +23,9 @@ from support.jobs import (
 
 import dask_dml as dml
 from dask_dml._engine import checkpoint
-from dask_dml._jobs import handle
+from dask_dml._engine.job_context import current_driver
+from dask_dml._jobs import board, handle
+from dask_dml._jobs.outbox import Outbox
 from dask_dml.callbacks import FitStarted
 from dask_dml.errors import FitError
 from dask_dml.linear_model import SGDRegressor
@@ -56,6 +58,40 @@ def test_planned_departures_are_no_failures_and_the_workers_are_replaced(tmp_pat
         wait_for_line(job, "left as planned", n_times=len(departures))
         (tmp_path / "go").touch()
         job.result(DEADLINE_S)
+
+
+@pytest.mark.parametrize("has_output", [False, True])
+def test_a_job_that_closes_its_own_worker_is_given_up(has_output, monkeypatch, tmp_path):
+    def close_worker(outbox, event):
+        if isinstance(event, FitStarted):
+            driver = current_driver()
+            wait_until(lambda: not driver._has_progressed, "the stages so far are reported")
+            driver._worker.loop.add_callback(driver._worker.close)
+            make_waiter(tmp_path / "never")()
+
+    monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 2)
+    monkeypatch.setattr(Outbox, "log_event", close_worker)
+    output = tmp_path / "output" if has_output else None
+    with start_threaded_cluster(1):
+        job = dml.submit(SGDRegressor(), np.eye(9), np.arange(9.0), output=output)
+        with pytest.raises(FitError, match="2 workers in a row have left"):
+            job.result(DEADLINE_S)
+
+
+def test_a_job_that_advances_outlives_any_number_of_departures(monkeypatch):
+    monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 1)
+    monkeypatch.setattr(checkpoint, "_REPLICA_S", 0.1)
+    with start_threaded_cluster(1) as client:
+        with dml.supervise(faults=dml.FaultPolicy(retries=0)):
+            job = dml.submit(SGDRegressor(max_iter=10**9, tol=None), np.eye(9), np.arange(9.0))
+        (kept,) = client.cluster.scheduler.plugins[board.NAME]._jobs.values()
+        for number in (1, 2):
+            wait_for_line(job, "training on", n_times=number)
+            wait_until(lambda: kept.has_new_state, "the driver has kept a state")
+            (worker,) = client.cluster.workers.values()
+            client.sync(worker.close)
+            wait_for_line(job, "left as planned", n_times=number)
+        job.cancel()
 
 
 def test_a_preemption_is_planned_but_a_frozen_worker_is_a_failure(client, tmp_path):
