@@ -234,7 +234,7 @@ def _fetch_summaries(client: Client) -> Sequence[JobSummary]:
     require_synchronous(client)
     require_connection(client)
 
-    # Without jobs there is no board, and a request to it would put a traceback in Dask's log.
+    # Before the first job, a request to the board would put a traceback in Dask's log.
     def list_jobs(dask_scheduler: Scheduler) -> object:
         return dask_scheduler.handlers.get("dml_job_list", tuple)()
 

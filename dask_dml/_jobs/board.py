@@ -198,8 +198,8 @@ class JobBoard(SchedulerPlugin):
         self._abandoned: dict[str, set[TaskState]] = {}
         self._jobs: dict[str, _Job] = {}  # by token, oldest first
         self._tasks: set[asyncio.Task[object]] = set()
-        self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
-        scheduler.handlers.update(self._handlers)
+        handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
+        scheduler.handlers.update(handlers)
 
     # -- hooks of the scheduler -------------------------------------------------------------
 
@@ -521,8 +521,9 @@ class JobBoard(SchedulerPlugin):
         del self._jobs[job.settings.token]
         if not self._jobs and self._scheduler.plugins.get(self.name) is self:
             self._scheduler.remove_plugin(self.name)
-            for handler in self._handlers:
-                del self._scheduler.handlers[handler]
+            self._abandoned.clear()
+            # The other handlers stay, or Dask would log a traceback for each late request.
+            del self._scheduler.handlers["dml_job_submit"]
 
     async def _run(self, job: _Job) -> None:
         try:

@@ -78,6 +78,16 @@ def test_listing_no_jobs_logs_no_traceback(monkeypatch):
     assert not any(record.exc_info for record in records)
 
 
+def test_forgetting_the_last_job_again_logs_no_traceback(client, monkeypatch):
+    records = []
+    monkeypatch.setattr(logging.getLogger("distributed.core"), "handle", records.append)
+    job = submit_function(int)
+    job.result()
+    check_nothing_stays(client)
+    job.forget()
+    assert not any(record.exc_info for record in records)
+
+
 def test_jobs_wait_their_turn_and_keep_their_generator_and_output(client, tmp_path):
     wait = make_waiter(tmp_path / "go")
     n_workers = len(client.nthreads())
