@@ -197,6 +197,9 @@ class JobBoard(SchedulerPlugin):
         # For the client of each replaced driver, the tasks that it has not released yet.
         self._abandoned: dict[str, set[TaskState]] = {}
         self._jobs: dict[str, _Job] = {}  # by token, oldest first
+        # The jobs that have had a driver and are not cleaned up. A cancelled job keeps its worker
+        # until it has stopped, since that may take a restart.
+        self._started: set[_Job] = set()
         self._tasks: set[asyncio.Task[object]] = set()
         handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
         scheduler.handlers.update(handlers)
@@ -236,7 +239,7 @@ class JobBoard(SchedulerPlugin):
         self, scheduler: Scheduler, *, client: str, tasks: list[Key], **kwargs: Any
     ) -> None:
         """Note the tasks that a driver submits before it learns of its cancellation."""
-        for job in self._list_active():
+        for job in self._started:
             if job.is_cancelled and job.client == client:
                 job.unfinished_tasks.update(tasks)
 
@@ -245,7 +248,7 @@ class JobBoard(SchedulerPlugin):
         if start != "processing" or finish != "released":
             return
         is_part_of_round = is_ours(key)  # Such a task ends soon anyway.
-        for job in self._jobs.values():
+        for job in self._started:
             if key in job.unfinished_tasks and not is_part_of_round:
                 job.cancelled_tasks.add(key)
 
@@ -437,9 +440,7 @@ class JobBoard(SchedulerPlugin):
         Failing that, a job may join the one that has submitted it, which may be waiting for it.
         """
         workers = self._scheduler.workers
-        # A cancelled job keeps its worker until it has stopped, since that may take a restart.
-        present = (other for other in self._jobs.values() if not other.is_cleaned_up)
-        running = {other for other in present if other.worker in workers}
+        running = {other for other in self._started if other.worker in workers}
         for rivals in (running, running.difference(self._iter_ancestors(job))):
             taken = {(workers[other.worker].host, workers[other.worker].pid) for other in rivals}
             for ws in self._rank_workers(job):
@@ -513,6 +514,7 @@ class JobBoard(SchedulerPlugin):
     async def _supervise(self, job: _Job) -> None:
         """Run a job to its end, and keep it until it is forgotten or expires."""
         await asyncio.wait([self._spawn(self._run(job), job)])  # `_spawn` handles any error.
+        self._started.discard(job)
         job.is_cleaned_up = True
         job.unfinished_tasks.clear()
         job.settings = job.settings._replace(pickled_output=b"")  # It may hold credentials.
@@ -618,6 +620,7 @@ class JobBoard(SchedulerPlugin):
 
     def _assign(self, job: _Job, worker: str, lost_worker: str) -> Assignment:
         """Begin the job's next attempt."""
+        self._started.add(job)
         job.attempt += 1
         job.worker = worker
         job.n_reports = 0
