@@ -276,14 +276,17 @@ def load_model(
     [0, 1]
     """
     # Imported here because zarr is slow to import.
+    from dask_dml._data.zarr.archive import open_model
     from dask_dml._data.zarr.atomic_write import load_arrays
+    from dask_dml._data.zarr.job_folder import locate_model
     from dask_dml._data.zarr.locations import check_options, options_of
 
     check_options(storage_options, store, "store")
     is_list = isinstance(store, list | tuple)
     loaded = []
     for each in store if is_list else [store]:
-        arrays, attributes = load_arrays(each, options_of(each, storage_options))
+        location = locate_model(open_model(each, options_of(each, storage_options)))
+        arrays, attributes = load_arrays(location)
         loaded.append((without_secrets(each), Encoded(attributes, arrays)))
     unused = set(functions)
 

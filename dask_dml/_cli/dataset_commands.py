@@ -30,6 +30,7 @@ from dask_dml._data.io.ingest import ingest
 from dask_dml._data.io.read_frame import are_table_files, read_frame
 from dask_dml._data.zarr.archive import open_model
 from dask_dml._data.zarr.atomic_write import load_arrays
+from dask_dml._data.zarr.job_folder import locate_model
 from dask_dml._data.zarr.overwrite import check_output_file
 from dask_dml._data.zarr.store import read_manifest
 from dask_dml._utils.paths import atomic_path, without_secrets
@@ -136,7 +137,8 @@ def info_command(store: str) -> None:
     For a dataset, this includes its block layout, its size on each worker, and tuning advice. Use
     `dask dml profile` for column statistics. For a model, it lists the steps and the columns.
     """
-    if read_manifest(location := open_model(store)).get("kind") == "model":
+    location = locate_model(open_model(store))
+    if read_manifest(location).get("kind") == "model":
         print_result(load_arrays(location)[1], describe_model(load_model(location)))
         return
     dataset = open_dataset(store)

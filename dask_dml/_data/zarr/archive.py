@@ -17,7 +17,6 @@ import fsspec
 from zarr.buffer.cpu import Buffer
 from zarr.storage import MemoryStore
 
-from dask_dml._data.zarr.job_folder import locate_model
 from dask_dml._data.zarr.locations import (
     RemoteStore,
     RetryingAccess,
@@ -52,7 +51,7 @@ def is_archive(store: Any) -> bool:
 def open_model(store: Any, storage_options: Options = None) -> StoreLocation:
     """Resolve the location of a model for reading. An archive is read into memory."""
     if not is_archive(store):
-        return locate_model(resolve_location(store, storage_options))
+        return resolve_location(store, storage_options)
     url = os.fspath(store)
     if (content := _read_file(url, storage_options)) is None:
         raise StoreFormatError(f"there is no file {without_secrets(url)}: check the path")
