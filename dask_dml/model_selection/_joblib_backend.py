@@ -430,8 +430,9 @@ class SharedPasses(ParallelBackendBase):
         Fits of other libraries' estimators become tasks if there is a cluster. This package's own
         estimators are driven from this process, and spread their work over the cluster themselves.
         """
-        suitable = {job: fit for job, fit in fits.items() if fit.suits_a_task}
-        if suitable and self._n_jobs != 1 and not is_in_task() and cluster_client() is not None:
+        may_use_tasks = self._n_jobs != 1 and not is_in_task() and cluster_client() is not None
+        suitable = {job: fit for job, fit in fits.items() if may_use_tasks and fit.suits_a_task}
+        if suitable:
             # Finished fits draw their seeds too, so that a resumed search draws the same ones.
             seeded = {job: fit.with_seeds() for job, fit in suitable.items()}
             as_tasks = [job for job in seeded if job.results is None]
