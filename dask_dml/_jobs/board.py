@@ -35,11 +35,7 @@ from dask_dml._distributed.tasks import is_ours
 from dask_dml._jobs.driver import start_driver
 from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
-    CANCELLED,
-    ENDED,
     MAX_LOG_LINES,
-    QUEUED,
-    RUNNING,
     Assignment,
     CannotDriveError,
     Instruction,
@@ -53,6 +49,7 @@ from dask_dml._jobs.messages import (
 from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
 from dask_dml._supervision.policy import Restriction
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, QUEUED, RUNNING
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError
 

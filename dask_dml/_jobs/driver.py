@@ -44,8 +44,6 @@ from dask_dml._engine.job_context import EventForwarder, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._jobs.interruption import stop_thread
 from dask_dml._jobs.messages import (
-    CANCELLED,
-    FINISHED,
     Assignment,
     CannotDriveError,
     EventMessage,
@@ -57,6 +55,7 @@ from dask_dml._jobs.outbox import Outbox
 from dask_dml._jobs.pickling import ReceivedCall, Result
 from dask_dml._jobs.replicas import Replicas, SchedulerCopy, StandbyCopy
 from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._utils.job_statuses import CANCELLED, FINISHED
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.threads import start_thread
 from dask_dml._utils.version import __version__

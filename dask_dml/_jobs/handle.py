@@ -32,11 +32,6 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.zarr.job_folder import read_stored_job
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
-    CANCELLED,
-    ENDED,
-    FAILED,
-    FINISHED,
-    QUEUED,
     EventMessage,
     LogMessage,
     Message,
@@ -49,6 +44,7 @@ from dask_dml._jobs.pickling import PickledCall, Result, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
 from dask_dml.errors import ClusterError, FitError, StoreError
 
 logger = logging.getLogger(__name__)

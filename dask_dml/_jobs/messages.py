@@ -14,15 +14,9 @@ from dask.typing import Key
 
 from dask_dml._engine.loop import Event
 from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._utils.job_statuses import FAILED
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError
-
-QUEUED = "queued"
-RUNNING = "running"
-FINISHED = "finished"
-FAILED = "failed"
-CANCELLED = "cancelled"
-ENDED = (FINISHED, FAILED, CANCELLED)
 
 # A job's log keeps this many of its latest lines, and this many characters of each.
 MAX_LOG_LINES = 5_000

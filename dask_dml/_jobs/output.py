@@ -58,10 +58,7 @@ from dask_dml._jobs.estimators import (
     get_saved_part,
 )
 from dask_dml._jobs.messages import (
-    FAILED,
-    FINISHED,
     MAX_LOG_LINES,
-    RUNNING,
     Assignment,
     Outcome,
     as_log_lines,
@@ -72,6 +69,7 @@ from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.config import resolve_path
+from dask_dml._utils.job_statuses import FAILED, FINISHED, RUNNING
 from dask_dml._utils.threads import repeating
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError, StoreError, StoreExistsError, StoreVersionError

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, TypedDict, cast
 
 from distributed import Scheduler
 
+from dask_dml._utils.job_statuses import ENDED, STATUSES
+
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
-
-_ACTIVE_STATUSES = ("queued", "running")
-_STATUSES = (*_ACTIVE_STATUSES, "finished", "failed", "cancelled")
 
 
 class ShownJob(TypedDict):
@@ -48,7 +47,7 @@ class JobList:
         jobs = self.read()
         counts = Counter(job["status"] for job in jobs)
         by_status = GaugeMetricFamily("dask_dml_jobs", "Number of jobs", labels=["status"])
-        for status in _STATUSES:
+        for status in STATUSES:
             by_status.add_metric([status], counts[status])
         yield by_status
 
@@ -59,6 +58,6 @@ class JobList:
         )
         for job in jobs:
             # A job that has lost its workers is queued again, and must still trigger an alert.
-            if job["status"] in _ACTIVE_STATUSES and job["progressed_s"] is not None:
+            if job["status"] not in ENDED and job["progressed_s"] is not None:
                 since_progress.add_metric([job["name"]], time.time() - job["progressed_s"])
         yield since_progress

@@ -9,6 +9,7 @@ from typing import Any
 
 from dask_dml._data.zarr.locations import StoreLocation
 from dask_dml._data.zarr.store import read_file, read_manifest
+from dask_dml._utils.job_statuses import FINISHED
 from dask_dml.errors import StoreFormatError
 
 STATUS_FILE = "job.json"
@@ -54,7 +55,7 @@ def locate_model(location: StoreLocation) -> StoreLocation:
     """Return the model's store if a location is a job's folder, and otherwise the location."""
     if read_manifest(location) or (job := read_stored_job(location)) is None:
         return location
-    if job.status != "finished" and not has_model(location):
+    if job.status != FINISHED and not has_model(location):
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(job.updated_s))
         error = f" ({job.error})" if job.error else ""
         raise StoreFormatError(
