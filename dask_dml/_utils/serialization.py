@@ -131,23 +131,25 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
     is called with the object's fields as keyword arguments, or raises LookupError if the name is
     not allowed. Malformed data raises one of `MALFORMED_CONTENT_ERRORS`.
     """
+    return _read(encoded.data, encoded.arrays, get_class)
 
-    def read(data: Any) -> Any:
-        if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
-            return [read(item) for item in data]
-        if not isinstance(data, dict):
-            return data
-        if len(data) != 1 or next(iter(data)) not in _TAGS:
-            return {key: read(item) for key, item in data.items()}
-        ((tag, content),) = data.items()
-        if tag == "array":
-            return encoded.arrays[content]
-        if tag == "object":
-            name, state = content
-            return get_class(name)(**{key: read(item) for key, item in state.items()})
-        return _READERS[tag](read(content))
 
-    return read(encoded.data)
+def _read(data: Any, arrays: Mapping[str, NDArray[Any]], get_class: Callable[[str], Any]) -> Any:
+    if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
+        return [_read(item, arrays, get_class) for item in data]
+    if not isinstance(data, dict):
+        return data
+    if len(data) != 1 or next(iter(data)) not in _TAGS:
+        return {key: _read(item, arrays, get_class) for key, item in data.items()}
+    ((tag, content),) = data.items()
+    if tag == "array":
+        return arrays[content]
+    if tag == "object":
+        name, state = content
+        return get_class(name)(
+            **{key: _read(item, arrays, get_class) for key, item in state.items()}
+        )
+    return _READERS[tag](_read(content, arrays, get_class))
 
 
 def require(condition: object, name: str) -> None:

@@ -97,12 +97,12 @@ def test_packed_bytes_are_never_read_as_pointers():
         unpack(frame)
 
 
-def test_encoding_leaves_no_array_for_the_garbage_collector():
+def test_a_round_trip_leaves_no_array_for_the_garbage_collector():
     array = np.zeros(3)
     reference = weakref.ref(array)
     gc.disable()
     try:
-        encode({"coef": array})
+        decode(encode({"coef": array}))
         del array
         assert reference() is None
     finally:
