@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -127,7 +128,9 @@ def submit(
 
 
 def _fit(estimator: Any, X: Any, y: Any, **fit_params: Any) -> tuple[Any, None]:
-    estimator.fit(X, y, **fit_params)
+    takes_only_labels = [*signature(estimator.fit).parameters] == ["y"]  # such as LabelEncoder
+    data = (X,) if takes_only_labels and y is None else (X, y)
+    estimator.fit(*data, **fit_params)
     return estimator, None
 
 

@@ -32,7 +32,7 @@ from dask_dml.errors import (
 )
 from dask_dml.linear_model import Ridge, SGDRegressor
 from dask_dml.model_selection import RandomizedSearchCV
-from dask_dml.preprocessing import TableVectorizer
+from dask_dml.preprocessing import LabelEncoder, TableVectorizer
 
 pytestmark = pytest.mark.slow
 
@@ -232,3 +232,11 @@ def test_data_that_changes_between_two_drivers_is_noticed(threaded, output, tmp_
     job.cancel()
     assert "rows or their order have changed" in job.logs()
     assert read_status(output)["data_hash"] != first_hash
+
+
+@pytest.mark.usefixtures("threaded")
+@pytest.mark.parametrize("convert", [list, np.array, pd.Series, da.asarray])
+def test_an_estimator_of_labels_is_given_nothing_else(output, convert):
+    job = dml.submit(LabelEncoder(), convert(["b", "a", "b"]), output=output)
+    for encoder in (job.result(DEADLINE_S), dml.load_model(output)):
+        assert [*encoder.classes_] == ["a", "b"]
