@@ -16,6 +16,7 @@ from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import fetch_idle_timeout_s
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._jobs.call import Call
+from dask_dml._jobs.estimators import collect_functions
 from dask_dml._jobs.handle import Job, unknown_job_error
 from dask_dml._jobs.messages import JobSummary
 from dask_dml._jobs.output import Output
@@ -123,6 +124,7 @@ def submit(
         job = start_job(client, call, claim.key, name=name, output=storage)
         if storage is not None:
             job._raise_refusal()
+            job._functions = collect_functions(estimator)
         job._keep_workers()
     return job
 

@@ -49,24 +49,38 @@ def check_saved_part(estimator: BaseEstimator) -> None:
 def _iter_candidates(search: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield a search's estimator with each of the listed values that is not a plain scalar."""
     yield search.estimator
-    space = getattr(search, "param_grid", None) or getattr(search, "param_distributions", {})
     known = search.estimator.get_params()
-    for grid in [space] if isinstance(space, Mapping) else space:
+    for grid in _list_grids(search):
         for name in grid.keys() & known.keys():
             for value in grid[name] if isinstance(grid[name], list | tuple) else ():
                 if not np.isscalar(value):
                     yield clone(search.estimator).set_params(**{name: value})
 
 
+def _list_grids(search: BaseEstimator) -> list[Mapping[str, Any]]:
+    space: Any = getattr(search, "param_grid", None) or getattr(search, "param_distributions", {})
+    return [space] if isinstance(space, Mapping) else [*space]
+
+
 def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
-    """Return the parameters that are functions, which `load_model` needs to be given."""
-    steps = (estimator, *estimator.get_params().values())
+    """Return the parameters that are functions, which `load_model` needs to be given.
+
+    Those that a search varies are left out, since the best candidate may have had others.
+    """
+    steps = {"": estimator} | {f"{path}__": each for path, each in estimator.get_params().items()}
+    varied = tuple(
+        f"{prefix}estimator__{name}__"
+        for prefix, step in steps.items()
+        if isinstance(step, get_search_base())
+        for grid in _list_grids(step)
+        for name in grid
+    )
     return {
         name: getattr(step, name)
-        for step in steps
+        for prefix, step in steps.items()
         if isinstance(step, Storable)
         for name, value in step._plain_params().items()
-        if isinstance(value, SavedFunction)
+        if isinstance(value, SavedFunction) and not f"{prefix}{name}__".startswith(varied)
     }
 
 

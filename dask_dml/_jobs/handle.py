@@ -121,6 +121,7 @@ class Job:
         self._client = client
         self._token = token
         self._call = call  # only the submitting client has it
+        self._functions: dict[str, Any] = {}  # for `load_model`; likewise
         self._patience_s = patience_s
         self._status = QUEUED  # as last seen
         self._outcome: Outcome | None = None
@@ -172,7 +173,7 @@ class Job:
             return self._collect(math.inf if timeout is None else timeout).shared
         except _GONE_ERRORS as error:
             self._adopt_stored_end(error)
-        return load_model(self._store)
+        return load_model(self._store, **self._functions)
 
     def logs(self) -> str:
         """Return the last 5,000 lines of the job's log, each with its time in UTC.

@@ -17,6 +17,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 from support.clusters import DEADLINE_S, wait_until
 from support.jobs import start_threaded_cluster, wait_for_line
+from support.networks import nn, require_torch
 
 import dask_dml as dml
 from dask_dml._engine import checkpoint
@@ -31,7 +32,8 @@ from dask_dml.errors import (
     StoreFormatError,
 )
 from dask_dml.linear_model import Ridge, SGDRegressor
-from dask_dml.model_selection import RandomizedSearchCV
+from dask_dml.model_selection import GridSearchCV, RandomizedSearchCV
+from dask_dml.neural_network import TorchRegressor
 from dask_dml.preprocessing import LabelEncoder, TableVectorizer
 
 pytestmark = pytest.mark.slow
@@ -240,3 +242,32 @@ def test_an_estimator_of_labels_is_given_nothing_else(output, convert):
     job = dml.submit(LabelEncoder(), convert(["b", "a", "b"]), output=output)
     for encoder in (job.result(DEADLINE_S), dml.load_model(output)):
         assert [*encoder.classes_] == ["a", "b"]
+
+
+def make_network(activation):
+    return lambda: nn().Sequential(nn().Flatten(), nn().Linear(3, 1), getattr(nn(), activation)())
+
+
+@pytest.mark.parametrize("convert", [np.asarray, da.asarray])
+def test_a_network_is_loaded_with_the_function_that_was_submitted(output, convert):
+    require_torch()
+    images = X.reshape(-1, 1, 3)
+    model = TorchRegressor(make_network("Tanh"), epochs=2)
+    with start_threaded_cluster(1):
+        first = dml.submit(model, convert(images), Y, output=output)
+        wait_until(lambda: first.status == "finished", "the job has finished")
+        repeated = dml.submit(model, convert(images), Y, output=output).result(DEADLINE_S)
+    expected = model.fit(convert(images), Y).predict(images)
+    for loaded in (repeated, first.result(), dml.load_model(output, make_module=model.make_module)):
+        np.testing.assert_array_equal(loaded.predict(images), expected)
+
+
+@pytest.mark.usefixtures("threaded")
+def test_the_best_network_is_never_loaded_with_another_candidates_function(output):
+    require_torch()
+    model = TorchRegressor(make_network("Tanh"), epochs=1)
+    search = GridSearchCV(model, {"make_module": [make_network("ReLU")]}, cv=2)
+    dml.submit(search, X, Y, output=output).result(DEADLINE_S)
+    with pytest.raises(IncompatibleError, match=r"load_model\(path, make_module="):
+        dml.submit(search, X, Y, output=output).result(DEADLINE_S)
+    assert read_status(output)["status"] == "finished"
