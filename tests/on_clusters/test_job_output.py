@@ -185,6 +185,8 @@ def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, 
     with monkeypatch.context() as patch:
         patch.setattr(job_output, "save", lambda *_, **__: fail(threading.Event()))
         job = dml.submit(search, X, Y, output=output)
+        # The fit runs in this process, where it could restore the filters that `warns` replaces.
+        wait_until(lambda: job.status == "finished", "the job has finished")
         with pytest.warns(RuntimeWarning, match="No space left.*only on the cluster"):
             kept = job.result()
     assert "No space left" in dml.jobs()["error"].item()
