@@ -109,6 +109,7 @@ def measure_repeated_s(earlier, later):
     ("walltime", "worker_arguments", "faults", "final_state"),
     [
         ("00:10:00", ["--lifetime", "55s"], dml.FaultPolicy(retries=0), "COMPLETED"),
+        # Slurm's SIGTERM kills the worker before its nanny can close it, so this takes retries.
         ("00:01:00", [], dml.FaultPolicy(), "TIMEOUT"),
     ],
     ids=["lifetime", "walltime"],
