@@ -19,7 +19,8 @@ from typing import Any
 import numpy as np
 
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
-from dask_dml._asynchronous.membership import OnBlock, Peer, Program, Registration, Responder
+from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
+from dask_dml._asynchronous.sgd_steps import take_steps
 from dask_dml._asynchronous.topology import count_mixings
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.local_sgd import DescentState, LocalDescent, StepSums
@@ -95,7 +96,7 @@ class _DescendingPeer:
         """Run SGD on this peer's blocks, and return the fields of their `StepSums` as a vector."""
         total: Any = 0.0
         for block in sorted(own.blocks):
-            sums = yield OnBlock(block, query)
+            sums = yield from take_steps(query, block, own.worker)
             total = total + np.concatenate([[sums.n_rows], sums.losses, sums.state.ravel()])
         return np.asarray(total)
 

@@ -31,13 +31,13 @@ from numpy.typing import NDArray
 
 from dask_dml._asynchronous.membership import (
     Call,
-    OnBlock,
     Program,
     Registration,
     Responder,
 )
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
+from dask_dml._asynchronous.sgd_steps import take_steps
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.local_sgd import LocalDescent
 from dask_dml._utils.typing import Array
@@ -149,7 +149,7 @@ class AsynchronousDescent:
                 continue
             rows = self.rows_of_report(values["number"])
             request = self.descent.request_part(state, values["clock"], values["eta"], *rows)
-            sums = yield OnBlock(block, request)
+            sums = yield from take_steps(request, block, registration.worker)
             n_rows = max(sums.n_rows, 1)
             change, sent = last[block]
             # Error feedback: carry over whatever was lost to quantisation or in transit.

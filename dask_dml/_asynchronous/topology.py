@@ -46,7 +46,6 @@ class TrainingPlan:
     mixing: Any = None
     groups: Sequence[Sequence[str]] | None = None
     compression: str | None = None
-    aggregation: str = "sum"
     journal: str | PathLike[str] | None = None
 
     def __post_init__(self) -> None:
@@ -65,7 +64,6 @@ class TrainingPlan:
             raise ValueError(f"Runtime(staleness=...) must be an integer >= 1, got {staleness!r}")
         _check_option("rule", self.rule, ("tracking", "d-psgd", "plain"))
         _check_option("compression", self.compression, (None, "int8"))
-        _check_option("aggregation", self.aggregation, ("sum", "trimmed-mean"))
         has_peers = self.topology != "master-worker"
         with_server = "consistency='bounded' or 'async'"
         for argument, is_given, has_effect, where in (
@@ -80,17 +78,10 @@ class TrainingPlan:
                     f"Runtime({argument}=...) has no effect with {name}: remove it, or use {where}"
                 )
         object.__setattr__(self, "mixing", check_mixing(self.mixing, self.rule))
-        if self.is_trimmed and not self.is_synchronous:
-            raise IncompatibleError(
-                f"Runtime(aggregation='trimmed-mean') compares gradients at one point, and {name} "
-                "evaluates them at several: remove one of the two options"
-            )
 
     @property
     def name(self) -> str:
         """A short description of these settings, for use in error and log messages."""
-        if self.is_trimmed:
-            return self.aggregation
         return f"{self.consistency} {self.topology}" if self.has_server else self.topology
 
     @property
@@ -107,7 +98,6 @@ class TrainingPlan:
         """Raise an `IncompatibleError` unless SGD can follow this plan."""
         for is_given, option in (
             (self.journal is not None, "follow a journal"),
-            (self.is_trimmed, "use aggregation='trimmed-mean'"),
             (self.rule != "tracking", f"use rule={self.rule!r}"),
             (
                 has_checkpoint and not self.is_synchronous,
@@ -116,16 +106,6 @@ class TrainingPlan:
         ):
             if is_given:
                 raise IncompatibleError(f"{estimator} cannot {option} with SGD: remove that option")
-
-    @property
-    def is_trimmed(self) -> bool:
-        """Whether per-block gradients are aggregated by a trimmed mean instead of a sum."""
-        return self.aggregation == "trimmed-mean"
-
-    @property
-    def is_default(self) -> bool:
-        """Whether training is synchronous and gradients are simply summed."""
-        return self.is_synchronous and not self.is_trimmed
 
     @property
     def is_synchronous(self) -> bool:

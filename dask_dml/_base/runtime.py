@@ -72,10 +72,6 @@ class Runtime:
     compression : {None, "int8"}
         "int8" quantizes each value of an update to one byte instead of eight. The rounding error is
         carried over to the next update (error feedback). Only for asynchronous SGD.
-    aggregation : {"sum", "trimmed-mean"}
-        "sum" adds the gradients of all samples. "trimmed-mean" is a robust estimate of that sum,
-        which tolerates corrupt gradients from up to a quarter of the samples. It requires shuffled
-        data, and gives no bound on the distance from the optimum.
     journal : str or Path, optional
         A file that records the order in which gradients arrive. If it already exists, the fit
         replays that order and gives a bit-for-bit identical result on any number of workers. Only
@@ -113,7 +109,6 @@ class Runtime:
     mixing: Any = TrainingPlan.mixing
     groups: Sequence[Sequence[str]] | None = TrainingPlan.groups
     compression: str | None = TrainingPlan.compression
-    aggregation: str = TrainingPlan.aggregation
     journal: str | PathLike[str] | None = TrainingPlan.journal
     driver: str = "auto"
     plan: TrainingPlan = field(init=False, repr=False, compare=False)

@@ -26,8 +26,6 @@ VANISHED = "the objective falls to zero"
 NO_OPTIMUM = "there is no optimum: coefficients diverge"
 ILL_CONDITIONED = "ill-conditioned"
 BIASED = "biased rule"
-INEXACT = "gradients are too inexact"
-DISAGREEING = "gradients disagree"
 
 
 class NotFiniteError(Exception):

@@ -17,8 +17,6 @@ from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._engine.query import RoundResult
 from dask_dml._supervision.fault_events import (
-    DISAGREE,
-    DISAGREE_ADVICE,
     LOSSES,
     TOO_FAR,
     TOO_LATE,
@@ -339,7 +337,6 @@ class Diagnosis(tuple[Finding, ...]):
 
 
 _ADVICE = {
-    "wrong gradients": DISAGREE_ADVICE[0].upper() + DISAGREE_ADVICE[1:],
     "steps that are too long": "Scale the features to similar ranges; with SGD, "
     "choose a smaller eta0 or learning_rate='optimal'; in an asynchronous fit, use "
     "Runtime(consistency='bounded', staleness=1)",
@@ -394,9 +391,6 @@ def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
 def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
     """Yield (cause, evidence, seconds lost) for each problem that the fault events reveal."""
     kinds, costly = faults["kind"], faults[faults["cost_s"] > 0.0].sort_values("cost_s")
-    if not (events := faults[kinds == DISAGREE]).empty:
-        evidence = f"those of {_list_workers(events)} disagree with the others: "
-        yield "wrong gradients", evidence + events["evidence"].iloc[0], math.inf
     if not (events := faults[kinds == TOO_FAR]).empty:
         # Steps that were too large may have spoilt the result. But if the last round has a bound on
         # the optimality gap, the result can be trusted and the fit has only lost time.

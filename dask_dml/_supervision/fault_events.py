@@ -21,10 +21,8 @@ FEED = "dml-faults-feed"
 # that they have processed each of their blocks.
 STEPS_TOPIC = "dml-steps"
 
-DISAGREE = "gradients-disagree"
 TOO_FAR = "steps-too-far"
 TOO_LATE = "changes-too-late"
-DISAGREE_ADVICE = "look at these workers and rows, or fit with Runtime(aggregation='trimmed-mean')"
 
 # Maps each kind of event to its description.
 KINDS = {
@@ -48,7 +46,6 @@ KINDS = {
     "owner-awaited": "a party has no workers, and the fit is waiting for some",
     "monitor-refused": "the scheduler rejected the plugin: the fit relies on Dask's own recovery",
     "monitor-failed": "a part of the fault monitor raised an error: some faults may go undetected",
-    DISAGREE: "a worker's gradients differ from those of most other workers",
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
     "blas-differs": "workers have different BLAS kernels: the last digits may vary between fits",
@@ -62,7 +59,7 @@ LOSSES = ("worker-lost", "worker-evicted")
 WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
-        "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed", DISAGREE,
+        "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed",
         "driver-lost", "worker-out-of-memory",
     }
 )  # fmt: skip

@@ -434,7 +434,7 @@ class Estimator(FitsNearWorkers, Storable):
             # If the fit resumes from a replica, its history and this event are replaced.
             history.add_faults((describe_restart(restart, "started afresh"),), -1)
         is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
-        if is_in_turn or not self._runtime().plan.is_default:
+        if is_in_turn or not self._runtime().plan.is_synchronous:
             return None
         try:
             return Replicator(driver.replicas, self._describe_fit(source), history.run_id, history)
@@ -471,17 +471,17 @@ class Estimator(FitsNearWorkers, Storable):
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
         """Raise `IncompatibleError` if the estimator does not support ``plan``.
 
-        A `TrainingPlan` holds the runtime's topology, consistency and aggregation settings.
+        A `TrainingPlan` holds the runtime's topology and consistency settings.
         The error message blames ``reason``, or the estimator if ``reason`` is empty.
         """
-        if not plan.is_default:
+        if not plan.is_synchronous:
             raise IncompatibleError(
                 f"{reason or type(self).__name__} needs synchronous sums, but the runtime asks for "
-                f"{plan.name}: use the default topology, consistency and aggregation"
+                f"{plan.name}: use the default topology and consistency"
             )
 
     def _supports_plan(self, plan: TrainingPlan) -> bool:
-        """Return whether the topology, consistency and aggregation in ``plan`` are supported."""
+        """Return whether the topology and consistency in ``plan`` are supported."""
         try:
             self._check_plan(plan)
         except IncompatibleError:

@@ -23,8 +23,7 @@ from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import RoundResult
-from dask_dml._engine.solver import BIASED, CONVERGED, DISAGREEING, INEXACT, STALLED, VANISHED
-from dask_dml._supervision.fault_events import DISAGREE, DISAGREE_ADVICE
+from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run, RunParameters, WeightedClasses
@@ -35,7 +34,6 @@ from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, 
 from dask_dml.linear_model._objective.queries import (
     LinearDataSummary,
     LinearDataSummaryQuery,
-    check_blocks,
 )
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
@@ -75,8 +73,6 @@ _LEAKAGE_THRESHOLD = 0.1
 _ADVICE = {
     VANISHED: "Every sample is fitted exactly, so the coefficients may not be unique: add a "
     "penalty for a unique solution",
-    INEXACT: "Trimmed means need rows in random order, and blocks with many more rows than "
-    "columns: pass X in larger chunks, or use the default aggregation",
     BIASED: "Peers with differently distributed data converge to the optimum only with "
     "Runtime(rule='tracking')",
 }
@@ -154,7 +150,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         """
         self._check_arguments()
         plan, is_auto = self._runtime().plan, self._method == "auto"
-        needs_rows = self._whole_rows_reason() or ("" if plan.is_default else f"a {plan.name} fit")
+        needs_rows = self._whole_rows_reason() or (
+            "" if plan.is_synchronous else f"a {plan.name} fit"
+        )
         stays_for = "" if needs_rows or is_auto else f"solver={self.solver!r}"
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows, needs_rows, stays_for, may_fetch=is_auto) as run:
@@ -214,11 +212,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             default_advice = "Increase the number of iterations: raise max_iter"
             if self._method in ("lbfgs", "gd", "sgd"):
                 default_advice += f", or use solver={better_solver!r}"
-            evidence = self.faults_.loc[self.faults_["kind"] == DISAGREE, "evidence"]
-            specific_advice = {
-                STALLED: advice,
-                DISAGREEING: f"{'; '.join(evidence)}: {DISAGREE_ADVICE}",
-            }
+            specific_advice = {STALLED: advice}
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
                 f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
@@ -226,7 +220,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
         elif (
             self._has_gap_bound()
-            and not self._runtime().plan.is_trimmed
             and np.isfinite(state.value)
             and not state.gap <= max(self.tol, _ROUNDING)
         ):
@@ -246,16 +239,12 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _minimise(self, run: Run) -> list[Outcome]:
         """Summarise the data, then solve the optimisation problem for each column of y."""
         source, plan = run.source, run.plan
-        if plan.is_trimmed:
-            check_blocks(len(source.row_chunks))
         has_whole_rows = source.columns.n_parts == 1
         # Initialise from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
-        fraction = (
-            self._choose_sample_fraction(source) if is_sampled and not plan.is_trimmed else 0.0
-        )
+        fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
         has_moments = len(source.feature_names) <= self._max_moment_features()
-        with_moments = has_whole_rows and plan.is_default and has_moments
+        with_moments = has_whole_rows and plan.is_synchronous and has_moments
         is_wide = len(source.feature_names) > PRECONDITIONED_FEATURES
         with_predecessors = is_wide and has_whole_rows and not self._needs_newton
         summary = self._summarise_data(run, fraction, with_moments, with_predecessors)

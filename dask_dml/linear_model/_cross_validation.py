@@ -15,7 +15,7 @@ from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run
-from dask_dml.errors import FitError, IncompatibleError
+from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
 from dask_dml.linear_model._fit import is_worth_solving, solve_sample
 from dask_dml.linear_model._objective import folds
@@ -23,7 +23,6 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers, check_workers
 from dask_dml.linear_model._solvers.minimize import Minimisation, Outcome, recheck_certificate
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal
@@ -69,8 +68,7 @@ class CrossValidated(LinearEstimator):
     ) -> tuple[list[Any], float]:
         """Run a chain of solvers; return their final states and the number of passes over X."""
         spec = run.describe(name, type(problem.loss).__name__)
-        with blaming_workers(run.executor, spec.n_columns, FitError):
-            state, passes = run.train(solver, spec, summary, passes)
+        state, passes = run.train(solver, spec, summary, passes)
         states = []
         while isinstance(state, SequentialState):
             states.append(state.first)
@@ -124,8 +122,6 @@ class JointlySolved(CrossValidated):
         search = _chain_solvers(solvers, refit)
         states, passes = self._search(run, "joint-newton", middle, search, summary, passes)
         chosen = self._pool_scores(states[: len(solvers)])
-        if not all(np.isfinite(state.scores).all() for state in chosen):
-            check_workers(run.executor, len(run.source.feature_names))
         self._set_scores(run.source, solvers, chosen)
         outcomes = []
         for solver, grid, refitted, last in zip(

@@ -42,8 +42,6 @@ from dask_dml.linear_model._solvers.executor_wrappers import (
     LocalSample,
     PreconditionedSums,
     SampledSums,
-    TrimmedMean,
-    WorkerComparison,
 )
 from dask_dml.linear_model._solvers.minimize import (
     Outcome,
@@ -52,7 +50,7 @@ from dask_dml.linear_model._solvers.minimize import (
     recheck_certificate,
     with_likelihood,
 )
-from dask_dml.linear_model._solvers.newton import Newton, ResidualNewton
+from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
 from dask_dml.linear_model._solvers.two_level import build_preconditioner
 
@@ -178,11 +176,7 @@ def solve(
             wrapped = PrecomputedSums(wrapped, Request, known, summary)
         if sample is not None:
             wrapped = SampledSums(wrapped, sample)
-        if plan.is_trimmed:
-            wrapped = TrimmedMean(wrapped, problem, run.run_id)
-        elif has_whole_rows:
-            wrapped = WorkerComparison(wrapped, problem, run.run_id)
-        else:
+        if not has_whole_rows:
             wrapped = PreconditionedSums(wrapped)
         kept_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
@@ -196,9 +190,7 @@ def solve(
             )
             return recheck_certificate(executor, outcome, run.tol)
         solver: Minimiser[Any]
-        if plan.is_trimmed:
-            solver, why = ResidualNewton(Goal.from_problem(*goal)), _REQUESTED
-        elif not isinstance(method, str):
+        if not isinstance(method, str):
             solver, why = method, "the only one for this model"
         elif has_whole_rows:
             solver, why = choose_solver(method, *goal, kept_fraction)
@@ -210,7 +202,6 @@ def solve(
         else:
             widths = [stop - start for start, stop in pairwise(columns.edges)]
             solver, why = choose_for_grid(method, *goal, widths)
-        is_exact = has_whole_rows and not plan.is_trimmed
         outcome = minimise(
             problem,
             solver,
@@ -221,11 +212,10 @@ def solve(
             run.callbacks,
             passes,
             run.checkpoints,
-            compares_workers=is_exact,
         )
-    if not problem.has_affordable_hessian and not plan.is_trimmed:
+    if not problem.has_affordable_hessian:
         outcome = certify_perfect_fit(executor, outcome, run.tol)
-    if is_exact:
+    if has_whole_rows:
         outcome = recheck_certificate(executor, outcome, run.tol)
         outcome = with_likelihood(executor, outcome)
     return outcome

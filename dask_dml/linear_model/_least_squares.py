@@ -15,7 +15,6 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import (
-    NotFiniteError,
     SequentialSolver,
     Solver,
     State,
@@ -32,7 +31,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearRegressor, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     CrossValidated,
@@ -586,7 +585,7 @@ class PathSolver(Solver[PathState]):
     def tell(self, state: PathState, query: Query[Any], answer: Any) -> PathState:
         (sums,) = answer.answers
         if not np.isfinite(sums.total.gradient).all():
-            raise NotFiniteError(
+            raise FitError(
                 "the sums are not finite because of overflow: rescale X, y or sample_weight"
             )
         alphas, errors = self._solve_all(sums)

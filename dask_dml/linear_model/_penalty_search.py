@@ -33,7 +33,6 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import JointNewton, TrainingSet
-from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 
 # Candidate models can be fitted together, sharing each pass over the data, if they differ only in
 # these parameters.
@@ -81,7 +80,7 @@ def get_penalty_parameters(model: Any) -> tuple[str, ...]:
     is_penalised = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
     if not is_penalised or getattr(model, "penalty", "l2") is None:
         return ()
-    return names if model._runtime().plan.is_default else ()
+    return names if model._runtime().plan.is_synchronous else ()
 
 
 def _make_folds(
@@ -205,8 +204,7 @@ def search_penalties(
         options = summed, first.tol, first._max_iter, training_sets
         solver = JointNewton(problems, n_folds, fold_encoder, theta, *options)
         spec = run.describe("joint-newton", type(middle.loss).__name__)
-        with blaming_workers(run.executor, spec.n_columns, FitError):
-            state, _ = run.train(solver, spec, summary, passes)
+        state, _ = run.train(solver, spec, summary, passes)
         if state.reason != CONVERGED:
             raise FitError(f"the search stopped: {state.reason}")
         if metric:

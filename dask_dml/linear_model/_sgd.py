@@ -22,7 +22,7 @@ from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, val
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
-from dask_dml._engine.solver import MAX_ITER
+from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
@@ -31,7 +31,6 @@ from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor
 from dask_dml.linear_model._objective.local_steps import StepRequest
 from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
-from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 
 # If the blocks' target distributions differ by more than this (see `DataSummary.heterogeneity`),
 # the blocks' models are averaged every `_FEW_STEPS` SGD steps. With more steps in between, the
@@ -220,8 +219,10 @@ class _StochasticDescent(LinearEstimator):
                 summary.n_rows,
                 len(run.source.row_chunks),
             )
-            with blaming_workers(run.executor, n_columns, DataError):
+            try:
                 state = run.descend(descent, spec, summary_result)
+            except NotFiniteError as error:
+                raise DataError(str(error)) from None
             last = replace(descent.request, state=state.tables, stop=state.clock)
             progress = state.progress
             self._report_divergence(run, summary, last.rule, progress.objectives)

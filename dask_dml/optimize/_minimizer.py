@@ -229,7 +229,7 @@ class Minimizer(RunParameters, Estimator):
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
         if self.solver == "sgd":
             plan.check_sgd(type(self).__name__, self.checkpoint is not None)
-        elif not plan.is_default:
+        elif not plan.is_synchronous:
             raise IncompatibleError(
                 f"Minimizer(solver='lbfgs') needs synchronous sums, but the runtime asks for "
                 f"{plan.name}: use solver='sgd', or the default runtime"

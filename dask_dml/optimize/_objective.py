@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.local_sgd import StepSums
-from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
+from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, ShardResult
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, call_guarded, read_only
@@ -180,6 +180,16 @@ class CheckLoss(Inspect):
     is_smooth: bool
 
     is_aggregate = True
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        try:
+            return super().evaluate_shard(n_blocks, blocks, worker)
+        except IncompatibleError as error:
+            # The function may be right, and the worker faulty.
+            error.add_note(f"The loss was checked on block {self.block}, by worker {worker}.")
+            raise
 
     def examine(self, block: Block, rows: Any, rng: Any) -> float:
         if block.sample_weight is not None:

@@ -176,10 +176,10 @@ class PrivateModel(Storable):
                 "the range or categories of the target, and of at least one more column"
             )
         runtime = self.runtime or default_runtime()
-        if runtime.driver == "worker" or not runtime.plan.is_default:
+        if runtime.driver == "worker" or not runtime.plan.is_synchronous:
             raise IncompatibleError(
                 f"{name} needs synchronous sums, and its driver stays with the ledger, but it has "
-                f"{runtime}: use the default driver, topology, consistency and aggregation"
+                f"{runtime}: use the default driver, topology and consistency"
             )
         return runtime
 

@@ -21,7 +21,6 @@ TROUBLES = {
     "uneven load": Machines((1.0, 1.0, 1.0, 3.0), spread=0.05),
     "messages": Machines(message_s=5.0, spread=0.05),
     "lost workers": Machines(killed_s=60.0, spread=0.05),
-    "wrong gradients": Machines(spoil=lambda gradient: -10.0 * gradient, spread=0.05),
 }
 
 

@@ -8,13 +8,10 @@ import signal
 import statistics
 import threading
 import time
-import warnings
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import dask
 import numpy as np
 import psutil
 from distributed import Client
@@ -26,12 +23,9 @@ from works import cluster, persisted_rows
 
 import dask_dml as dml
 from dask_dml._asynchronous.membership import Rendezvous
-from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
-from dask_dml.errors import FitError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
-from dask_dml.linear_model._objective.request import Request
 from dask_dml.metrics import accuracy_score
 from dask_dml.preprocessing import StandardScaler
 
@@ -216,75 +210,6 @@ def bench_scheduler(scale: float) -> Part:
     return Part([Figure(name, statistics.median(shares), "%", 0.5, detail)])
 
 
-def send_garbage(kind: str) -> None:
-    """Have this worker send wrong gradients from now on."""
-
-    honest = Request.evaluate
-
-    def evaluate(query: Request, block: Any) -> Any:
-        sums = honest(query, block)
-        gradient = sums.gradient
-        rng = np.random.default_rng(len(block.X))
-        garbage = {
-            "NaN": gradient * np.nan,
-            "huge numbers": 1e6 * rng.normal(size=gradient.shape),
-            "the wrong sign": -10.0 * gradient,
-        }
-        return replace(sums, gradient=garbage[kind])
-
-    Request.evaluate = evaluate  # type: ignore[method-assign]
-
-
-def bench_garbage(scale: float) -> Part:
-    """Fit while two of ten workers send garbage instead of gradients."""
-    n_rows = int(400_000 * scale)
-    lazy = synthetic.wide(
-        n_rows, n_columns=28, score_std=5.0, condition=300.0, chunk_rows=n_rows // 20
-    )
-    X, y = dask.compute(*lazy)
-
-    def excess(model: LogisticRegression) -> float:
-        """Return the objective above the optimum, relatively."""
-        return objective(model) / optimum - 1.0
-
-    def objective(model: LogisticRegression) -> float:
-        scores = model.decision_function(X)
-        penalty = 0.5 * float(np.sum(model.coef_**2))
-        return float((np.logaddexp(0.0, scores) - y * scores).sum()) + penalty
-
-    optimum = objective(LogisticRegression(tol=1e-10).fit(X, y))
-    figures = []
-    with cluster("1GB", 10) as client:
-        data = client.persist(lazy)
-        # Not from the optimum of a sample, which is near already.
-        added = LogisticRegression(solver="newton", runtime=dml.Runtime(client))
-        runtime = dml.Runtime(client, aggregation="trimmed-mean")
-        trimmed = LogisticRegression(runtime=runtime)
-        wrong = sorted(fetch_workers(client))[:2]
-        for kind in ("NaN", "huge numbers", "the wrong sign"):
-            client.run(send_garbage, kind, workers=wrong)
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                try:
-                    said = f"ends {excess(added.fit(*data)):.2g} above"
-                    message = " ".join(str(warning.message) for warning in caught)
-                except FitError as error:
-                    said, message = "ends with an error", str(error)
-            n_named = sum(worker in message for worker in wrong)
-            figures.append(
-                Figure(
-                    "objective above the optimum with trimmed means, two of ten workers send "
-                    f"{kind}",
-                    excess(trimmed.fit(*data)),
-                    "of it",
-                    1e-2,
-                    f"{n_rows:,} x 28 in 20 blocks; the sum {said}, and its message names "
-                    f"{n_named} of the two",
-                )
-            )
-    return Part(figures)
-
-
 def call_with_policy(call: Callable[[], object], policy: dml.FaultPolicy) -> None:
     with dml.supervise(faults=policy):
         call()
@@ -312,7 +237,6 @@ def bench_supervision(scale: float) -> Part:
 BENCHES: dict[str, Callable[[float], Part]] = {
     "recovery": bench_recovery,
     "server": bench_server,
-    "garbage": bench_garbage,
     "watching": bench_watching,
     "supervision": bench_supervision,
     "scheduler": bench_scheduler,

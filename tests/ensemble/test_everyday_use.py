@@ -137,7 +137,7 @@ def test_a_fit_without_trouble_has_no_findings(table):
 
 @pytest.mark.parametrize(
     "choice",
-    [{"topology": "peer-to-peer"}, {"consistency": "async"}, {"aggregation": "trimmed-mean"}],
+    [{"topology": "peer-to-peer"}, {"consistency": "async"}],
 )
 def test_other_ways_to_train_are_refused_with_the_one_that_works(table, choice):
     runtime = dml.Runtime(**choice)

@@ -50,13 +50,6 @@ def test_dask_arrays(client, problem, local, model_and_target, same_bits):
     same_bits(fit(model, None, *data), fit(model, local, problem.X, y, problem.weight))
 
 
-@pytest.mark.usefixtures("client", "small_blocks")
-def test_trimmed_means(problem, same_bits):
-    data = problem.lazy(problem.X), problem.lazy(problem.three)
-    runtimes = (dml.Runtime(where, aggregation="trimmed-mean") for where in (None, "local"))
-    same_bits(*(LogisticRegression(runtime=runtime).fit(*data) for runtime in runtimes))
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("kind", ["numpy", "persisted"])

@@ -14,7 +14,7 @@ from support.clusters import workers_of
 import dask_dml as dml
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._asynchronous import peers as fit
+from dask_dml.linear_model._asynchronous import block_gradients
 
 
 @pytest.fixture
@@ -51,14 +51,14 @@ def test_peers_and_groups_reach_the_optimum(client, check):
 @pytest.mark.slow
 def test_a_peer_that_is_killed_is_replaced(client, check):
     def kill_at_20th_block():
-        numbers, evaluate = count(), fit.BlockEvaluation
+        numbers, evaluate = count(), block_gradients.BlockEvaluation
 
         def evaluate_or_die(*arguments):
             if next(numbers) == 20:
                 os.kill(os.getpid(), signal.SIGKILL)
             return evaluate(*arguments)
 
-        fit.BlockEvaluation = evaluate_or_die
+        block_gradients.BlockEvaluation = evaluate_or_die
 
     client.run(kill_at_20th_block, workers=workers_of(client)[:1])
     fitted = check(topology="peer-to-peer")

@@ -32,13 +32,11 @@ from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Re
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.data_summary import TARGET
-from dask_dml._engine.query import Block
 from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.problem import Evaluation, Problem
+from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation, evaluate_block
+from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 
 # The order in which gradients reached the server, with one row per gradient, shape (n_reports, 2).
@@ -120,7 +118,9 @@ class AsynchronousFit:
                     answer = known
                     continue
                 models[block].restore(known.values["number"], **known.arrays)
-            evaluation = yield OnBlock(block, BlockEvaluation(self.problem, Ask(point, 1)))
+            evaluation = yield from evaluate_block(
+                self.problem, point, start=self.point, block=block, worker=registration.worker
+            )
             loss, gradient = evaluation.value, evaluation.gradient
             if not (np.all(np.isfinite(gradient)) and loss <= max_loss):
                 loss, gradient = np.inf, np.empty(0)
@@ -351,19 +351,6 @@ class ReplayedState(AsynchronousState):
 
 
 # -- quadratic models -----------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class BlockEvaluation:
-    """Computes the loss of one block and its derivatives, without the penalty."""
-
-    problem: Problem
-    ask: Ask
-
-    def __call__(self, block: Block) -> Evaluation:
-        request = self.problem.request(self.ask)
-        target, weight, _ = block.kept[TARGET]
-        return self.problem.losses(block_statistics(request, block.X, target, weight))
 
 
 def choose_ridge(hessian: Array) -> float:

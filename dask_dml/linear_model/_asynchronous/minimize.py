@@ -23,6 +23,7 @@ from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
+from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
 from dask_dml.linear_model._asynchronous.incremental_newton import (
     AsynchronousFit,
     Journal,
@@ -32,7 +33,6 @@ from dask_dml.linear_model._asynchronous.incremental_newton import (
 )
 from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.queries import PerBlockQuery
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import choose_around_async
 from dask_dml.linear_model._solvers.minimize import Outcome, minimise
@@ -82,7 +82,7 @@ def minimise_asynchronously(
     shared = executor, run, summary, (rounds.forward,)
 
     def run_synchronously(solver: Minimiser[Any], first: Array) -> Outcome:
-        return minimise(problem, solver, first, *shared, rounds.passes, compares_workers=True)
+        return minimise(problem, solver, first, *shared, rounds.passes)
 
     before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
     # Start from a fit to a subsample. Skip this if the caller has supplied a warm start, which is
@@ -117,8 +117,8 @@ def _make_trainer(
 ) -> Trainer | None:
     """Build the configuration that the workers need to train asynchronously from `point`.
 
-    Returns None if the gradient or Hessian at `point` is not finite. The synchronous solver that
-    runs next then identifies the faulty worker.
+    Returns None if only the Hessian at `point` is not finite, which leaves the fit to the
+    synchronous solver that runs next.
     """
     # Estimate the initial Hessian on as many rows as the time budget `_HESSIAN_PASSES` allows. The
     # minimum is the first subsample size that `growing_fractions` returns.
@@ -128,7 +128,10 @@ def _make_trainer(
     with single_threaded_blas():
         evaluation = problem.evaluation(point, sums)
     hessian, tol = cast("Array", evaluation.hessian), rounds.run.tol
+    gradients_query = StartingGradientsQuery(problem.request(Ask(point, 1)))
     if not np.isfinite(hessian).all():
+        # Unlike the sum, this query can name the worker whose values are not finite.
+        rounds.ask(executor, gradients_query)
         return None
     if not plan.has_server:
         hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
@@ -139,12 +142,10 @@ def _make_trainer(
         return PeerFit(
             problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
         )
-    per_block = rounds.ask(executor, PerBlockQuery(problem.request(Ask(point, 1))))
+    per_block = rounds.ask(executor, gradients_query)
     losses = [problem.losses(block) for block in per_block.blocks]
     value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
     gradients = np.stack([loss.gradient for loss in losses])
-    if not np.isfinite(gradients).all():
-        return None
     return AsynchronousFit(
         problem, point, value, gradients, hessian, fraction, tol, plan.staleness, journal
     )

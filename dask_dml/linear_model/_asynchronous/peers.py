@@ -19,13 +19,12 @@ import numpy as np
 import scipy.linalg
 
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
-from dask_dml._asynchronous.membership import OnBlock, Peer, Program, Registration, Responder
+from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
 from dask_dml._asynchronous.topology import count_mixings, diameter
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._asynchronous.incremental_newton import BlockEvaluation
+from dask_dml.linear_model._asynchronous.block_gradients import evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 
 # Initial step size for each update rule, where 1 is a full Newton step. With larger steps, peers
 # with heterogeneous data drift apart faster than averaging with neighbours brings them together.
@@ -91,7 +90,9 @@ class PeerFit:
         """Return the unpenalised gradient of a worker's blocks, with their total loss appended."""
         total = np.zeros(len(point) + 1)
         for block in sorted(member.blocks):
-            evaluation = yield OnBlock(block, BlockEvaluation(self.problem, Ask(point, 1)))
+            evaluation = yield from evaluate_block(
+                self.problem, point, start=self.point, block=block, worker=member.worker
+            )
             total += np.append(evaluation.gradient, evaluation.value)
         return total
 

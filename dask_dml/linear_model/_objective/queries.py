@@ -1,18 +1,13 @@
-"""Queries for linear models: data summaries, per-block gradients and sums for standard errors.
+"""Queries for linear models: data summaries and sums for standard errors.
 
 The first pass over the data (the data summary) can also draw a random subsample of the rows, and
 compute the moments (means and scatter matrix) of the features and target. From the moments, the
 squared loss, its gradient and its Hessian follow for any coefficients, without another pass.
-
-Per-block gradients reveal blocks that disagree with the rest. A coordinate-wise trimmed mean (Yin
-et al. 2018) discards the blocks with the lowest and highest values, so a few blocks with arbitrary
-values have only a limited effect on the result.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self, cast
 
@@ -24,11 +19,9 @@ from dask_dml._data.block_source import RawBlock
 from dask_dml._engine.data_summary import (
     DataSummary,
     DataSummaryQuery,
-    EncodedBlock,
-    EncodedQuery,
     aligned_weight,
 )
-from dask_dml._engine.query import Block, ShardResult, SumRecord, values_of
+from dask_dml._engine.query import Block, values_of
 from dask_dml._loss.losses import (
     DevianceLoss,
     Loss,
@@ -40,7 +33,6 @@ from dask_dml._matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._matrix.sampling import sample_rows
 from dask_dml._matrix.statistics import Moments
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.request import Request
 
@@ -48,15 +40,6 @@ from dask_dml.linear_model._objective.request import Request
 # would take an extra pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
-# The trimmed mean discards the lowest values and the highest values, this fraction of each.
-# Each block counts in proportion to its number of rows.
-_TRIM_FRACTION = 0.25
-# Each block's gradient lies at some distance from the trimmed mean of all blocks. A block is
-# flagged if its distance exceeds this multiple of the median distance. In simulations with four or
-# more equal blocks, false alarms occurred in at most 3 of 2,000 fits with two coefficients, and in
-# none with five coefficients.
-_DISAGREEMENT_FACTOR = 10.0
-_MIN_BLOCKS = 4
 # Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
 # the squares of their predicted means from overflowing.
 _MAX_INFERENCE_RAW_PREDICTION = 150.0
@@ -230,143 +213,6 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         This is needed because data that is split by columns produces only the base `DataSummary`.
         """
         return LinearDataSummary(*values_of(total))
-
-
-# -- per-block sums -------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class PerBlockSums(SumRecord):
-    """The loss and its derivatives for each block separately, in block order.
-
-    ``workers[i]`` is the worker that computed ``blocks[i]``.
-    """
-
-    blocks: tuple[Statistics, ...]
-    workers: tuple[str, ...]
-
-    def __add__(self, other: Self) -> Self:
-        return type(self)(self.blocks + other.blocks, self.workers + other.workers)
-
-    @property
-    def non_finite_workers(self) -> list[str]:
-        """The workers that returned NaN or infinite values."""
-        pairs = zip(self.workers, self.blocks, strict=True)
-        return sorted({worker for worker, block in pairs if not _is_finite(block)})
-
-
-@dataclass(frozen=True, slots=True)
-class PerBlockQuery(EncodedQuery[PerBlockSums]):
-    """Query for the loss and derivatives of each block separately, and the worker of each block."""
-
-    request: Request
-
-    what = "per-block gradients"
-    is_aggregate = True
-
-    def evaluate(self, block: EncodedBlock) -> PerBlockSums:
-        return PerBlockSums((self.request.evaluate(block).with_gram(),), ("",))
-
-    def evaluate_shard(
-        self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[PerBlockSums]:
-        result = EncodedQuery.evaluate_shard(self, n_blocks, blocks, worker)
-        nodes = [
-            (node, replace(sums, workers=(worker,) * len(sums.blocks)))
-            for node, sums in result.nodes
-        ]
-        return replace(result, nodes=nodes)
-
-
-def _is_finite(sums: Statistics) -> bool:
-    parts = (sums.loss, sums.gradient, 0.0 if sums.gram is None else sums.gram)
-    return all(bool(np.isfinite(part).all()) for part in parts)
-
-
-def check_blocks(n_blocks: int) -> None:
-    """Raise an error if there are too few blocks for a trimmed mean."""
-    if n_blocks < _MIN_BLOCKS:
-        raise IncompatibleError(
-            "Runtime(aggregation='trimmed-mean') compares blocks of rows and needs at least "
-            f"{_MIN_BLOCKS}, found {n_blocks}: give a dask array or a dataset with smaller chunks"
-        )
-
-
-def trimmed_mean(values: Array, weight: Array) -> Array:
-    """Compute the weighted trimmed mean of each column of `values`, which has shape (n, m)."""
-    order = np.argsort(values, axis=0, kind="stable")
-    fractions = weight[order] / weight.sum()
-    end = np.cumsum(fractions, axis=0)
-    kept = np.minimum(end, 1.0 - _TRIM_FRACTION) - np.maximum(end - fractions, _TRIM_FRACTION)
-    kept = np.maximum(kept, 0.0) / (1.0 - 2.0 * _TRIM_FRACTION)
-    return np.asarray((kept * np.take_along_axis(values, order, axis=0)).sum(axis=0))
-
-
-def detect_disagreeing_blocks(sums: PerBlockSums, scale: Array) -> NDArray[np.intp]:
-    """Return the indices of blocks whose gradients are unusually far from the trimmed mean.
-
-    Gradients are divided by ``scale`` to make their entries comparable.
-    """
-    indices = np.flatnonzero([block.n_rows for block in sums.blocks])  # empty blocks have no mean
-    blocks = [sums.blocks[index] for index in indices]
-    rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
-    means = np.stack([(block.gradient / scale).ravel() for block in blocks]) / rows[:, None]
-    is_finite = np.array([_is_finite(block) for block in blocks])
-    if not is_finite.any():
-        return indices
-    center = trimmed_mean(means[is_finite], rows[is_finite])
-    distance = np.full(len(rows), np.inf)
-    # The mean of a small block is noisier, so distances are scaled by sqrt(n_rows).
-    norms = np.linalg.norm(means[is_finite] - center, axis=1)
-    distance[is_finite] = norms * np.sqrt(rows[is_finite])
-    median = np.median(distance) if len(rows) >= _MIN_BLOCKS else np.inf
-    return np.asarray(indices[~is_finite | (distance > _DISAGREEMENT_FACTOR * median)])
-
-
-def add_trimmed(sums: PerBlockSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
-    """Estimate the total loss and derivatives in a way that is robust to a few faulty blocks.
-
-    Each block's sums are divided by its number of rows. The trimmed mean of these averages is then
-    multiplied by the total number of rows.
-
-    The blocks listed in `disagreeing` are excluded entirely; see `detect_disagreeing_blocks`.
-
-    If the sums include a Hessian, the gradient is trimmed in the Hessian's eigenbasis. With
-    collinear features, every block's gradient is zero along some eigenvectors, so the estimate is
-    zero there too. Trimming feature by feature would introduce an error in those directions, where
-    there is no curvature to limit the step.
-    """
-    blocks = [each for n, each in enumerate(sums.blocks) if each.n_rows and n not in disagreeing]
-    rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
-    n_rows = sum(block.n_rows for block in sums.blocks)
-    if not blocks:
-        return replace(sums.blocks[0], n_rows=n_rows, loss=np.nan)
-
-    def total(parts: Sequence[Array | float]) -> Array:
-        per_row = np.stack([np.ravel(part) for part in parts]) / rows[:, None]
-        return n_rows * trimmed_mean(per_row, rows)
-
-    first = blocks[0]
-    unit = np.broadcast_to(scale, first.gradient.shape).ravel()
-    block_gradients, gram = [block.gradient.ravel() / unit for block in blocks], None
-    if first.gram is None:
-        gradient = total(block_gradients)
-    else:
-        units = np.outer(unit, unit)
-        grams = [
-            block.gram.reshape(units.shape) / units for block in blocks if block.gram is not None
-        ]
-        axes = np.linalg.eigh(np.sum(grams, axis=0))[1]
-        curvature = total([np.einsum("ij,ij->j", axes, value @ axes) for value in grams])
-        gram = (units * ((axes * curvature) @ axes.T)).reshape(first.gram.shape)
-        gradient = axes @ total([axes.T @ value for value in block_gradients])
-    return replace(
-        first,
-        n_rows=n_rows,
-        loss=total([block.loss for block in blocks]).item(),
-        gradient=(unit * gradient).reshape(first.gradient.shape),
-        gram=gram,
-    )
 
 
 # -- inference ------------------------------------------------------------------------------------

@@ -21,8 +21,9 @@ import scipy.linalg
 from numpy.typing import NDArray
 
 from dask_dml._engine.query import Query, Step
-from dask_dml._engine.solver import MAX_ITER, NotFiniteError, Solver, State, check_convergence
+from dask_dml._engine.solver import MAX_ITER, Solver, State, check_convergence
 from dask_dml._utils.typing import Array
+from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.folds import (
     FoldEncoder,
@@ -220,7 +221,7 @@ class JointNewton(Solver[GridState]):
         if isinstance(query, FoldRequest):
             joint = self._move_models(state.joint, query, answer)
             if not np.all(np.isfinite(joint.value[self.scored])):
-                raise NotFiniteError(
+                raise FitError(
                     "the objective is not finite at the starting point: rescale X, y or "
                     "sample_weight, because their sums overflow"
                 )

@@ -1,10 +1,7 @@
-"""Executor wrappers that add a local subsample, preconditioning, or faulty-worker detection."""
+"""Executor wrappers that add a local subsample or preconditioning."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
@@ -14,27 +11,15 @@ import numpy as np
 
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Executor, Query, RoundResult
-from dask_dml._engine.solver import NotFiniteError
-from dask_dml._loss.losses import SquaredLoss
-from dask_dml._supervision.fault_events import DISAGREE, FaultEvent
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DaskDMLError, FitError, PreconditionerLostError
+from dask_dml.errors import PreconditionerLostError
 from dask_dml.linear_model._objective.column_blocks import (
     HessianPhases,
     PhaseQuery,
     PreconditionedPhases,
     factor_hessian,
 )
-from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._objective.queries import (
-    PerBlockQuery,
-    add_trimmed,
-    detect_disagreeing_blocks,
-)
 from dask_dml.linear_model._objective.request import Preconditioner, Request
-from dask_dml.linear_model._solvers.minimize import Comparison
-
-_MAX_LISTED_BLOCKS = 8  # a message lists at most this many blocks per worker
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,88 +116,3 @@ class PreconditionedSums(Executor):
         else:
             self._parts.reduce_parts(preconditioner.digest, factorise)
         return formed
-
-
-class WorkerComparison(Executor):
-    """Detects faulty workers by comparing the gradients of all blocks.
-
-    A `Comparison` query returns one message for each worker whose gradients disagree with the
-    majority, and publishes a fault event for it. Each worker is reported only once. The data must
-    be partitioned by rows only.
-    """
-
-    def __init__(self, inner: Executor, problem: Problem, run_id: str) -> None:
-        super().__init__(inner)
-        # Dividing a gradient by this scale makes its entries comparable. A `WidthProblem` also fits
-        # the scale of the Huber loss, so its gradients have one extra entry.
-        self._scale = np.append(problem.scale, np.ones(int(isinstance(problem, WidthProblem))))
-        self._run_id = run_id
-        self._reported: set[str] = set()
-
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
-        if not isinstance(query, Comparison):
-            return self.inner.ask(query, round)
-        result = self._estimate(query.request, round)
-        evidence = [fault.evidence for fault in result.faults if fault.kind == DISAGREE]
-        return replace(result, total=evidence)
-
-    def _estimate(self, request: Request, round: int) -> RoundResult[Any]:
-        """Estimate the sums by trimmed means over blocks, and report the blocks that disagree."""
-        result: RoundResult[Any] = self.inner.ask(PerBlockQuery(request), round)
-        sums = result.total
-        disagreeing = detect_disagreeing_blocks(sums, self._scale)
-        by_worker: dict[str, list[int]] = {}
-        for block in disagreeing.tolist():
-            by_worker.setdefault(sums.workers[block], []).append(block)
-        events = [
-            self._report(worker, blocks)
-            for worker, blocks in by_worker.items()
-            if worker not in self._reported
-        ]
-        self._reported |= by_worker.keys()
-        total = add_trimmed(sums, disagreeing, self._scale)
-        return replace(result, total=total, faults=(*result.faults, *events))
-
-    def _report(self, worker: str, blocks: Sequence[int]) -> FaultEvent:
-        shown = ", ".join(map(str, blocks[:_MAX_LISTED_BLOCKS])) + (
-            ", ..." if len(blocks) > _MAX_LISTED_BLOCKS else ""
-        )
-        evidence = f"gradients from {worker} (blocks {shown}) disagree with those of most blocks"
-        action = "excluded them from the trimmed mean"
-        event = FaultEvent(time.time(), DISAGREE, worker, evidence, action, run=self._run_id)
-        self.publish(event)
-        return event
-
-
-class TrimmedMean(WorkerComparison):
-    """Combines the blocks' results by a trimmed mean, not a sum, to tolerate faulty workers."""
-
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
-        if isinstance(query, Request):
-            return self._estimate(query, round)
-        return super().ask(query, round)
-
-
-@contextmanager
-def blaming_workers(
-    executor: Executor, n_columns: int, otherwise: type[DaskDMLError]
-) -> Iterator[None]:
-    """Convert a `NotFiniteError` into a `FitError` that names the faulty workers.
-
-    If no worker is at fault, an error of type `otherwise` is raised with the original message.
-    """
-    try:
-        yield
-    except NotFiniteError as error:
-        check_workers(executor, n_columns)
-        raise otherwise(str(error)) from None
-
-
-def check_workers(executor: Executor, n_columns: int) -> None:
-    """Raise a `FitError` that names any workers that return non-finite gradients."""
-    at_zero = Request(SquaredLoss(), np.zeros((1, n_columns + 1)), np.zeros(n_columns), 1)
-    if faulty := executor.ask(PerBlockQuery(at_zero)).total.non_finite_workers:
-        raise FitError(
-            f"gradients from {', '.join(faulty)} are not finite, even when all coefficients "
-            "are 0: check these workers and their memory"
-        )

@@ -1,8 +1,6 @@
 """Minimisation of a linear model's objective, and checks on the accuracy of the result.
 
-`Minimisation` adapts a `Minimiser` to the engine's `Solver` interface. If the sums overflow or no
-step lowers the objective, a worker may be returning wrong values, so the gradients of all blocks
-are then compared with each other.
+`Minimisation` adapts a `Minimiser` to the engine's `Solver` interface.
 """
 
 from __future__ import annotations
@@ -22,15 +20,12 @@ from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import Executor, Query, RoundResult, Step
 from dask_dml._engine.solver import (
     CONVERGED,
-    DISAGREEING,
-    MAX_ITER,
     NO_OPTIMUM,
     VANISHED,
     Solver,
     State,
     check_convergence,
 )
-from dask_dml._supervision.fault_events import DISAGREE_ADVICE
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics
@@ -39,7 +34,6 @@ from dask_dml.linear_model._objective.queries import (
     ExpectedHessian,
     Likelihood,
     LikelihoodConstant,
-    PerBlockQuery,
 )
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.gap import (
@@ -48,20 +42,6 @@ from dask_dml.linear_model._solvers.gap import (
     null_directions,
 )
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
-
-# A faulty worker is suspected, and the blocks' gradients are compared, in two cases:
-# - the solver has rejected `_MAX_REJECTED` trial points;
-# - a second-order method reaches `max_iter` after at least `_MANY_STEPS` steps.
-_MAX_REJECTED = 10
-_MANY_STEPS = 50
-_NO_DESCENT = "no step lowers the objective"
-
-
-@dataclass(frozen=True, slots=True)
-class Comparison(PerBlockQuery):
-    """Query for the workers whose gradients disagree with the others; see `WorkerComparison`."""
-
-    is_aggregate = True
 
 
 @dataclass(frozen=True)
@@ -82,17 +62,12 @@ class MinimisationState(State):
 
     solver: SolverState
     last: Evaluated = Evaluated()
-    n_refused: int = 0  # number of trial points that the solver rejected
-    # Why a faulty worker is suspected, or "" if none is. If this is set, the next round compares
-    # the gradients of all blocks.
-    doubt: str = ""
 
 
 class Minimisation(Solver[MinimisationState]):
     """Minimises an objective with a `Minimiser`, starting from the point ``first``, shape (d,).
 
-    If ``compares_workers`` is set, the executor must support `Comparison` queries. ``steps`` are
-    applied to every block before the first query.
+    ``steps`` are applied to every block before the first query.
 
     The attribute ``last_hessian`` holds the last point at which the full Hessian was computed, and
     the evaluation there. The checks after the fit reuse it. It is kept outside the checkpointed
@@ -104,14 +79,12 @@ class Minimisation(Solver[MinimisationState]):
         problem: Problem,
         minimiser: Minimiser[Any],
         first: Array,
-        compares_workers: bool = False,
         steps: Sequence[Step] = (),
     ) -> None:
         self.problem = problem
         self.minimiser = minimiser
         self.last_hessian: tuple[Array, Evaluation] | tuple[()] = ()
         self._first = first
-        self._compares_workers = compares_workers
         self._steps = steps
 
     def start(self) -> MinimisationState:
@@ -121,57 +94,22 @@ class Minimisation(Solver[MinimisationState]):
         return self._steps
 
     def ask(self, state: MinimisationState) -> Query[Any]:
-        ask = self.minimiser.ask(state.solver)
-        if state.doubt:
-            # Compare the blocks' gradients at the starting point. Gradients are large there, so
-            # wrong ones stand out most.
-            return Comparison(self.problem.request(Ask(self._first, 1)))
-        return self.problem.request(ask)
+        return self.problem.request(self.minimiser.ask(state.solver))
 
     def tell(self, state: MinimisationState, query: Query[Any], answer: Any) -> MinimisationState:
-        if state.doubt:
-            return self._apply_comparison(state, answer)
-        ask, before = self.minimiser.ask(state.solver), state.solver
+        ask = self.minimiser.ask(state.solver)
         evaluation = self.problem.evaluation(ask.point, answer, ask.terms)
+        _check_overflow(evaluation, is_first=not len(state.last.point))
         if ask.is_whole_hessian:
             self.last_hessian = ask.point, evaluation
-        overflow = _describe_overflow(evaluation, is_first=not len(state.last.point))
-        if overflow and not self._compares_workers:
-            raise FitError(overflow)
-        after = before if overflow else self.minimiser.tell(before, evaluation)
-        is_rejected = after.n_iter == before.n_iter and not evaluation.value <= after.value
-        # The objective of a subsample may exceed the full one by chance, which is not a rejection.
-        is_rejected = is_rejected and (ask.share == 1.0 or bool(np.isnan(evaluation.value)))
-        n_refused = state.n_refused + is_rejected
-        is_stuck = is_rejected and n_refused == _MAX_REJECTED and not after.reason
-        # Newton's method normally needs few steps, so many steps suggest that a worker is returning
-        # wrong gradients.
-        is_stuck |= after.reason == MAX_ITER and ask.order == 2 and after.n_iter >= _MANY_STEPS
-        is_suspicious = self._compares_workers and (bool(overflow) or is_stuck)
+        after = self.minimiser.tell(state.solver, evaluation)
         return MinimisationState(
             value=after.value if after.reason else evaluation.value,
             gap=after.gap,
             n_iter=after.n_iter,
-            reason="" if is_suspicious else after.reason,
-            is_between=is_suspicious,
+            reason=after.reason,
             solver=after,
             last=Evaluated(ask.point, evaluation.gradient, evaluation.value, ask.share, ask.draw),
-            n_refused=n_refused,
-            doubt=(overflow or _NO_DESCENT) if is_suspicious else "",
-        )
-
-    def _apply_comparison(
-        self, state: MinimisationState, evidence: Sequence[str]
-    ) -> MinimisationState:
-        """Stop if the comparison implicates a worker or the sums overflowed; otherwise resume."""
-        if state.doubt != _NO_DESCENT:
-            blamed = f"{'; '.join(evidence)}: {DISAGREE_ADVICE}"
-            raise FitError(blamed if evidence else state.doubt)
-        obstacle = DISAGREEING if evidence else state.solver.reason
-        solver = replace(state.solver, reason=check_convergence(obstacle=obstacle))
-        value = solver.value if solver.reason else state.last.value
-        return replace(
-            state, value=value, reason=solver.reason, is_between=False, solver=solver, doubt=""
         )
 
     def recall(self, state: MinimisationState) -> Query[Any] | None:
@@ -225,26 +163,24 @@ def minimise(
     listeners: Sequence[Callback],
     passes: float = 1.0,
     keeper: StateKeeper | None = None,
-    compares_workers: bool = False,
 ) -> Outcome:
     """Minimise an objective from the starting point `first`; see `run` and `Minimisation`."""
-    method = Minimisation(problem, minimiser, first, compares_workers)
+    method = Minimisation(problem, minimiser, first)
     state, passes = run(method, executor, spec, summary, listeners, passes, keeper)
     return Outcome(problem, state.solver, passes, *method.last_hessian)
 
 
-def _describe_overflow(evaluation: Evaluation, is_first: bool) -> str:
-    """Return an error message if the evaluation has overflowed beyond recovery, else ""."""
+def _check_overflow(evaluation: Evaluation, is_first: bool) -> None:
+    """Raise a `FitError` if the sums have overflowed, unless a shorter step can avoid that."""
     if is_first and not np.isfinite(evaluation.value):
-        return (
+        raise FitError(
             f"the objective is {evaluation.value} at the starting point: rescale X, y or "
             "sample_weight, because their sums overflow"
         )
     if np.isfinite(evaluation.value) and not np.isfinite(evaluation.gradient).all():
-        return (
+        raise FitError(
             "the gradient is not finite: rescale X, y or sample_weight, because their sums overflow"
         )
-    return ""
 
 
 # -- checks after the fit -------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Newton's method, with variants for subsamples, trimmed means, Huber and quantile regression."""
+"""Newton's method, with variants for subsamples, Huber and quantile regression."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import cast
 import numpy as np
 import scipy.linalg
 
-from dask_dml._engine.solver import INEXACT, STALLED, VANISHED, check_convergence
+from dask_dml._engine.solver import STALLED, VANISHED, check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._objective.request import Ask
@@ -141,62 +141,6 @@ class SampleNewton(Newton):
             updated = replace(updated, point=updated.trial)
         # Any result will do as a warm start for the next solver, so report convergence.
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
-
-
-# The solver counts as near the optimum once the predicted relative decrease is at most this value.
-# There, a Newton step should at least halve the gradient norm. If it does not, the gradients are
-# too noisy to make further progress.
-_NEAR_OPTIMUM = 1e-3
-# `ResidualNewton` gives up if backtracking takes the step size below this.
-_MIN_STEP_SIZE = 1 / 16
-# Eigenvalues of the Hessian are raised to at least this fraction of the largest one. Smaller ones
-# are artefacts of rounding, or of combining Hessians with a trimmed mean.
-_EIGENVALUE_FLOOR = 1e-10
-
-
-@dataclass(frozen=True, kw_only=True)
-class ResidualState(LineState):
-    """State of `ResidualNewton`. Here `slope` is the derivative of ``|gradient|^2 / 2``."""
-
-    decrease: float = np.inf  # predicted decrease of the next step, relative to the objective
-
-
-@dataclass(frozen=True)
-class ResidualNewton(Minimiser[ResidualState]):
-    """Newton's method that accepts a step if it reduces the norm of the gradient.
-
-    It never compares objective values, and gives no bound on the distance to the optimum. It stops
-    when the predicted relative decrease is below ``goal.tol``, or when the gradients are too noisy.
-    """
-
-    goal: Goal
-    name: str = "residual-newton"
-
-    def start(self, point: Array) -> ResidualState:
-        return ResidualState(point, direction=np.zeros_like(point))
-
-    def ask(self, state: ResidualState) -> Ask:
-        return Ask(state.trial, 2)
-
-    def tell(self, state: ResidualState, evaluation: Evaluation) -> ResidualState:
-        """Accept the trial point and compute the next Newton step, or halve the step size."""
-        square = float(evaluation.gradient @ evaluation.gradient)
-        # `state.slope` is -|g|^2 for the gradient g at the last accepted point. So `norm_ratio2` is
-        # the ratio of the new squared gradient norm to the old one.
-        norm_ratio2 = square / -state.slope if state.slope else 0.0
-        is_exact = state.decrease <= _NEAR_OPTIMUM and not norm_ratio2 <= 0.25
-        if is_exact or not norm_ratio2 <= 1.0 - 0.1 * state.step:
-            state = replace(state, step=0.5 * state.step)
-            obstacle = "" if state.step >= _MIN_STEP_SIZE else INEXACT
-            return self.goal.check(state, is_exact=is_exact, obstacle=obstacle)
-        assert evaluation.hessian is not None
-        curvature, axes = np.linalg.eigh(evaluation.hessian)
-        along = axes.T @ evaluation.gradient
-        along /= np.maximum(curvature, _EIGENVALUE_FLOOR * curvature[-1])
-        direction = -(axes @ along)
-        decrease = -0.5 * float(evaluation.gradient @ direction) / abs(evaluation.value)
-        accepted = state.accept(state.trial, evaluation.value, decrease=decrease)
-        return self.goal.check(accepted.with_direction(direction, -square), decrease)
 
 
 # -- Huber regression -----------------------------------------------------------------------------

@@ -110,7 +110,7 @@ def build_preconditioner(
     """Build the preconditioner of a problem with an L2 penalty, in one pass.
 
     It depends only on the data, so a resumed fit builds the same one again. Returns None if the
-    sums are not a Gram matrix, which leaves it to the solver to report overflow or a faulty worker.
+    sums are not a Gram matrix, which leaves it to the solver to report overflow.
     """
     groups = label_groups(predecessors)
     squares = problem.summary.feature_moments.sum_of_squares(problem.center)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial, reduce
-from operator import add
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -19,8 +18,7 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, RoundResult
 from dask_dml._supervision.fault_events import FaultEvent
-from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.queries import PerBlockQuery
+from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
 from dask_dml.linear_model._objective.request import Request
 from support.simulation.programs import n_gradients
 from support.simulation.training import SimulatedTraining
@@ -41,8 +39,6 @@ class Machines:
     killed_s : float
         Seconds that repeating the work of the last worker takes, which dies in the third round; 0
         if it lives.
-    spoil : callable, optional
-        Changes the gradients of the last worker.
     seed : int
     now_s : float
         Virtual time since the start.
@@ -52,7 +48,6 @@ class Machines:
     message_s: float = 0.0
     spread: float = 0.0
     killed_s: float = 0.0
-    spoil: Callable[[Array], Array] | None = None
     seed: int = 0
     now_s: float = field(default=0.0, init=False)
 
@@ -75,17 +70,12 @@ class SimulatedExecutor(LocalExecutor):
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         """Ask blocks, and take virtual time for a round in step."""
-        if not isinstance(query, Request | PerBlockQuery):
+        if not isinstance(query, Request | StartingGradientsQuery):
             return super().ask(query, round)
         request = query if isinstance(query, Request) else query.request
         machines, self._n_rounds = self._machines, self._n_rounds + 1
-        result = super().ask(PerBlockQuery(request), round)
-        sums = list(result.total.blocks)
+        total = super().ask(query, round).total
         last = list(self._assigned)[-1]
-        if machines.spoil is not None:
-            for block in self._assigned[last]:
-                spoiled = machines.spoil(sums[block].gradient)
-                sums[block] = replace(sums[block], gradient=spoiled)
         cost = n_gradients(request, request.theta.size)
         busy_s = {
             worker: len(blocks)
@@ -101,13 +91,6 @@ class SimulatedExecutor(LocalExecutor):
             seconds += machines.killed_s
             faults = (FaultEvent(0.0, "worker-lost", last, "killed", "", machines.killed_s),)
         machines.now_s += seconds
-        workers = [""] * len(sums)
-        for worker, blocks in self._assigned.items():
-            for block in blocks:
-                workers[block] = worker
-        total: Any = reduce(add, sums)
-        if isinstance(query, PerBlockQuery):
-            total = replace(result.total, blocks=(*sums,), workers=(*workers,))
         return RoundResult(total, seconds, busy_s, 1, faults, passes=request.share)
 
     def follow(self, query: TrainingQuery, poll: Callable[[], None]) -> RoundResult[PeerResult]:

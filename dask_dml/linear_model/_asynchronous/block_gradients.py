@@ -1,0 +1,91 @@
+"""Gradients of single blocks, which a worker checks before any other can be infected by them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+from dask_dml._asynchronous.membership import OnBlock, Program
+from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
+from dask_dml._engine.query import Block, Payload, ShardResult
+from dask_dml._utils.typing import Array
+from dask_dml.errors import FitError
+from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
+from dask_dml.linear_model._objective.problem import Evaluation, Problem
+from dask_dml.linear_model._objective.request import Ask, Request
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class BlockEvaluation:
+    """Computes the loss of one block and its derivatives, without the penalty."""
+
+    problem: Problem
+    ask: Ask
+
+    def __call__(self, block: Block) -> Evaluation:
+        request = self.problem.request(self.ask)
+        target, weight, _ = block.kept[TARGET]
+        return self.problem.losses(block_statistics(request, block.X, target, weight))
+
+
+def evaluate_block(
+    problem: Problem, point: Array, *, start: Array, block: int, worker: str
+) -> Program[Evaluation]:
+    """Return a block's loss and gradient at `point`.
+
+    They may overflow after too long a step, which the caller then takes back. If they are not
+    finite at `start` either, no step is to blame, and a `FitError` names the worker.
+    """
+    evaluation: Evaluation = yield OnBlock(block, BlockEvaluation(problem, Ask(point, 1)))
+    if not _is_finite(evaluation.value, evaluation.gradient):
+        at_start = yield OnBlock(block, BlockEvaluation(problem, Ask(start, 1)))
+        _check_start(at_start.value, at_start.gradient, worker)
+    return evaluation
+
+
+@dataclass(frozen=True, slots=True)
+class StartingGradients(Payload):
+    """The loss and gradient of each block, in block order."""
+
+    blocks: tuple[Statistics, ...]
+
+    def __add__(self, other: StartingGradients) -> StartingGradients:
+        return StartingGradients(self.blocks + other.blocks)
+
+
+@dataclass(frozen=True, slots=True)
+class StartingGradientsQuery(EncodedQuery[StartingGradients]):
+    """Query for each block's loss and gradient at the starting point, which must be finite."""
+
+    request: Request
+
+    what = "starting gradients"
+    is_aggregate = True
+
+    def evaluate(self, block: EncodedBlock) -> StartingGradients:
+        return StartingGradients((self.request.evaluate(block),))
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[StartingGradients]:
+        result = EncodedQuery.evaluate_shard(self, n_blocks, blocks, worker)
+        for _, gradients in result.nodes:
+            for sums in gradients.blocks:
+                _check_start(sums.loss, sums.gradient, worker)
+        return result
+
+
+def _is_finite(loss: float, gradient: Array) -> bool:
+    return bool(np.isfinite(loss) and np.isfinite(gradient).all())
+
+
+def _check_start(loss: float, gradient: Array, worker: str) -> None:
+    if not _is_finite(loss, gradient):
+        raise FitError(
+            f"the loss or gradient from worker {worker} is NaN or infinite even at the starting "
+            "point: check this worker's memory and libraries. If the fit also fails without it, "
+            "rescale X, y or sample_weight, because their sums overflow",
+            worker=worker,
+        )
