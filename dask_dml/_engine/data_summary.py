@@ -115,7 +115,8 @@ class EncodeTarget(Step):
         if len(self.classes) == 2:
             codes = (y == self.classes[1]).astype(np.int32)
         else:
-            codes = np.searchsorted(self.classes, y).astype(np.int32)
+            # The codes index arrays in kernels, even if a faulty worker has lost the last class.
+            codes = np.searchsorted(self.classes[:-1], y).astype(np.int32)
         if self.class_weight is not None:
             factors = self.class_weight[codes]
             weight = factors if weight is None else weight * factors

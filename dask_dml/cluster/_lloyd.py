@@ -14,6 +14,7 @@ from typing import Any, Self
 import numpy as np
 
 from dask_dml._engine.data_summary import aligned_weight
+from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, SumRecord
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._matrix.operations import (
@@ -184,6 +185,8 @@ class SelectedRows:
     total: float
 
     def __add__(self, other: Self) -> Self:
+        if is_malformed(self.rows) or is_malformed(other.rows):
+            return self if is_malformed(self.rows) else other
         keys = np.concatenate([self.keys, other.keys])
         best = np.argsort(-keys, kind="stable")[: self.n_rows]
         rows = stack_mixed_rows([self.rows, other.rows])[best]
@@ -240,6 +243,10 @@ class SelectDistantRows(Query[SelectedRows]):
         return SelectedRows(
             self.n_rows, keys[best], rows, weight[best], float(sampling_weight.sum())
         )
+
+    def finish(self, total: SelectedRows) -> SelectedRows:
+        check_sampled_rows(total.rows)
+        return total
 
 
 @dataclass(frozen=True, kw_only=True)

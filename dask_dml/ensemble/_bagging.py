@@ -24,7 +24,11 @@ from dask_dml.ensemble._block_state import (
     TreeBlockState,
 )
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
-from dask_dml.ensemble._kernels.impurity import ImpuritySettings, find_purest_splits
+from dask_dml.ensemble._kernels.impurity import (
+    WRONG_HISTOGRAMS,
+    ImpuritySettings,
+    find_purest_splits,
+)
 from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG
 from dask_dml.ensemble._kernels.sparse_histograms import (
     CellFormat,
@@ -34,6 +38,7 @@ from dask_dml.ensemble._kernels.sparse_histograms import (
 )
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
+from dask_dml.errors import FitError
 
 # The trees that grow at the same time may take this much memory in the driver, and as much again on
 # the blocks. A tree takes `_TREE_ROW_BYTES` for each sample.
@@ -196,10 +201,19 @@ class SparseHistograms:
     def __add__(self, other: Self) -> Self:
         if not (len(self.starts) and len(other.starts)):
             return self if len(self.starts) else other
+        if self.is_malformed or other.is_malformed:
+            return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
         starts, given = np.empty_like(self.starts), (self.cells, self.starts)
         add_sparse_histograms(*given, other.cells, other.starts, self.count_bits, cells, starts)
         return type(self)(cells[: starts[-1]], starts, self.count_bits)
+
+    @property
+    def is_malformed(self) -> bool:
+        """Whether ``starts`` does not divide up the cells. Like NaN, this spreads to any sum."""
+        starts = self.starts
+        spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
+        return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
 
     @property
     def zero(self) -> Self:
@@ -303,6 +317,8 @@ class ForestSolver(EnsembleSolver):
             return self._start_trees(state, result)
         grower = self._grower
         assert grower is not None
+        if result.is_malformed:
+            raise FitError(WRONG_HISTOGRAMS)
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
         smaller = grower.split(len(examined))

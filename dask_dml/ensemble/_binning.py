@@ -19,6 +19,7 @@ from dask_dml._data.block_source import ArraySource, DaskSource, Source, merge_c
 from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.inputs import check_offset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
+from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._matrix.operations import (
     as_csr,
@@ -66,6 +67,8 @@ class SampledRows:
     n_rows: int  # number of samples with a positive weight, whether drawn or not
 
     def __add__(self, other: Self) -> Self:
+        if is_malformed(self.rows) or is_malformed(other.rows):
+            return self if is_malformed(self.rows) else other
         pairs, both = zip(self.categories, other.categories, strict=True), [self.rows, other.rows]
         rows = stack_rows([*map(as_csr, both)] if any(map(is_csr, both)) else both)
         return type(self)(rows, tuple(np.union1d(*p) for p in pairs), self.n_rows + other.n_rows)
@@ -101,6 +104,10 @@ class SampleRows(Query[SampledRows]):
         categories = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
         rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
         return SampledRows(rows, categories, int(np.count_nonzero(has_weight)))
+
+    def finish(self, total: SampledRows) -> SampledRows:
+        check_sampled_rows(total.rows)
+        return total
 
     @property
     def what(self) -> str:

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, Self
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,6 +53,9 @@ _KEPT = frozenset({"X", "kept"})
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
 _MIN_NODES = 256
+# The blocks in a process share one pool, so that they do not keep megabytes each. It is freed with
+# the last of them.
+_pools: WeakValueDictionary[str, BufferPool] = WeakValueDictionary()
 
 
 class BlockSamples(NamedTuple):
@@ -133,21 +137,6 @@ class StartTrees(Query[Any]):
         with _open_state(block) as state:
             return state.start(block.X, self)
 
-    def evaluate_shard(
-        self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[Any]:
-        return super().evaluate_shard(n_blocks, _sharing_buffers(blocks), worker)
-
-
-def _sharing_buffers(blocks: Iterable[Block]) -> Iterator[Block]:
-    """Give all blocks the first one's buffer pool, so that they do not keep megabytes each."""
-    pool: BufferPool | None = None
-    for block in blocks:
-        state: TreeBlockState = block.kept[BLOCK_STATE]
-        pool = pool or state.buffer_pool
-        state.buffer_pool = pool
-        yield block
-
 
 @contextmanager
 def _open_state(block: Block) -> Iterator[TreeBlockState]:
@@ -192,7 +181,7 @@ class HistogramQuery(Query[A]):
         watch = Stopwatch()
         histograms: Any = None
         numbers: list[int] = []
-        remaining = _sharing_buffers(blocks)
+        remaining = iter(blocks)
         while batch := sorted(take_batch(remaining), key=lambda block: block.number):
             built = self._evaluate(batch)
             histograms = built if histograms is None else histograms + built
@@ -282,7 +271,7 @@ class TreeBlockState:
     def __init__(self, samples: BlockSamples, layout: BinLayout) -> None:
         self.samples, self.layout = samples, layout
         self.lock, self._predictions_lock = threading.Lock(), threading.Lock()
-        self.buffer_pool = BufferPool()
+        self.buffer_pool = _pools.setdefault("shared", BufferPool())
         # Number of trees included in `raw_predictions`, or -1 if that array must be recomputed.
         self._n_finished = -1
         self.raw_predictions = np.empty((0, 0))  # one row per output

@@ -24,6 +24,7 @@ from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
+from dask_dml._engine.malformed import check_sampled_rows
 from dask_dml._engine.query import PrecomputedSums, RoundResult
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
@@ -109,6 +110,8 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
     Yields None if every row of the subsample has zero weight.
     """
     drawn = summary.sample
+    for rows in drawn:
+        check_sampled_rows(rows.X)
     X, y = stack_rows([rows.X for rows in drawn]), np.concatenate([rows.y for rows in drawn])
     weight: Array = np.concatenate([np.ones(len(y)) if w is None else w for _, y, w in drawn])
     if not weight.any():

@@ -25,7 +25,12 @@ from dask_dml.ensemble._kernels.nodes import (
 )
 from dask_dml.ensemble._kernels.sparse_histograms import KEY_AND_COUNT, TARGET, WEIGHT, CellFormat
 from dask_dml.ensemble._kernels.splits import FEATURES, Features
+from dask_dml.errors import FitError
 
+WRONG_HISTOGRAMS = (
+    "the histograms of a node do not match its bins, so a worker has miscalculated: fit again with "
+    "FaultPolicy(audit=1.0) to find out which"
+)
 # With more than two classes, categories are sorted by the frequency of one class at a time. This
 # many of the node's most frequent classes are tried.
 _MAX_CLASS_ORDERS = 3
@@ -113,7 +118,8 @@ def find_purest_splits(
         if at == stop:  # The tree's bootstrap sample is empty.
             continue
         # Every sample is in exactly one cell of the first feature, so those cells give the totals.
-        class_totals[:], end = 0, offsets[feature_of_bin[cells[at, 0] >> bin_shift] + 1]
+        class_totals[:] = 0
+        end = offsets[_get_feature(feature_of_bin, cells[at, 0] >> bin_shift) + 1]
         for k in range(at, stop):
             if cells[k, KEY_AND_COUNT] >> bin_shift >= end:
                 break
@@ -130,9 +136,10 @@ def find_purest_splits(
                 continue
         best_gain, best_rank, n_best, n_best_left, has_varied = 0.0, np.uint64(0), 0, 0, False
         while at < stop:
-            c = feature_of_bin[cells[at, KEY_AND_COUNT] >> bin_shift]
+            c = _get_feature(feature_of_bin, cells[at, KEY_AND_COUNT] >> bin_shift)
             n_groups, previous, end = 0, -1, offsets[c + 1]
-            while at < stop and cells[at, KEY_AND_COUNT] >> bin_shift < end:
+            # Bins that a faulty worker has sent out of order must not overflow `groups`.
+            while at < stop and previous <= cells[at, KEY_AND_COUNT] >> bin_shift < end:
                 b = cells[at, KEY_AND_COUNT] >> bin_shift
                 groups[n_groups], n_groups, previous, at = at, n_groups + (b != previous), b, at + 1
             groups[n_groups] = at
@@ -220,6 +227,13 @@ def find_purest_splits(
         last = (below + above - 1) // 2 if above > 0 else offsets[c + 1] - offsets[c] - 1
         is_missing_left = order[0] == 0 or (is_left_larger and order[n_best - 1] != 0)
         send_left_up_to(bitset, last if below > 0 else 0, is_missing_left)
+
+
+@borrowing
+def _get_feature(feature_of_bin: NDArray[np.int32], index: int) -> int:
+    if not 0 <= index < len(feature_of_bin):
+        raise FitError(WRONG_HISTOGRAMS)
+    return int(feature_of_bin[index])
 
 
 @inlined
