@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import platform
+import zlib
 from functools import cache
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+
+from numpy.lib.introspect import opt_func_info
 
 from dask_dml._engine.blas import blas_name, blas_version
+from dask_dml._utils.resources import n_cores
 from dask_dml._utils.version import __version__
 
 _LIBRARIES = ("numpy", "scipy", "numba", "scikit-learn", "pandas", "dask")
+# Environment variables with these prefixes choose the instruction sets or threads of libraries.
+_KERNEL_SETTINGS = (
+    "ATEN_CPU", "BLIS_", "DNNL_", "GLIBC_TUNABLES", "MKL_", "NPY_", "NUMBA_CPU", "NUMBA_DISABLE",
+    "NUMBA_ENABLE", "OMP_NUM", "ONEDNN_", "OPENBLAS_NUM", "VECLIB_", "XLA_FLAGS",
+)  # fmt: skip
 
 
 def describe_environment() -> dict[str, str]:
@@ -28,3 +39,31 @@ def _gather() -> dict[str, str]:
         "blas": blas_name(),
         "blas_version": blas_version(),
     }
+
+
+@cache
+def identify_kernels() -> int:
+    """Return a number that is the same in processes which round alike."""
+    instruction_sets = {
+        loop["current"] for loops in opt_func_info().values() for loop in loops.values()
+    }
+    settings = [item for item in os.environ.items() if item[0].startswith(_KERNEL_SETTINGS)]
+    # A user's function may run on all cores, and its sums then depend on their number.
+    machine = _read_cpu_model(), platform.libc_ver(), n_cores()
+    parts = _gather(), _get_torch_version(), sorted(instruction_sets), sorted(settings), machine
+    return zlib.crc32(repr(parts).encode())
+
+
+def _get_torch_version() -> str:
+    try:
+        return version("torch")
+    except PackageNotFoundError:
+        return ""
+
+
+def _read_cpu_model() -> str:
+    try:
+        with Path("/proc/cpuinfo").open() as lines:
+            return next((line for line in lines if line.startswith(("model name", "CPU part"))), "")
+    except OSError:
+        return platform.processor()

@@ -139,6 +139,24 @@ class Step:
         return self
 
 
+class Receipt(NamedTuple):
+    """The evidence of what a worker has answered for one block; see `dask_dml._engine.audit`."""
+
+    worker: str
+    block: int
+    # The fields of the answer's `Digest`.
+    checksum: int
+    magnitude: float
+    is_finite: bool
+    # What may change the last bits of an answer; see `identify_kernels`.
+    kernels: int
+    is_column_major: bool
+
+    def rounds_like(self, other: Receipt) -> bool:
+        """Whether the two answers would be identical if both were right."""
+        return (self.kernels, self.is_column_major) == (other.kernels, other.is_column_major)
+
+
 @dataclass(frozen=True, slots=True)
 class ShardResult(Payload, Generic[A]):
     """The partial sums of a query over one shard, which is a group of neighbouring blocks."""
@@ -148,6 +166,7 @@ class ShardResult(Payload, Generic[A]):
     worker: str
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
     cache_problem: str = ""  # see `BlockStore.problem`
+    receipts: Sequence[Receipt] = ()
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
@@ -258,6 +277,10 @@ class Query(Payload, Generic[A]):
         """Post-process the total over all blocks."""
         return total
 
+    def _snapshot(self) -> Self:
+        """Return the query as it is now, for a later audit. Built-in queries never change."""
+        return self
+
     def phases(self, edges: tuple[int, ...]) -> Phases[A]:
         """Return a version of the query for data whose columns are split across workers.
 
@@ -318,6 +341,7 @@ class RoundResult(Generic[T_co]):
     faults: tuple[FaultEvent, ...] = ()  # fault events during this round
     passes: float = 1.0  # passes over the full data
     placement: Mapping[int, str] | None = None  # maps block to worker; None for a local fit
+    is_verified: bool = False  # whether an audit has just confirmed every worker's latest answers
 
 
 class Executor:
@@ -371,6 +395,13 @@ class Executor:
     def publish(self, event: FaultEvent) -> None:
         """Log a fault event that the driver detected, and publish it on the cluster."""
         self.inner.publish(event)
+
+    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
+        """Audit the last answers, and raise `AuditError` if one is wrong.
+
+        Returns a description of what the run has audited, and the events since the last round.
+        """
+        return self.inner.finish_audits()
 
     def close(self) -> None:
         """Release blocks, threads and futures."""

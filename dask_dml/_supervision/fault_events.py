@@ -21,6 +21,8 @@ FEED = "dml-faults-feed"
 # that they have processed each of their blocks.
 STEPS_TOPIC = "dml-steps"
 
+FAULTY = "worker-faulty"
+NOT_DETERMINISTIC = "not-deterministic"
 TOO_FAR = "steps-too-far"
 TOO_LATE = "changes-too-late"
 
@@ -51,6 +53,9 @@ KINDS = {
     "blas-differs": "workers have different BLAS kernels: the last digits may vary between fits",
     "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",
+    FAULTY: "an audit has shown that a worker miscalculates: it gets no more blocks",
+    "state-restored": "the fit resumed from its last state that an audit had verified",
+    NOT_DETERMINISTIC: "workers cannot reproduce an answer, so audits were stopped",
 }
 
 # These kinds of events mean that a worker was lost unexpectedly.
@@ -60,7 +65,7 @@ WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
         "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed",
-        "driver-lost", "worker-out-of-memory",
+        "driver-lost", "worker-out-of-memory", FAULTY, NOT_DETERMINISTIC,
     }
 )  # fmt: skip
 

@@ -59,6 +59,10 @@ class FaultPolicy:
     wait_for_workers_s : float
         Seconds that a call waits if the cluster has no workers or all of them are paused. It waits
         as long for a scheduler that does not answer, but at least `unreachable_s`.
+    audit : float
+        Fraction of a fit's work that a second worker does again, in order to catch a worker that
+        miscalculates: 0 for none, and 1.0 for every block of every round. Up to 0.05, the time for
+        reading the blocks again counts too. One more block of each worker is audited at the end.
 
     Raises
     ------
@@ -95,6 +99,7 @@ class FaultPolicy:
     poison_deaths: int = 3
     replicas: int = 1
     wait_for_workers_s: float = 300.0
+    audit: float = 0.02
 
     def __post_init__(self) -> None:
         for name in ("monitor", "restart"):
@@ -104,6 +109,10 @@ class FaultPolicy:
             self._check_number(name, 0.0, math.inf)
         self._check_number("loss_probability", 0.0, 1.0)
         self._check_number("speculation_factor", 1.0, math.inf)
+        if isinstance(self.audit, bool) or not isinstance(self.audit, int | float):
+            raise TypeError(self._format_error("audit", "a number from 0 to 1"))
+        if not 0.0 <= self.audit <= 1.0:
+            raise ValueError(self._format_error("audit", "from 0 (no audits) to 1 (every answer)"))
         for name, minimum in (("retries", 0), ("poison_deaths", 1), ("replicas", 1)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from operator import getitem
 from typing import Any
@@ -26,6 +28,18 @@ from dask_dml._data.cache.fit_cache import FitCache, GetStore
 from dask_dml._data.dask_arrays import delayed_chunks
 from dask_dml._data.shared_tasks import select_shared_tasks
 from dask_dml._supervision.policy import annotations_of
+
+_is_bypassed = ContextVar("is_bypassed", default=False)
+
+
+@contextmanager
+def bypassing_cache() -> Iterator[None]:
+    """Have the sources of `tee_source` read the data itself, and not what another worker read."""
+    token = _is_bypassed.set(True)
+    try:
+        yield
+    finally:
+        _is_bypassed.reset(token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,14 +122,20 @@ class _TeedChunk:
     name: str
 
     def read_first(self, *inputs: object) -> Sequence[Any]:
+        if _is_bypassed.get():
+            return self._read_source(inputs)
         store = self.get_store()
         if (values := store.read(self.name)) is None:
-            values = replace(self.loader, inputs=inputs).run_tasks()
+            values = self._read_source(inputs)
             store.hold(self.name, values)
         return values
 
     def read_last(self, *inputs: object) -> Sequence[Any]:
-        return self.get_store().take(self.name) or replace(self.loader, inputs=inputs).run_tasks()
+        values = None if _is_bypassed.get() else self.get_store().take(self.name)
+        return values or self._read_source(inputs)
+
+    def _read_source(self, inputs: Sequence[object]) -> Sequence[Any]:
+        return replace(self.loader, inputs=inputs).run_tasks()
 
 
 def _select_item(tasks: dict[Any, Any], name: str, index: int, like: da.Array) -> da.Array:

@@ -1,0 +1,179 @@
+"""Checksums and comparisons of answers, which may be any objects that a query returns."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, NamedTuple, TypeVar
+
+import cloudpickle
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._engine.query import values_of
+
+T = TypeVar("T")
+Arrays = Sequence[NDArray[Any]]
+
+# Rounding may always change an array by this fraction of its largest value.
+_SINGLE_PRECISION_RTOL = 1e-3
+_DOUBLE_PRECISION_RTOL = 1e-5
+# It may also change it by `_SENSITIVITY_FACTOR` times as much as errors of `_JITTER_ULPS` units in
+# the last place of the inputs do.
+_JITTER_ULPS = 64
+_SENSITIVITY_FACTOR = 10.0
+
+
+class Digest(NamedTuple):
+    """What is kept of an answer."""
+
+    checksum: int
+    magnitude: float  # the sum of the absolute values of its finite numbers
+    is_finite: bool
+
+
+def flatten(answer: object) -> list[NDArray[Any]]:
+    """Return the content of an answer as arrays, in an order that is the same in all processes.
+
+    A pickle would not do, since it also depends on memory layout and on which objects are shared.
+    """
+    return [*_iter_arrays(answer, ancestors=())]
+
+
+def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any]]:
+    if value is None or id(value) in ancestors:
+        return
+    if isinstance(value, np.ndarray | np.generic | float | int | complex | str | bytes):
+        array = np.asarray(np.ma.filled(value, 0) if np.ma.isMaskedArray(value) else value)
+        if not (array.dtype.hasobject or array.dtype.names):
+            yield array
+            return
+    for part in _list_parts(value):
+        yield from _iter_arrays(part, (*ancestors, id(value)))
+
+
+def _list_parts(value: Any) -> Sequence[object]:
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
+        return ()
+    if is_dataclass(value):
+        return values_of(value)
+    if isinstance(value, Mapping):
+        return sorted(value.items(), key=lambda item: repr(item[0]))
+    if isinstance(value, set | frozenset):
+        return sorted(value, key=repr)
+    if isinstance(value, int):  # too large for NumPy
+        return [hex(value)]
+    if hasattr(value, "tocsr"):
+        matrix = value.tocsr()
+        return [matrix.data, matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)]
+    if isinstance(value, np.ndarray | np.generic):
+        array: NDArray[Any] = np.asarray(value)
+        # The padding between the fields of a record holds arbitrary bytes.
+        return [array[name] for name in array.dtype.names or ()] or array.ravel().tolist()
+    if hasattr(value, "__array__"):  # a frame or a tensor
+        return [np.asarray(value.detach().double() if hasattr(value, "detach") else value)]
+    try:
+        _, *content = value.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
+    except TypeError:
+        return ()
+    return [[*part] if isinstance(part, Iterator) else part for part in content]
+
+
+def compute_digest(arrays: Arrays) -> Digest:
+    """Return the digest of a flattened answer. Any flipped bit of a value changes it."""
+    checksum = 0
+    magnitude = 0.0
+    is_finite = True
+    with np.errstate(all="ignore"):
+        for array in arrays:
+            if array.dtype.char in "gG":  # Extended precision is padded with arbitrary bytes.
+                array = array.astype(np.complex128)
+            checksum = zlib.crc32(np.ascontiguousarray(array).ravel().view(np.uint8).data, checksum)
+            if not _is_numeric(array):
+                continue
+            total = float(np.abs(array).sum(dtype=np.float64))
+            if not math.isfinite(total):
+                is_finite = False
+                total = float(np.abs(array[np.isfinite(array)]).sum(dtype=np.float64))
+            magnitude += total
+    return Digest(checksum, magnitude, is_finite)
+
+
+def is_finite(answer: object) -> bool:
+    """Whether an answer holds neither NaN nor infinity."""
+    return all(np.isfinite(array).all() for array in flatten(answer) if array.dtype.kind in "fc")
+
+
+def jitter(value: T) -> T:
+    """Return a copy whose floats have rounding errors. Whole numbers, such as labels, are kept."""
+    buffers: list[pickle.PickleBuffer] = []
+    pickled = cloudpickle.dumps(value, buffer_callback=buffers.append)
+    copies = [bytearray(buffer.raw()) for buffer in buffers]
+    rng = np.random.default_rng(0)
+    for buffer, copied in zip(buffers, copies, strict=True):
+        if (code := memoryview(buffer).format[-1]) in "fd":
+            numbers = np.frombuffer(copied, code)
+            errors = _JITTER_ULPS * np.finfo(code).eps * rng.uniform(-1.0, 1.0, len(numbers))
+            numbers *= 1.0 + errors * (numbers != np.rint(numbers))
+    result: T = pickle.loads(pickled, buffers=copies)  # noqa: S301 - it was made just now
+    return result
+
+
+def estimate_tolerances(arrays: Arrays, jittered: Arrays) -> list[float]:
+    """Return how much other kernels may change each array, given the answer for jittered inputs.
+
+    No fixed tolerance would do: the gradient of a perfect fit consists of rounding errors alone,
+    and the steps of a network amplify them. Source: Vignes 1993 (stochastic arithmetic).
+    """
+    if len(arrays) != len(jittered):
+        return [math.inf] * len(arrays)
+    return [
+        _get_base_tolerance(array) + _SENSITIVITY_FACTOR * _measure_distance(array, other)
+        for array, other in zip(arrays, jittered, strict=True)
+    ]
+
+
+def reduce_to_totals(
+    arrays: Arrays, tolerances: Sequence[float]
+) -> tuple[list[NDArray[Any]], list[float]]:
+    """Return the magnitude of each array, and the tolerances of these magnitudes."""
+    totals = [np.asarray(compute_digest([array]).magnitude) for array in arrays]
+    pairs = zip(arrays, tolerances, strict=True)
+    return totals, [max(array.size, 1) * tolerance for array, tolerance in pairs]
+
+
+def are_close(first: Arrays, second: Arrays, tolerances: Sequence[float]) -> bool:
+    """Whether two flattened answers differ by no more than rounding can explain."""
+    if len(first) != len(second):
+        return all(map(math.isinf, tolerances))
+    distances = map(_measure_distance, first, second)
+    return all(distance <= limit for distance, limit in zip(distances, tolerances, strict=True))
+
+
+def _get_base_tolerance(array: NDArray[Any]) -> float:
+    if not _is_numeric(array):
+        return 0.0
+    is_single = array.dtype in (np.float16, np.float32, np.complex64)
+    largest = float(np.abs(array[np.isfinite(array)]).max(initial=0))
+    return largest * (_SINGLE_PRECISION_RTOL if is_single else _DOUBLE_PRECISION_RTOL)
+
+
+def _measure_distance(first: NDArray[Any], second: NDArray[Any]) -> float:
+    """Return the largest difference of two arrays, or inf if they cannot be subtracted."""
+    if not (first.shape == second.shape and _is_numeric(first) and _is_numeric(second)):
+        return 0.0 if np.array_equal(first, second) else math.inf
+    is_compared = np.isfinite(first)
+    if not np.array_equal(is_compared, np.isfinite(second)):
+        return math.inf
+    with np.errstate(over="ignore"):
+        return float(np.abs(1.0 * first[is_compared] - second[is_compared]).max(initial=0.0))
+
+
+def _is_numeric(array: NDArray[Any]) -> bool:
+    return array.dtype.kind in "iufc"

@@ -1,0 +1,335 @@
+"""Has answers computed a second time, and settles mismatches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import groupby, zip_longest
+from operator import attrgetter
+from typing import NamedTuple, Protocol
+
+from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rerun_in_detail
+from dask_dml._engine.audit.schedule import Entry
+from dask_dml._engine.audit.verdict import Errors, NoVerdict, Verdict, reach_verdict
+from dask_dml._engine.query import Receipt
+from dask_dml.errors import FitError
+
+# The driver's own process takes part under this name.
+DRIVER = "the driver"
+# A worker is given blocks of at most this many bytes at a time, unless a single block has more.
+_BATCH_BYTES = 2**25
+# The fewest and the most workers that should settle a mismatch, and how often each may rerun.
+_QUORUM = 3
+_MAX_VOTERS = 7
+_MAX_REPEATS = 16
+# The answers of at most this many mismatches are in the driver's memory at once.
+_MAX_COMPARISONS = 8
+# An audit or a vote is tried this often if workers are lost meanwhile.
+_MAX_TRIES = 3
+
+RerunFunction = Callable[[Sequence[Computation], Sources, int, str], list[Rerun]]
+
+
+class RerunRequest(NamedTuple):
+    """Computations to be done again by one of the ``workers``, preferably the first."""
+
+    computations: Sequence[Computation]
+    workers: Sequence[str]
+
+
+class Workers(Protocol):
+    """What an `Auditor` needs of a cluster."""
+
+    def list_workers(self, block: int) -> Sequence[str]:
+        """Return the responsive workers that may see a block, in a fixed order."""
+
+    def await_workers(self, block: int, n_workers: int) -> None:
+        """Wait a little until `list_workers` has this many, if it used to and they may return."""
+
+    def run(
+        self, function: RerunFunction, requests: Sequence[RerunRequest]
+    ) -> Sequence[Sequence[Rerun]]:
+        """Return the reruns of each request, or none if none of its workers could do them."""
+
+
+class AuditError(FitError):
+    """Wrong answers may have gone into the state of a fit."""
+
+    # The evidence against each worker that has been found faulty.
+    faulty: Mapping[str, str] = {}
+    # These workers may have been wrong even before the last audit that they passed.
+    doubted: frozenset[str] = frozenset()
+    is_fatal = False  # whether repeating the fit would not help
+
+    def make_fatal(self, reason: str) -> None:
+        """End the fit with this error, and add a sentence that says why."""
+        self.is_fatal = True
+        self.args = (f"{self}. {reason}", *self.args[1:])
+
+
+class NotDeterministicError(Exception):
+    """Audits are of no use, since the same computation has different results."""
+
+
+class _Mismatch(NamedTuple):
+    entry: Entry
+    second: Receipt
+
+    @property
+    def receipts(self) -> tuple[Receipt, Receipt]:
+        return self.entry.receipt, self.second
+
+    @property
+    def workers(self) -> list[str]:
+        return [receipt.worker for receipt in self.receipts]
+
+
+class Auditor:
+    """Audits the answers of one run.
+
+    - ``sees_every_answer``: whether all answers are passed to `audit`, and not only a sample.
+    - ``has_excluded_workers``: if so, the driver audits a worker that has been left alone.
+    """
+
+    def __init__(
+        self,
+        workers: Workers,
+        block_nbytes: Sequence[float],
+        *,
+        sees_every_answer: bool,
+        has_excluded_workers: bool,
+    ) -> None:
+        self.n_audited = 0
+        self.unaudited: set[str] = set()  # workers for which no other one could do an audit
+        self._workers = workers
+        self._block_nbytes = block_nbytes
+        self._sees_every_answer = sees_every_answer
+        self._last_resort = [DRIVER] if has_excluded_workers else []
+        self._n_audits = 0
+        self._kernels: set[int] = set()
+        self._passed_block: dict[str, int] = {}  # of each worker, in the latest audit
+
+    def audit(self, entries: Sequence[Entry]) -> None:
+        """Return if the answers are right. Raises `AuditError` or `NotDeterministicError`."""
+        self._kernels.update(entry.receipt.kernels for entry in entries)
+        mismatches = [each for wave in self._cut_waves(entries) for each in self._compare(wave)]
+        mismatches.sort(key=self._is_owner_present)  # See `_settle` for why.
+        self._settle(self._drop_rounding_errors(mismatches))
+        self._passed_block |= {entry.receipt.worker: entry.receipt.block for entry in entries}
+        self._n_audits += 1
+
+    # -- comparing --------------------------------------------------------------------------
+
+    def _cut_waves(self, entries: Sequence[Entry]) -> Iterator[list[list[Entry]]]:
+        """Yield lists that have one batch of each worker's entries, to be audited in parallel."""
+        batches: dict[tuple[str, ...], list[list[Entry]]] = {}
+        get_owner = attrgetter("receipt.worker", "receipt.block")
+        ordered = sorted(entries, key=lambda each: (get_owner(each), len(each.computation.steps)))
+        for (worker, block), same in groupby(ordered, get_owner):
+            # A worker may serve two parties, whose blocks need different auditors.
+            own = batches.setdefault((worker, *self._workers.list_workers(block)), [[]])
+            blocks = {block, *(entry.receipt.block for entry in own[-1])}
+            if own[-1] and sum(self._block_nbytes[each] for each in blocks) > _BATCH_BYTES:
+                own.append([])
+            own[-1] += same
+        for wave in zip_longest(*batches.values()):
+            yield [batch for batch in wave if batch]
+
+    def _list_auditors(self, receipt: Receipt) -> list[str]:
+        """Return the other workers, so ordered that all audit one each, and another next time."""
+        ring = sorted({receipt.worker, *self._workers.list_workers(receipt.block)})
+        position = ring.index(receipt.worker)
+        others = ring[position + 1 :] + ring[:position]
+        turn = self._n_audits % max(len(others), 1)
+        return others[turn:] + others[:turn]
+
+    def _compare(self, wave: Sequence[Sequence[Entry]]) -> Iterator[_Mismatch]:
+        for batch, reruns in zip(wave, self._rerun_elsewhere(wave), strict=True):
+            if not reruns:
+                self.unaudited.add(batch[0].receipt.worker)
+                continue
+            self.n_audited += len(batch)
+            for entry, second in zip(batch, reruns, strict=True):
+                if second.receipt.checksum != entry.receipt.checksum:
+                    yield _Mismatch(entry, second.receipt)
+
+    def _rerun_elsewhere(self, wave: Sequence[Sequence[Entry]]) -> list[Sequence[Rerun]]:
+        """Return the reruns of each batch. One that fails is tried again if the workers change."""
+        reruns: list[Sequence[Rerun]] = [() for _ in wave]
+        asked: list[Sequence[str]] = [[] for _ in wave]
+        for _ in range(_MAX_TRIES):
+            requests = {}
+            for number, batch in enumerate(wave):
+                if reruns[number]:
+                    continue
+                if self._sees_every_answer:
+                    self._workers.await_workers(batch[0].receipt.block, 2)
+                auditors = self._list_auditors(batch[0].receipt) or self._last_resort
+                if auditors != asked[number]:
+                    asked[number] = auditors
+                    requests[number] = RerunRequest([each.computation for each in batch], auditors)
+            if not requests:
+                break
+            results = self._workers.run(rerun, [*requests.values()])
+            for number, result in zip(requests, results, strict=True):
+                reruns[number] = result
+        return reruns
+
+    def _drop_rounding_errors(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
+        """Compare the answers themselves where the two workers may round differently."""
+        unclear = []
+        for mismatch in mismatches:
+            if mismatch.second.rounds_like(mismatch.entry.receipt):
+                yield mismatch
+            else:
+                unclear.append(mismatch)
+        for first in range(0, len(unclear), _MAX_COMPARISONS):
+            compared = unclear[first : first + _MAX_COMPARISONS]
+            requests = [
+                RerunRequest([each.entry.computation], [worker])
+                for each in compared
+                for worker in each.workers
+            ]
+            reruns = self._workers.run(partial(rerun_in_detail, max_repeats=1), requests)
+            for mismatch, own, other in zip(compared, reruns[::2], reruns[1::2], strict=True):
+                verdict = reach_verdict(mismatch.receipts, [*own, *other], kernels=set())
+                if isinstance(verdict, NoVerdict) or verdict.faulty:
+                    yield mismatch
+
+    # -- settling ---------------------------------------------------------------------------
+
+    def _is_owner_present(self, mismatch: _Mismatch) -> bool:
+        receipt = mismatch.entry.receipt
+        return receipt.worker in self._workers.list_workers(receipt.block)
+
+    def _collect_votes(self, computation: Computation, suspects: Sequence[str]) -> list[Rerun]:
+        """Have the suspects and some others rerun a computation, and the driver if they are few."""
+        function = partial(rerun_in_detail, max_repeats=_MAX_REPEATS)
+        votes: dict[str, Sequence[Rerun]] = {}
+        for _ in range(_MAX_TRIES):
+            allowed = set(self._workers.list_workers(computation.block)).difference(votes)
+            voters = sorted(allowed, key=lambda worker: (worker not in suspects, worker))
+            requests = [RerunRequest([computation], [worker]) for worker in voters[:_MAX_VOTERS]]
+            votes.update(zip(voters, self._workers.run(function, requests), strict=False))
+            if sum(map(len, votes.values())) < _QUORUM and DRIVER not in votes:
+                (votes[DRIVER],) = self._workers.run(
+                    function, [RerunRequest([computation], [DRIVER])]
+                )
+            if sum(map(len, votes.values())) >= _QUORUM:
+                break
+            # A worker that was silent may vote when it is back.
+            present = {DRIVER, *self._workers.list_workers(computation.block)}
+            votes = {worker: own for worker, own in votes.items() if own or worker in present}
+            self._workers.await_workers(computation.block, _QUORUM)
+        return [vote for own in votes.values() for vote in own]
+
+    def _settle(self, mismatches: Iterator[_Mismatch]) -> None:
+        """Put the mismatches to the vote, and raise an error unless all are rounding errors.
+
+        A worker that is right in its reruns may have taken over a spoilt block. It is accused only
+        if no other is wrong again, or was wrong and has left.
+        """
+        wrong_once: dict[str, tuple[Entry, Verdict]] = {}
+        for mismatch in mismatches:
+            entry = mismatch.entry
+            if entry.receipt.worker in wrong_once:
+                continue
+            votes = self._collect_votes(entry.computation, mismatch.workers)
+            verdict = reach_verdict(mismatch.receipts, votes, self._kernels)
+            if verdict is NoVerdict.TIED:
+                raise _report_tie(mismatch, self._doubt(mismatch.workers, votes))
+            if verdict is NoVerdict.NOT_DETERMINISTIC:
+                voters = ", ".join(vote.receipt.worker for vote in votes)
+                raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
+            faulty = {w: errors for w, errors in verdict.faulty.items() if w != DRIVER}
+            if proven := [
+                w for w, errors in faulty.items() if errors.n_wrong or not errors.n_reruns
+            ]:
+                error = self._accuse(dict.fromkeys(proven, (entry, verdict)))
+                error.doubted |= self._doubt({*wrong_once, *faulty}.difference(proven))
+                raise error
+            wrong_once |= dict.fromkeys(faulty, (entry, verdict))
+            n_workers = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
+            if len(wrong_once) > max(n_workers // 2, 1):
+                raise NotDeterministicError(
+                    f"most workers now give other answers than they did, as on {_describe(entry)}"
+                )
+        if wrong_once:
+            raise self._accuse(wrong_once)
+
+    def _doubt(self, suspects: Iterable[str], votes: Sequence[Rerun] = ()) -> frozenset[str]:
+        """Return the suspects that may have passed their earlier audits by luck."""
+        steady = {vote.receipt.worker for vote in votes if vote.is_repeatable}
+        return frozenset(
+            worker
+            for worker in suspects
+            if worker in self.unaudited or not (self._sees_every_answer or worker in steady)
+        )
+
+    def _accuse(self, cases: Mapping[str, tuple[Entry, Verdict]]) -> AuditError:
+        faulty = {worker: _give_evidence(worker, *case) for worker, case in cases.items()}
+        worker, (entry, _) = next(iter(cases.items()))
+        message = "; ".join(f"{each} is faulty: {evidence}" for each, evidence in faulty.items())
+        error = AuditError(message, round=entry.round, blocks=(entry.receipt.block,), worker=worker)
+        error.faulty = faulty
+        error.doubted = frozenset(
+            w for w, case in cases.items() if not self._began_after_last_audit(w, *case)
+        )
+        return error
+
+    def _began_after_last_audit(self, worker: str, entry: Entry, verdict: Verdict) -> bool:
+        """Whether a worker's fault has begun after the last audit that it passed.
+
+        A sample vouches for the earlier answers only if this fault could not have passed it, since
+        the worker is now wrong every time, and also for the block that was audited then.
+        """
+        if worker in self.unaudited:
+            return False
+        if self._sees_every_answer:
+            return True
+        block = self._passed_block.get(worker)
+        if block is None or not _is_always_wrong(worker, verdict):
+            return False
+        if block == entry.receipt.block:
+            return True
+        if entry.computation.holders:
+            return False  # Its query cannot be asked of another block.
+        votes = self._collect_votes(entry.computation._replace(block=block), [worker])
+        return _is_always_wrong(worker, reach_verdict([], votes, self._kernels))
+
+
+def _is_always_wrong(worker: str, verdict: Verdict | NoVerdict) -> bool:
+    if isinstance(verdict, NoVerdict):
+        return False
+    n_wrong, n_reruns, _ = verdict.faulty.get(worker, Errors(0, 0))
+    return n_wrong == n_reruns > 0
+
+
+def _describe(entry: Entry) -> str:
+    query = entry.computation.query
+    when = f" in round {entry.round}" if entry.round >= 0 else ""
+    return f"block {entry.receipt.block}{when} ({query.what})"
+
+
+def _give_evidence(worker: str, entry: Entry, verdict: Verdict) -> str:
+    n_wrong, n_reruns, is_not_finite = verdict.faulty[worker]
+    flaw = "is an error, NaN or infinite, unlike" if is_not_finite else "differs from"
+    others = "the others" if len(verdict.right) < 2 else f"{len(verdict.right)} others"
+    again = f"it was wrong in {n_wrong} of {n_reruns} reruns" if n_reruns else "it did no rerun"
+    return f"its answer for {_describe(entry)} {flaw} that of {others}, and {again}"
+
+
+def _report_tie(mismatch: _Mismatch, doubted: frozenset[str]) -> AuditError:
+    entry = mismatch.entry
+    first, second = mismatch.workers
+    error = AuditError(
+        f"{first} and {second} have different answers for {_describe(entry)}, so one of them "
+        "miscalculates or reads other data. Neither a majority of the workers that may read this "
+        "block nor the driver could decide: add a worker, or check the memory, libraries and files "
+        "of both",
+        round=entry.round,
+        blocks=(entry.receipt.block,),
+    )
+    error.doubted = doubted
+    error.is_fatal = True
+    return error

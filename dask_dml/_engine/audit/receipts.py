@@ -1,0 +1,141 @@
+"""The evaluation of a shard on a worker, with receipts for some of its blocks' answers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from itertools import groupby
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dask_dml._engine.audit.answers import compute_digest, flatten, is_finite
+from dask_dml._engine.environment import identify_kernels
+from dask_dml._engine.query import Block, Query, Receipt, ShardResult, Stopwatch, TreeSum
+from dask_dml.errors import FitError
+
+# Wrong numbers can cause these errors, so they are audited like answers.
+NUMERICAL_ERRORS = (ArithmeticError, FitError, LookupError, ValueError)
+# The attribute in which such an error carries its receipt to the driver.
+_RECEIPT = "dml_receipt"
+
+
+class ReceiptRequest(NamedTuple):
+    """The blocks for which the driver wants receipts. An answer that is not finite gets one too."""
+
+    blocks: Collection[int]
+    # Whether the answers are likely to be finite, so that it is enough to look at their sums.
+    expects_finite: bool
+
+    def wants(self, block: int, answer: object, earlier: Iterable[Receipt]) -> bool:
+        """Whether an answer needs a receipt, given those that the same task has written so far."""
+        return block in self.blocks or (_are_finite(earlier) and not is_finite(answer))
+
+
+def compute_sums(
+    query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str
+) -> ShardResult[Any]:
+    """Evaluate a query. Rounds and reruns all come here, which is where `Chaos` corrupts them."""
+    return query.evaluate_shard(n_blocks, blocks, worker)
+
+
+def compute_answer(query: Query[Any], n_blocks: int, block: Block, worker: str) -> object:
+    """Return the answer for one block, computed in the same way as in a round."""
+    return _get_answer(compute_sums(query, n_blocks, [block], worker))
+
+
+def describe_error(error: Exception) -> object:
+    """Return what stands for an error in an audit. Its message may depend on the worker."""
+    return type(error).__name__, np.nan
+
+
+def write_receipt(answer: object, block: Block, worker: str) -> Receipt:
+    """Return the receipt for a block's answer."""
+    is_column_major = isinstance(block.X, np.ndarray) and not block.X.flags.c_contiguous
+    digest = compute_digest(flatten(answer))
+    return Receipt(worker, block.number, *digest, identify_kernels(), is_column_major)
+
+
+def get_receipts(error: BaseException) -> list[Receipt]:
+    """Return the receipt of the block that has caused an error, if there is one."""
+    return [getattr(error, _RECEIPT)] if hasattr(error, _RECEIPT) else []
+
+
+def evaluate_with_receipts(
+    query: Query[Any],
+    n_blocks: int,
+    blocks: Iterable[Block],
+    worker: str,
+    request: ReceiptRequest | None,
+) -> ShardResult[Any]:
+    """Evaluate a query on a shard, whose ``blocks`` may have to be iterated more than once."""
+    if request is None:
+        return compute_sums(query, n_blocks, blocks, worker)
+    request = request._replace(blocks=set(request.blocks))
+    if not request.expects_finite:
+        return _evaluate_in_groups(query, n_blocks, blocks, worker, request)
+    one_by_one = request._replace(expects_finite=False)
+    try:
+        result = _evaluate_in_groups(query, n_blocks, blocks, worker, request)
+    except NUMERICAL_ERRORS as error:
+        if not get_receipts(error):
+            _evaluate_in_groups(query, n_blocks, blocks, worker, one_by_one)  # raises it with one
+        raise
+    if _has_finite_sums(result) or not _are_finite(result.receipts):
+        return result
+    # Evaluating the shard again tells which block's answer is not finite.
+    again = _evaluate_in_groups(query, n_blocks, blocks, worker, one_by_one)
+    if not _has_finite_sums(again):
+        return again
+    # This worker has contradicted itself. The first block of the wrong sum stands for all of them.
+    (level, index), value = next(node for node in result.nodes if not is_finite(node[1]))
+    block = next(block for block in blocks if block.number >> level == index)
+    return replace(result, receipts=[*result.receipts, write_receipt(value, block, worker)])
+
+
+def _evaluate_in_groups(
+    query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str, request: ReceiptRequest
+) -> ShardResult[Any]:
+    """Evaluate blocks alone if they may need a receipt, and others together, which is faster."""
+    watch = Stopwatch()
+    total: TreeSum[Any] = TreeSum(n_blocks)
+    receipts: list[Receipt] = []
+    blas = ""
+
+    def evaluate_alone(block: Block) -> ShardResult[Any]:
+        try:
+            result = compute_sums(query, n_blocks, [block], worker)
+        except NUMERICAL_ERRORS as error:
+            setattr(error, _RECEIPT, write_receipt(describe_error(error), block, worker))
+            raise
+        answer = _get_answer(result)
+        if request.wants(block.number, answer, receipts):
+            receipts.append(write_receipt(answer, block, worker))
+        return result
+
+    def is_alone(block: Block) -> bool:
+        return block.number in request.blocks or not request.expects_finite
+
+    for are_alone, group in groupby(blocks, is_alone):
+        results: Iterable[ShardResult[Any]]
+        if are_alone:
+            results = map(evaluate_alone, group)
+        else:
+            results = [compute_sums(query, n_blocks, group, worker)]
+        for result in results:
+            total.update(result.nodes)
+            blas = blas or result.blas
+    return ShardResult(total.nodes, watch.seconds, worker, blas, receipts=receipts)
+
+
+def _get_answer(result: ShardResult[Any]) -> object:
+    """Return the answer of a shard of one block. Its other nodes stand for skipped blocks."""
+    return next((value for _, value in result.nodes if value is not None), None)
+
+
+def _has_finite_sums(result: ShardResult[Any]) -> bool:
+    return is_finite([value for _, value in result.nodes])
+
+
+def _are_finite(receipts: Iterable[Receipt]) -> bool:
+    return all(receipt.is_finite for receipt in receipts)

@@ -1,0 +1,159 @@
+"""Computing a block's answer again, from its source, in another process."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dask_dml._data.block_source import BlockLoader, RawBlock, read_ahead
+from dask_dml._data.cache.loaders import bypassing_cache
+from dask_dml._engine.audit.answers import (
+    Arrays,
+    estimate_tolerances,
+    flatten,
+    jitter,
+    reduce_to_totals,
+)
+from dask_dml._engine.audit.receipts import (
+    NUMERICAL_ERRORS,
+    compute_answer,
+    describe_error,
+    write_receipt,
+)
+from dask_dml._engine.query import Block, Query, Receipt, Step, Stopwatch
+
+# After this many seconds, a worker repeats a computation no more than `_MIN_REPEATS` times.
+_REPEATING_S = 2.0
+_MIN_REPEATS = 3
+
+# A copy of each block, or the function that reads it.
+Sources = Mapping[int, RawBlock | BlockLoader]
+
+
+class Computation(NamedTuple):
+    """All that determines an answer, apart from the block's data."""
+
+    query: Query[Any]
+    block: int
+    steps: Sequence[Step]  # those that had run before the query
+    # If the columns are split, a query takes the results of its earlier phases from these workers.
+    holders: frozenset[str] = frozenset()
+    is_confidential: bool = False  # whether the driver may see only totals of the answer's arrays
+
+
+@dataclass(frozen=True)
+class Rerun:
+    """What a worker got when it did a computation again."""
+
+    receipts: Sequence[Receipt]  # one for each time
+    # Only `rerun_in_detail` returns the flattened answer, and its `estimate_tolerances`.
+    arrays: Arrays = ()
+    tolerances: Sequence[float] = ()
+
+    @property
+    def receipt(self) -> Receipt:
+        """The receipt of the first time, to which ``arrays`` belong."""
+        return self.receipts[0]
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the answer has no finite number, as after an error."""
+        return not (self.receipt.is_finite or self.receipt.magnitude)
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the worker got the same answer each time."""
+        return len({receipt.checksum for receipt in self.receipts}) == 1
+
+
+def rerun(
+    computations: Sequence[Computation], sources: Sources, n_blocks: int, worker: str
+) -> list[Rerun]:
+    """Do each computation once. Those of a block are adjacent, oldest first, and share one read."""
+    by_block = [[*same] for _, same in groupby(computations, lambda each: each.block)]
+    reruns = []
+    with bypassing_cache():
+        raw_blocks = read_ahead((sources[same[0].block] for same in by_block), n_ahead=0)
+        for same in by_block:
+            fresh = _FreshBlock(same[0].block, next(raw_blocks), n_blocks, worker)
+            reruns += [Rerun([fresh.write_receipt(fresh.compute(each))]) for each in same]
+            del fresh  # free the memory before the next read
+    return reruns
+
+
+def rerun_in_detail(
+    computations: Sequence[Computation],
+    sources: Sources,
+    n_blocks: int,
+    worker: str,
+    *,
+    max_repeats: int,
+) -> list[Rerun]:
+    """Do each computation up to ``max_repeats`` times, and return its answer too."""
+    with bypassing_cache():
+        return [
+            _repeat(computation, sources[computation.block], n_blocks, worker, max_repeats)
+            for computation in computations
+        ]
+
+
+def _repeat(
+    computation: Computation,
+    source: RawBlock | BlockLoader,
+    n_blocks: int,
+    worker: str,
+    max_repeats: int,
+) -> Rerun:
+    def read() -> RawBlock:
+        return source if isinstance(source, RawBlock) else source()
+
+    def open_block(raw: RawBlock) -> _FreshBlock:
+        return _FreshBlock(computation.block, raw, n_blocks, worker)
+
+    watch = Stopwatch()
+    raw = read()
+    fresh = open_block(raw)
+    answer = fresh.compute(computation)
+    receipts = [fresh.write_receipt(answer)]
+    arrays = deepcopy(flatten(answer))
+    with np.errstate(all="ignore"):
+        # The target is left alone, since it may hold labels.
+        fresh = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
+        jittered = fresh.compute(computation._replace(query=jitter(computation.query)))
+    tolerances = estimate_tolerances(arrays, flatten(jittered))
+    if computation.is_confidential:
+        arrays, tolerances = reduce_to_totals(arrays, tolerances)
+    del raw, fresh
+    while len(receipts) < max_repeats:
+        if len(receipts) >= _MIN_REPEATS and watch.seconds > _REPEATING_S:
+            break
+        receipts.append(
+            rerun([computation], {computation.block: source}, n_blocks, worker)[0].receipt
+        )
+    return Rerun(receipts, arrays, tolerances)
+
+
+class _FreshBlock:
+    """A block that has just been read, and catches up with the steps as it is asked."""
+
+    def __init__(self, number: int, raw: RawBlock, n_blocks: int, worker: str) -> None:
+        self._block = Block(number, *raw)
+        self._n_blocks = n_blocks
+        self._worker = worker
+        self._n_steps = 0
+
+    def compute(self, computation: Computation) -> object:
+        try:
+            self._block = self._block.after(computation.steps[self._n_steps :])
+            self._n_steps = max(len(computation.steps), self._n_steps)
+            return compute_answer(computation.query, self._n_blocks, self._block, self._worker)
+        except NUMERICAL_ERRORS as error:
+            return describe_error(error)
+
+    def write_receipt(self, answer: object) -> Receipt:
+        return write_receipt(answer, self._block, self._worker)

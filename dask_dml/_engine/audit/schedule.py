@@ -1,0 +1,160 @@
+"""Decides which answers get a receipt, and when the receipts are audited.
+
+Nobody knows in advance which round is the last. Each worker therefore writes a receipt in every
+round, for one of its blocks and each kind of query, and most are simply replaced by the next. The
+audit at the end of the fit then covers the last answers of every worker, even of one that has left.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.audit.rerun import Computation
+from dask_dml._engine.query import Receipt
+
+# Up to this fraction, audits are also held to that fraction of the fit's time. Reading a block can
+# take a hundred times as long as answering a query.
+_SMALL_FRACTION = 0.05
+# The expected duration of an audit in seconds, apart from reading, until one has been timed.
+_OVERHEAD_S = 0.05
+# That estimate may include compilation, so the first audit waits for no more rounds than this.
+_MAX_FIRST_ROUND = 100
+
+
+class Entry(NamedTuple):
+    """An answer that has gone into the model, and is waiting for its audit."""
+
+    receipt: Receipt
+    computation: Computation
+    round: int  # -1 outside the training loop
+
+
+class AuditSchedule:
+    """Has about ``fraction`` of the answers audited.
+
+    For each query, call `request_receipts` and `add`, and then `take_entries` if `is_due`.
+    """
+
+    def __init__(self, fraction: float, rng: random.Random) -> None:
+        self.is_due = False
+        self._fraction = fraction
+        self._rng = rng
+        self._entries: dict[tuple[str, str], list[Entry]] = {}  # by worker and kind, oldest first
+        self._last_entry: dict[str, Entry] = {}  # of each worker, whether requested or not
+        # A worker's receipts are for the same block until it is audited, so that one read will do.
+        self._next_block: dict[str, int] = {}
+        self._round = -1
+        self._kinds_in_round: set[str] = set()
+        # For each kind of query so far, the workers whose latest answers were not finite.
+        self._not_finite: dict[str, set[str]] = {}
+        self._credit_blocks = 0.0  # how many of each worker's answers may be audited by now
+        self._credit_s = 0.0
+        self._audit_s = math.inf  # how long the next audit is expected to take
+        self._mean_blocks = 1.0
+        self._has_audited = False
+
+    def request_receipts(
+        self, kind: str, round: int, blocks_of: Mapping[str, Sequence[int]]
+    ) -> ReceiptRequest:
+        """Choose among the blocks that each worker is about to evaluate for a ``kind`` of query."""
+        starts_round = round != self._round or round < 0
+        if starts_round:
+            self._round = round
+            self._kinds_in_round.clear()
+        self._mean_blocks = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
+        n_audited = self._count_audited_blocks(starts_round)
+        self.is_due = n_audited > 0
+        n_chosen = max(n_audited, 0 if kind in self._kinds_in_round else 1)
+        self._kinds_in_round.add(kind)
+        chosen = [
+            b for worker, own in blocks_of.items() for b in self._choose(worker, own, n_chosen)
+        ]
+        return ReceiptRequest(tuple(chosen), expects_finite=self._not_finite.get(kind) == set())
+
+    def _count_audited_blocks(self, starts_round: bool) -> float:
+        """Return how many of each worker's answers to the coming query are audited at once."""
+        if self._fraction == 1.0:
+            return math.inf
+        self._credit_blocks += self._fraction * self._mean_blocks
+        n_blocks = math.floor(self._credit_blocks)
+        if self._fraction <= _SMALL_FRACTION:
+            # An audit within a round verifies no state, so it is worth waiting for the next round.
+            needed_s = self._audit_s if starts_round else 2 * self._audit_s
+            is_overdue = self._round >= _MAX_FIRST_ROUND and not self._has_audited
+            n_blocks = min(n_blocks, 1) if self._credit_s >= needed_s or is_overdue else 0
+        self._credit_blocks -= n_blocks
+        return n_blocks
+
+    def _choose(self, worker: str, blocks: Sequence[int], n_chosen: float) -> Sequence[int]:
+        if n_chosen >= len(blocks):
+            return blocks
+        if n_chosen != 1:
+            return self._rng.sample(blocks, int(n_chosen))
+        if self._next_block.get(worker) not in blocks:
+            self._next_block[worker] = self._rng.choice(blocks)
+        return [self._next_block[worker]]
+
+    def add(
+        self, kind: str, request: ReceiptRequest, entries: Iterable[Entry], query_s: float
+    ) -> None:
+        """Keep the receipts of a query that took ``query_s`` seconds, in place of older ones."""
+        by_worker: dict[str, list[Entry]] = {}
+        for entry in entries:
+            by_worker.setdefault(entry.receipt.worker, []).append(entry)
+        requested = set(request.blocks)
+        not_finite = set()
+        for worker, own in by_worker.items():
+            self._entries.pop((worker, kind), None)
+            self._entries[worker, kind] = _select_entries(own, requested)
+            self._last_entry[worker] = own[-1]
+            if not all(entry.receipt.is_finite for entry in own):
+                not_finite.add(worker)
+        # The passes before training often return NaN or inf on purpose, as for missing values.
+        self.is_due |= self._round >= 0 and not not_finite <= self._not_finite.get(kind, set())
+        self._not_finite[kind] = not_finite
+        self._credit_s += self._fraction * query_s
+        if math.isinf(self._audit_s):  # The first query has waited for the blocks to be read.
+            self._audit_s = _OVERHEAD_S + query_s / max(self._mean_blocks, 1.0)
+
+    def note_departures(self, present: Collection[str]) -> set[str]:
+        """Adjust the waiting answers to the loss of all workers that are not ``present``.
+
+        Returns the workers whose answers can no longer be audited, since their inputs are gone.
+        """
+        # A fault that began in mid-round shows when its worker does an audit, but this one cannot.
+        for worker in self._last_entry.keys() - present:
+            self._entries[worker, "its last answer"] = [self._last_entry.pop(worker)]
+        orphaned = [
+            key
+            for key, entries in self._entries.items()
+            if any(holder not in present for each in entries for holder in each.computation.holders)
+        ]
+        for key in orphaned:
+            del self._entries[key]
+        return {worker for worker, _ in orphaned}
+
+    def take_entries(self) -> list[Entry]:
+        """Remove and return all answers that are waiting for their audit, oldest first."""
+        entries = [entry for kept in self._entries.values() for entry in kept]
+        self._entries.clear()
+        self._next_block.clear()
+        self.is_due = False
+        return entries
+
+    def record_audit(self, audit_s: float) -> None:
+        """Charge the seconds that an audit has taken."""
+        self._credit_s -= audit_s
+        self._audit_s = audit_s
+        self._has_audited = True
+
+
+def _select_entries(entries: Sequence[Entry], requested: set[int]) -> list[Entry]:
+    """Keep what was requested of a worker, and one answer that is not finite, or else any one."""
+    kept = [entry for entry in entries if entry.receipt.block in requested]
+    if all(entry.receipt.is_finite for entry in kept):
+        kept += [entry for entry in entries if not entry.receipt.is_finite][:1]
+    return kept or [entries[0]]

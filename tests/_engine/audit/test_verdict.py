@@ -1,0 +1,46 @@
+"""Who is found faulty, given what each worker has answered."""
+
+from __future__ import annotations
+
+import pytest
+
+from dask_dml._engine.audit.answers import compute_digest, flatten
+from dask_dml._engine.audit.rerun import Rerun
+from dask_dml._engine.audit.verdict import NoVerdict, reach_verdict
+from dask_dml._engine.query import Receipt
+
+ALMOST_1 = 1 + 1e-12
+
+
+def write_receipt(worker, answer):
+    """Workers with capital names have other kernels."""
+    return Receipt(worker, 0, *compute_digest(flatten(float(answer))), worker.isupper(), False)
+
+
+@pytest.mark.parametrize(
+    ("answer_of_a", "reruns", "expected"),
+    [
+        (2, {"a": [2, 2], "b": [1, 1], "c": [1, 1]}, {"a"}),
+        (1, {"a": [1, 1], "b": [1, 2], "c": [1, 1]}, {"b"}),
+        (ALMOST_1, {"a": [1, 1], "b": [1, 1]}, {"a"}),
+        (2, {"b": [1, 1], "c": [1, 1]}, {"a"}),
+        (2, {"a": [2], "b": [3], "c": [1], "d": [1]}, {"a", "b"}),
+        (1, {"a": [1], "b": [1], "C": [ALMOST_1]}, set()),
+        (1, {"a": [1], "b": [1], "C": [2]}, {"C"}),
+        (1, {"a": [1], "b": [ALMOST_1], "C": [1]}, {"b"}),
+        (ALMOST_1, {"B": [1], "C": [1]}, set()),
+        (2, {"B": [1], "C": [1]}, {"a"}),
+        (2, {"a": [2], "b": [1]}, NoVerdict.TIED),
+        (2, {"a": [2], "b": [2], "c": [1], "d": [1]}, NoVerdict.TIED),
+        (1, {"a": [1], "b": [2], "c": [3]}, NoVerdict.NOT_DETERMINISTIC),
+        (2, {"a": [2, 2], "b": [1, 2], "c": [1, 1]}, NoVerdict.NOT_DETERMINISTIC),
+        (1, {"a": [1, 2], "b": [3, 4]}, NoVerdict.NOT_DETERMINISTIC),
+    ],
+)
+def test_a_worker_is_faulty_only_if_two_reliable_ones_refute_it(answer_of_a, reruns, expected):
+    votes = [
+        Rerun([write_receipt(worker, each) for each in answers], flatten(answers[0]), [1e-9])
+        for worker, answers in reruns.items()
+    ]
+    verdict = reach_verdict([write_receipt("a", answer_of_a)], votes, kernels=set())
+    assert (verdict if isinstance(verdict, NoVerdict) else set(verdict.faulty)) == expected
