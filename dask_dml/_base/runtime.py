@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from os import PathLike
@@ -172,11 +172,12 @@ class Runtime:
         run_id: str,
         expected_rounds: int = USUAL_ROUNDS,
         cache: FitCache | None = None,
+        faulty: Collection[str] | None = None,
     ) -> Executor:
         """Create the executor that runs a fit on ``source``, in this process or on the cluster.
 
         ``expected_rounds`` is an estimate of how many rounds the fit will take. Blocks that do not
-        fit in memory go to ``cache``, if there is one.
+        fit in memory go to ``cache``, if there is one. See `ClusterExecutor` for ``faulty``.
         """
         client = self._client()
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
@@ -197,7 +198,9 @@ class Runtime:
         from dask_dml._distributed.executor import ClusterExecutor
 
         with dask.annotate(**annotations_of(lazy)):
-            return ClusterExecutor(client, source, run_id, self.faults, expected_rounds, cache)
+            return ClusterExecutor(
+                client, source, run_id, self.faults, expected_rounds, cache, faulty
+            )
 
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str

@@ -19,7 +19,7 @@ import statistics
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet, proxy
@@ -43,6 +43,8 @@ from dask_dml._data.block_source import (
     make_raw_block,
     merge_graphs,
     needs_scheduler,
+    slice_block,
+    slice_loader,
     slice_rows,
 )
 from dask_dml._data.cache.fit_cache import get_problem
@@ -50,10 +52,13 @@ from dask_dml._data.parties.sealed import PartyGraph
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.streaming import StreamContext, StreamReaders
 from dask_dml._distributed.tasks import keep_value
+from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
+from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.block_stream import BlockStream
 from dask_dml._engine.query import (
     Node,
     Query,
+    Receipt,
     ShardResult,
     StaleBlockError,
     Step,
@@ -79,6 +84,8 @@ SubmitTask = Callable[..., Future[Any]]
 
 # Maximum number of seconds that the next round waits for lost blocks to be recomputed.
 RECOMPUTE_S = 10.0
+# All chunks may have this many tasks in common, such as an encoder, and still be read singly.
+_SHARED_TASKS = 8
 
 
 class TaskRecord(NamedTuple):
@@ -92,6 +99,7 @@ class TaskRecord(NamedTuple):
     busy_s: float
     blas: str
     cache_problem: str = ""  # see `BlockStore.problem`
+    receipts: Sequence[Receipt] = ()
 
 
 class _BlockData(NamedTuple):
@@ -600,10 +608,47 @@ class BlockManager:
             move(X), y, weight, None if kept is None else move(kept)
         )
 
+    # -- audits -----------------------------------------------------------------------------
+
+    def match_receipts(
+        self, query: Query[Any], receipts: Sequence[Receipt]
+    ) -> list[tuple[Receipt, Computation]]:
+        """Pair the receipts of the round that has just ended with what the workers computed."""
+        kept = query._snapshot() if receipts else query
+        steps = tuple(self._steps)
+        return [(receipt, Computation(kept, receipt.block, steps)) for receipt in receipts]
+
+    def get_source_loader(self, column_block: int) -> BlockLoader | None:
+        """Return a function that reads a column block, or None if it cannot be read singly."""
+        if not (graph := self._source_graph):
+            return None
+        cut = self._cuts[column_block]
+        loader = GraphLoader(graph, tuple(part.key for part in self._chunks[cut.chunk])).culled()
+        needs_other_chunks = len(loader.graph) > 2 * len(graph) / len(self._chunks) + _SHARED_TASKS
+        return None if needs_other_chunks else slice_loader(loader, cut)
+
+    @cached_property
+    def _source_graph(self) -> Mapping[Any, Any]:
+        """The tasks that read all chunks. There are none if the data is in memory."""
+        is_lazy = isinstance(self._source, DaskSource) and not self._source.is_on_cluster
+        return merge_graphs(self._chunks) if is_lazy else {}
+
+    def submit_copy(self, column_block: int) -> Future[Any]:
+        """Return a future of a column block as a `RawBlock`, which the caller must release."""
+        X, y, weight, _, rows = self._data[column_block]
+        return self._persist(
+            _get_raw_block, X, y, weight, rows, name="copy", column_block=column_block
+        )
+
     # -- rounds -----------------------------------------------------------------------------
 
     def submit(
-        self, numbers: Sequence[int], query: Query[Any], payload: Any, submit: SubmitTask
+        self,
+        numbers: Sequence[int],
+        query: Query[Any],
+        payload: Any,
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
         """Submit the tasks that evaluate a query on some blocks; see `read_results`.
 
@@ -618,7 +663,7 @@ class BlockManager:
                 held[number] = self._choose_reader(number, may_miss=not query.is_collective)
                 steps[number] = [step.for_block(number) for step in self._steps]
         context = self._describe_stream(self.placed[numbers[0]])
-        arguments = payload, self._n_blocks, held, steps, context
+        arguments = payload, self._n_blocks, held, steps, context, receipt_request
         return [submit(_evaluate_shard, *arguments, is_owned=self.has_owned_rows)]
 
     def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
@@ -658,7 +703,12 @@ class BlockManager:
         """
         (result,) = results
         record = TaskRecord(
-            result.worker, tuple(numbers), result.busy_s, result.blas, result.cache_problem
+            result.worker,
+            tuple(numbers),
+            result.busy_s,
+            result.blas,
+            result.cache_problem,
+            result.receipts,
         )
         if self._stream is not None:
             streamed = [number for number in numbers if not self._data[number].futures]
@@ -691,6 +741,12 @@ def _copy_rows(values: object, rows: RowRange) -> object:
     return deepcopy(slice_rows(values, rows))  # A view would keep the whole chunk in memory.
 
 
+def _get_raw_block(X: Any, y: Any, weight: Any, rows: RowRange) -> RawBlock:
+    """Join the fields of a `_BlockData`, and read it if it is streamed."""
+    block: RawBlock = X() if callable(X) else slice_block(make_raw_block([X, y, weight]), rows)
+    return block
+
+
 def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
     return cut_block(number, *parts).after([step]).kept
 
@@ -701,6 +757,7 @@ def _evaluate_shard(
     held: Mapping[int, Any],
     steps: Mapping[int, Sequence[Step]],
     context: StreamContext,
+    receipt_request: ReceiptRequest | None,
 ) -> ShardResult[Any] | None:
     """Evaluate a query on a shard, which is the group of blocks that one task processes.
 
@@ -716,7 +773,9 @@ def _evaluate_shard(
         sources, steps, context.open_states(), context.n_ahead, context.request_room
     )
     try:
-        result = query.evaluate_shard(n_blocks, blocks, get_worker().address)
+        result = evaluate_with_receipts(
+            query, n_blocks, blocks, get_worker().address, receipt_request
+        )
     except StaleBlockError:
         return None
     if context.get_store is not None or any(map(callable, held.values())):

@@ -6,7 +6,7 @@ import math
 import secrets
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -28,6 +28,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
 from dask_dml._distributed.link import Link, measure_link
 from dask_dml._distributed.load_balancer import (
@@ -45,6 +46,7 @@ from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import Shard, TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.query import (
     Block,
@@ -110,6 +112,8 @@ class ClusterExecutor(Executor):
     - ``policy``: how to handle workers that stop responding, die or leave.
     - ``expected_rounds``: blocks are only moved if the move pays off within this many rounds.
     - ``cache``: keeps the blocks that do not fit in memory. Without it, they are read again.
+    - ``faulty``: the workers that audits of this fit have found faulty so far. If it is None, the
+      caller cannot roll back, and nothing is audited.
 
     See `WorkerRegistry` for the errors raised if the cluster has no suitable workers.
     """
@@ -122,6 +126,7 @@ class ClusterExecutor(Executor):
         policy: FaultPolicy | None = None,
         expected_rounds: int = USUAL_ROUNDS,
         cache: FitCache | None = None,
+        faulty: Collection[str] | None = None,
     ) -> None:
         self.cache = cache
         self.client = client
@@ -137,6 +142,7 @@ class ClusterExecutor(Executor):
         for number in range(len(self._column_block_nbytes)):
             self._blocks_of.setdefault(self._columns.party(number), []).append(number)
         self._speeds = WorkerSpeeds(self._column_block_nbytes, expected_rounds)
+        self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since
         self._evaluated_by: dict[int, str] = {}  # the latest worker of each column block
         # For each kind of query (`Query.label`), we record the durations of its earlier rounds and
         # the size of its latest result.
@@ -160,7 +166,12 @@ class ClusterExecutor(Executor):
             opened.callback(self._rpc.close)
             parties = list(filter(None, self._blocks_of))
             self.workers = WorkerRegistry(
-                client, self.policy.wait_for_workers_s, parties, sum(self.block_nbytes), self.run_id
+                client,
+                patience_s=self.policy.wait_for_workers_s,
+                parties=parties,
+                data_bytes=sum(self.block_nbytes),
+                run_id=self.run_id,
+                faulty=faulty or (),
             )
             self._unavailable = self.workers.paused
             self.is_resident = self._fits_in_memory()
@@ -170,7 +181,9 @@ class ClusterExecutor(Executor):
             opened.callback(self.monitor.close)
             self.monitor.warn_of_refusal()
             self.log = FaultLog(self.monitor, self.run_id)
-            self.tasks = TaskSubmitter(client, restriction, self.run_id)
+            self.tasks = TaskSubmitter(
+                client, restriction, self.run_id, avoids_workers=bool(faulty)
+            )
             self.blocks = (VerticalBlockManager if self._columns.n_parts > 1 else BlockManager)(
                 self
             )
@@ -179,6 +192,7 @@ class ClusterExecutor(Executor):
             self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
             self.link = measure_link(client) if driver is None else Link(0.0)
             self.slow_link = "" if self.link.is_near else str(self.link)
+            self._audits = ClusterAudits(self, 0.0 if faulty is None else self.policy.audit)
             self.blocks.load()
             self._opened = opened.pop_all()
 
@@ -209,9 +223,13 @@ class ClusterExecutor(Executor):
         nbytes = self._result_nbytes.get(kind) or query.result_nbytes
         is_large = query.is_bulky or nbytes * len(shards) > _LARGE_BYTES
         is_large &= self.parts is None and len(shards) > _FEW_SHARDS
-        rpc = self._prepare_rpc(query, shards, query.is_bulky or nbytes > _BULKY_BYTES)
-        with self._open_round(query, round, is_large) as round_:
-            round_.run(shards, rpc, is_repeated=kind in self._busy_s, poll=poll)
+        request = self._audits.request_receipts(query, round, shards)
+        rpc = self._prepare_rpc(query, shards, query.is_bulky or nbytes > _BULKY_BYTES, request)
+        with self._open_round(query, round, is_large, request) as round_:
+            try:
+                round_.run(shards, rpc, is_repeated=kind in self._busy_s, poll=poll)
+            finally:  # A failed round is audited too.
+                self._audits.add(query, round, request, round_.receipts, watch.seconds)
             busy_s = self._update_speeds(round_)
             self._busy_s.setdefault(kind, []).append(max(busy_s.values(), default=0.0))
             self._compare_blas(round_.records)
@@ -223,6 +241,7 @@ class ClusterExecutor(Executor):
                 self.cache.warn_once(record.cache_problem)
         if self.blocks.placed != placed:
             self._speeds.note_move()
+        is_verified = self._audits.audit_if_due()
         total = round_.total.value
         self._result_nbytes[kind] = count_bytes(total)
         return RoundResult(
@@ -233,15 +252,22 @@ class ClusterExecutor(Executor):
             faults,
             query.share,
             self.blocks.placed,
+            is_verified,
         )
 
     @contextmanager
     def _open_round(
-        self, query: Query[A], number: int, is_large: bool = False
+        self,
+        query: Query[A],
+        number: int,
+        is_large: bool = False,
+        receipt_request: ReceiptRequest | None = None,
     ) -> Iterator[ClusterRound[A]]:
         """Open a round, and wrap unexpected exceptions in a `FitError` that identifies it."""
         check_aggregate(query, self.source)
-        round_ = ClusterRound[A](self, query, self._n_rounds_so_far, number, is_large)
+        round_ = ClusterRound[A](
+            self, query, self._n_rounds_so_far, number, is_large, receipt_request
+        )
         self._n_rounds_so_far += 1
         try:
             yield round_
@@ -313,6 +339,11 @@ class ClusterExecutor(Executor):
 
     def publish(self, event: FaultEvent) -> None:
         self.monitor.publish(event)
+
+    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
+        self._audits.audit()
+        self.log.read_monitor()
+        return self._audits.describe(), self.log.take_events(0.0, self.workers.newcomers)
 
     def close(self) -> None:
         """Release this run's resources on the cluster. Data referenced elsewhere is unaffected."""
@@ -460,6 +491,7 @@ class ClusterExecutor(Executor):
             if not is_takeover:
                 timed_s[worker] += record.busy_s
                 timed_bytes[worker] += sum(map(self._column_block_nbytes.__getitem__, blocks))
+        self.lagging = self.lagging.difference(busy_s).union(at for at, _ in round_.overtaken)
         threads = self.workers.threads
         # Speed is measured in bytes of features per second, so it cannot be measured for a worker
         # that processed only target values.
@@ -469,7 +501,11 @@ class ClusterExecutor(Executor):
         return thread_s
 
     def _prepare_rpc(
-        self, query: Query[Any], shards: Sequence[Shard], is_bulky: bool
+        self,
+        query: Query[Any],
+        shards: Sequence[Shard],
+        is_bulky: bool,
+        receipt_request: ReceiptRequest | None,
     ) -> Callable[[], RPCResult] | None:
         """Return a function that runs the round by calling the workers instead of using Dask tasks.
 
@@ -489,7 +525,9 @@ class ClusterExecutor(Executor):
             max(times_s[-_RECENT_ROUNDS:]) if is_bulky else statistics.median_low(times_s[-3:])
         )
         limit_s = straggler_limit_s(min(usual_s, _MAX_USUAL_S), self.policy.speculation_factor)
-        return partial(self._rpc.call, delta, is_bulky, limit_s, shards, self.blocks.keys())
+        return partial(
+            self._rpc.call, delta, is_bulky, limit_s, shards, self.blocks.keys(), receipt_request
+        )
 
     def _compare_blas(self, records: Iterable[TaskRecord]) -> None:
         """Report once if workers use different BLAS libraries, which breaks determinism."""

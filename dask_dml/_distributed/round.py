@@ -36,7 +36,16 @@ from dask_dml._distributed.retries import (
 )
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
-from dask_dml._engine.query import ChainQuery, Query, ShardResult, Summable, TreeSum, count_bytes
+from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
+from dask_dml._engine.query import (
+    ChainQuery,
+    Query,
+    Receipt,
+    ShardResult,
+    Summable,
+    TreeSum,
+    count_bytes,
+)
 from dask_dml._supervision.client import require_connection, wait_in_loop
 from dask_dml._supervision.shortage import Shortage, ShortageTimer
 from dask_dml.errors import FitError, NoWorkersError
@@ -84,6 +93,7 @@ class ClusterRound(Generic[A]):
       the initial pass over the data and for any passes after training.
     - ``is_large``: whether the results are so large that they should be summed on the workers, so
       that only the total is sent to the driver.
+    - ``receipt_request``: the receipts that the workers should return, if the fit is audited.
     """
 
     def __init__(
@@ -93,9 +103,11 @@ class ClusterRound(Generic[A]):
         serial: int,
         number: int,
         is_large: bool = False,
+        receipt_request: ReceiptRequest | None = None,
     ) -> None:
         self.total: TreeSum[A] = TreeSum(len(executor.block_nbytes))  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
+        self.receipts: list[Receipt] = []
         self.nbytes = 0  # bytes transferred, including the queries
         # The future of the result, if the query keeps its result on a worker. Otherwise None.
         self.remote_result: Future[Any] | None = None
@@ -104,6 +116,7 @@ class ClusterRound(Generic[A]):
         self.overtaken: list[tuple[str, float]] = []
         self._executor = executor
         self._query = query
+        self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._request: Any = query
         self._request_nbytes = 0
@@ -223,6 +236,7 @@ class ClusterRound(Generic[A]):
             TaskRecord(worker, shards[number][1], busy_s, blas)
             for worker, number, busy_s, blas in result.done
         ]
+        self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
@@ -233,30 +247,7 @@ class ClusterRound(Generic[A]):
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
     ) -> AttemptTasks:
-        """Start fetching task results in the background.
-
-        If ``keep_remote`` is true, the results stay on the workers. The background job then only
-        waits for the tasks to finish, and returns their futures.
-        """
-        # Results bypass the scheduler if the workers are near this process.
-        is_direct = self._executor.link.is_near or None
-        client = self._executor.client
-
-        async def fetch() -> Outcome:
-            # We wait first because `gather` leaks asyncio tasks if it is cancelled while waiting.
-            if (error := await _wait_for_error(client, futures)) is not None:
-                return error
-            if keep_remote:
-                return [*futures]
-            try:
-                return await gather_shielded(client, futures, is_direct)
-            except Exception:
-                # A result may have been lost on the way, and its task may then have failed.
-                if (error := await _get_error(futures)) is not None:
-                    return error
-                raise
-
-        return AttemptTasks(tuple(futures), in_loop(client, fetch()))
+        return AttemptTasks(tuple(futures), start_fetch(self._executor, futures, keep_remote))
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
@@ -298,6 +289,7 @@ class ClusterRound(Generic[A]):
             blocks = self._recovery.attempts[key].blocks
             read_results = self._executor.blocks.read_results
             nodes, records, nbytes = read_results(blocks, self._query, results)
+            self.receipts += (receipt for record in records for receipt in record.receipts)
             self.total.update(nodes)
             self.records += records
             self.nbytes += nbytes
@@ -350,6 +342,7 @@ class ClusterRound(Generic[A]):
     def _handle_failure(self, key: AttemptKey, error: BaseException) -> None:
         """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise."""
         if not isinstance(error, KilledWorker | MemoryError):
+            self.receipts += get_receipts(error)
             raise error
         if key == _SUM:
             self._fetch_separately()
@@ -462,12 +455,25 @@ class ClusterRound(Generic[A]):
             self.nbytes += self._query.nbytes if is_full else self._request_nbytes
         # A second try needs a task key of its own.
         submit_task = partial(self._submit_task, attempt, name=(1,) if is_second_try else ())
-        futures = blocks.submit(attempt.blocks, self._query, payload, submit_task)
+        receipt_request = self._request_receipts(attempt)
+        futures = blocks.submit(attempt.blocks, self._query, payload, submit_task, receipt_request)
         keep_remote = self._is_large or self._query.is_kept_on_worker
         self._tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
         # the final tasks depend on them.
         del self._submitting[attempt.key]
+
+    def _request_receipts(self, attempt: Attempt) -> ReceiptRequest | None:
+        """Narrow the round's request for receipts to the blocks of an attempt."""
+        if (request := self._receipt_request) is None:
+            return None
+        in_block = self._executor.source.columns.in_block
+        own = [column_block for block in attempt.blocks for column_block in in_block(block)]
+        blocks = set(own).intersection(request.blocks)
+        # Any task may end up on a worker that would otherwise write no receipt.
+        if not blocks and (request.blocks or attempt.kind):
+            blocks = set(in_block(attempt.blocks[0]))
+        return request._replace(blocks=blocks)
 
     def _revive_state(self) -> None:
         """Have Dask compute a chain's lost state again, if it gave up because more workers died."""
@@ -571,6 +577,35 @@ class ClusterRound(Generic[A]):
         run_id = self._executor.run_id
         message = f"{name} of run {run_id} could not be finished: {what}"
         return FitError(message, run_id, self._number, tuple(blocks), worker or None)
+
+
+def start_fetch(
+    executor: ClusterExecutor, futures: Sequence[Future[Any]], keep_remote: bool = False
+) -> ThreadFuture[Outcome]:
+    """Start fetching task results in the background.
+
+    If ``keep_remote`` is true, the results stay on the workers. The background job then only
+    waits for the tasks to finish, and returns their futures.
+    """
+    # Results bypass the scheduler if the workers are near this process.
+    is_direct = executor.link.is_near or None
+    client = executor.client
+
+    async def fetch() -> Outcome:
+        # We wait first because `gather` leaks asyncio tasks if it is cancelled while waiting.
+        if (error := await _wait_for_error(client, futures)) is not None:
+            return error
+        if keep_remote:
+            return [*futures]
+        try:
+            return await gather_shielded(client, futures, is_direct)
+        except Exception:
+            # A result may have been lost on the way, and its task may then have failed.
+            if (error := await _get_error(futures)) is not None:
+                return error
+            raise
+
+    return in_loop(client, fetch())
 
 
 async def _wait_for_error(client: Client, futures: Sequence[Future[Any]]) -> BaseException | None:

@@ -40,7 +40,15 @@ from dask_dml._data.block_source import RowRange
 from dask_dml._data.parties.access import granting_access
 from dask_dml._data.parties.sealed import unseal
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
-from dask_dml._engine.query import Block, Query, ShardResult, TreeSum, count_bytes, cut_block
+from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
+from dask_dml._engine.query import (
+    Block,
+    Query,
+    ShardResult,
+    TreeSum,
+    count_bytes,
+    cut_block,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +79,7 @@ class RoundRequest(NamedTuple):
     # can be added up before they are sent; see `TreeSum`.
     subtree: Mapping[str, bytes]
     shards: bytes = b""  # the recipient's own pickled `Shards`
+    receipt_request: tuple[Any, ...] | None = None  # a `ReceiptRequest`
 
 
 @dataclass(frozen=True)
@@ -81,6 +90,7 @@ class RPCResult:
     # (worker, shard number, compute time, BLAS library) for each shard included in the sum.
     done: Sequence[tuple[str, int, float, str]]
     undone: Sequence[tuple[str, str]]  # (worker, reason) for each failure
+    receipts: Sequence[tuple[Any, ...]] = ()  # as plain tuples, whose pickles are shorter
 
     def pack(self) -> Any:
         """Return the result in the form in which a handler sends it."""
@@ -117,13 +127,21 @@ class RPCClient:
         limit_s: float,
         shards: Sequence[Shard],
         keys: Sequence[BlockKeys],
+        receipt_request: ReceiptRequest | None,
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
 
         ``keys`` gives the location of each block in its worker's memory.
         """
         subtree = self._pickle_shards(shards, keys)
-        request = RoundRequest(dumps(query), self._n_blocks, limit_s, is_bulky, subtree)
+        request = RoundRequest(
+            dumps(query),
+            self._n_blocks,
+            limit_s,
+            is_bulky,
+            subtree,
+            receipt_request=receipt_request,
+        )
         # The driver's worker is made the root of the tree, so that its machine gets each sum once.
         fan_out = 1 if self._host in subtree else None
         calling = in_loop(
@@ -201,6 +219,7 @@ def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
         total.nodes,
         [shard for result in results for shard in result.done],
         [reason for result in results for reason in result.undone],
+        [receipt for result in results for receipt in result.receipts],
     )
 
 
@@ -255,6 +274,7 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
     if worker.status != Status.running:
         return RPCResult([], [], [(address, f"is {worker.status.name}")])
     shards: Shards = loads(request.shards)
+    receipt_request = ReceiptRequest(*request.receipt_request) if request.receipt_request else None
     pool, n_threads = task_pool(worker)
     # Each batch produces its own partial sums, so large results get only one batch per thread.
     n_batches = min(n_threads, len(shards)) if request.is_bulky else len(shards)
@@ -264,7 +284,7 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
         query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
         with granting_access(worker):
             blocks = [each.open(worker.data, query.reads) for _, keys in batch for each in keys]
-        return query.evaluate_shard(request.n_blocks, blocks, address)
+        return evaluate_with_receipts(query, request.n_blocks, blocks, address, receipt_request)
 
     loop = asyncio.get_running_loop()
     started = [loop.run_in_executor(pool, evaluate, batch) for batch in batches]
@@ -277,5 +297,5 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
             continue
         result = future.result()
         done = [(address, number, result.busy_s / len(batch), result.blas) for number, _ in batch]
-        results.append(RPCResult(result.nodes, done, []))
+        results.append(RPCResult(result.nodes, done, [], [*map(tuple, result.receipts)]))
     return results[0] if len(results) == 1 else merge_rpc_results(results, request.n_blocks)

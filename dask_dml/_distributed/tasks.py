@@ -84,8 +84,11 @@ def split_branches(items: Sequence[T], fan_out: int) -> list[Sequence[T]]:
 class TaskSubmitter:
     """Submits the tasks of one run."""
 
-    def __init__(self, client: Client, restriction: Restriction, run_id: str) -> None:
-        self.is_restricted = restriction.is_strict  # whether only some workers may be used
+    def __init__(
+        self, client: Client, restriction: Restriction, run_id: str, avoids_workers: bool = False
+    ) -> None:
+        # Whether only some workers may be used.
+        self.is_restricted = restriction.is_strict or avoids_workers
         self._client = client
         self._run_id = run_id
         self._resources = dict(restriction.resources)
@@ -114,6 +117,12 @@ class TaskSubmitter:
         with self._restrict(worker, is_owned):
             future: Future[T] = self._client.submit(*call, key=key, pure=False)
         return future
+
+    def submit_pinned(
+        self, function: Callable[..., T], *arguments: Any, key: Hashable, worker: str
+    ) -> Future[T]:
+        """Submit a task that no other worker may run. It may read its party's data."""
+        return self.submit(function, *arguments, key=key, worker=worker, is_owned=True)
 
     def submit_sealed(
         self, function: Callable[..., object], *arguments: Any, key: Hashable, worker: str

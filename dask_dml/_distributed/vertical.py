@@ -24,17 +24,21 @@ from distributed import Future, get_worker
 from dask_dml._data.block_source import make_raw_block, read_ahead
 from dask_dml._data.cache.fit_cache import get_problem
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask, TaskRecord
+from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
 from dask_dml._distributed.streaming import StreamContext
+from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.query import (
+    Block,
     Node,
     Phases,
     Query,
+    Receipt,
     Stopwatch,
     Summable,
     TreeSum,
     count_bytes,
     cut_block,
-    values_of,
 )
 from dask_dml._supervision.client import wait_for_futures
 from dask_dml._utils.typing import Array
@@ -50,6 +54,17 @@ ColumnBlock = tuple[int, int]
 # Sums are keyed by the number of their column part. Sums that belong to no columns, such as the
 # loss, use this key instead.
 _TARGET = -1
+
+
+@dataclass
+class _PhaseInputs:
+    """What the tasks of one attempt were given, so that an audit can repeat each phase alone."""
+
+    scores_phases: dict[int, Any] = field(default_factory=dict)  # by column part
+    scored: list[Future[PhaseResult]] = field(default_factory=list)
+    target_phase: Any = None
+    result: Future[PhaseResult] | None = None
+    sums_phases: dict[int, Any] = field(default_factory=dict)
 
 
 class VerticalBlockManager(BlockManager):
@@ -69,37 +84,54 @@ class VerticalBlockManager(BlockManager):
         # lists, for each column part, only the futures of the attempts that were accepted.
         self._submitted: dict[Hashable, Future[PhaseResult]] = {}
         self._sums: dict[int, list[Future[PhaseResult]]] = {}
+        # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
+        self._attempts: list[_PhaseInputs] = []
+        self._answers: list[tuple[Receipt, Computation]] = []
 
     def submit(
-        self, numbers: Sequence[int], query: Query[Any], payload: Any, submit: SubmitTask
+        self,
+        numbers: Sequence[int],
+        query: Query[Any],
+        payload: Any,
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
         phases: Phases[Any] = query.phases(self._columns.edges)
         by_worker: dict[str, list[ColumnBlock]] = {}
         for block in numbers:
             for part, number in enumerate(self._columns.in_block(block)):
                 by_worker.setdefault(self.placed[number], []).append((block, part))
-        scored = []
+        inputs = _PhaseInputs()
+        scored = inputs.scored
         for number, assignment in enumerate(by_worker.items() if phases.has_scores else ()):
             task, options = self._prepare(*assignment, phases.scores_phase)
-            scored.append(submit(score_columns, task, name=(0, number), **options))
+            inputs.scores_phases |= task.phases
+            scored.append(submit(score_columns, task, receipt_request, name=(0, number), **options))
         target_phase, reads = phases.target_phase(), query.reads - {"X"}
         result = submit(
             evaluate_targets,
-            tuple(numbers),
-            target_phase,
-            [self._select_parts(number, reads) for number in numbers],
-            scored,
-            self._columns.n_parts,
+            TargetQuery(target_phase, scored, self._columns.n_parts),
+            {self._get_target_column_block(b): self._select_parts(b, reads) for b in numbers},
             self._n_blocks,
+            receipt_request,
+            len(self._attempts),
             name=(1, 0),
             worker=self.placed[self._get_target_column_block(numbers[0])],
             is_owned=bool(self._columns.parties[self._columns.target_part]),
             nbytes=target_phase.nbytes,
         )
+        if receipt_request is not None:
+            inputs.target_phase = target_phase
+            inputs.result = result
+            self._attempts.append(inputs)
+            self._run_futures.update([*scored, result])
         futures = []
         for number, assignment in enumerate(by_worker.items()):
             task, options = self._prepare(*assignment, phases.sums_phase)
-            sums = submit(sum_columns, task, result, number == 0, name=(2, number), **options)
+            inputs.sums_phases |= task.phases
+            sums = submit(
+                sum_columns, task, result, number == 0, receipt_request, name=(2, number), **options
+            )
             if query.keeps_parts:
                 self._submitted[sums.key] = sums
                 self._run_futures.add(sums)
@@ -141,7 +173,40 @@ class VerticalBlockManager(BlockManager):
                 self._sums.setdefault(part, []).append(self._submitted[key])
         nodes = join_sums(self._n_blocks, query.phases(self._columns.edges), results)
         records = [record for result in results for record in result.records]
+        holders = frozenset(record.worker for record in records)
+        for result in results:
+            for kind, receipt in result.receipts:
+                phase_query = self._rebuild_query(
+                    kind, receipt.block, self._attempts[result.attempt]
+                )
+                computation = Computation(
+                    phase_query,
+                    receipt.block,
+                    steps=(),
+                    holders=holders,
+                    is_confidential=self._columns.is_owned,
+                )
+                self._answers.append((receipt, computation))
         return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
+
+    def _rebuild_query(self, kind: type, column_block: int, inputs: _PhaseInputs) -> Query[Any]:
+        n_parts = self._columns.n_parts
+        block, part = divmod(column_block, n_parts)
+        if kind is ScoresQuery:
+            return ScoresQuery(inputs.scores_phases[part])
+        if kind is SumsQuery:
+            return SumsQuery(inputs.sums_phases[part], inputs.result, n_parts)
+        steps = [step.for_block(block) for step in self._steps]
+        return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
+
+    def match_receipts(
+        self, query: Query[Any], receipts: Sequence[Receipt]
+    ) -> list[tuple[Receipt, Computation]]:
+        """Return what `read_results` has paired, since each phase has a query of its own."""
+        answers = self._answers
+        self._answers = []
+        self._attempts = []
+        return answers
 
     def reduce_parts(self, name: str, functions: Sequence[Callable[[Any], Any]]) -> None:
         """Total the sums kept for each column part, and apply that part's function to the total.
@@ -216,65 +281,77 @@ class PhaseResult:
     # For each column part whose sums were left on the worker, the Dask key under which they are
     # stored.
     kept: Mapping[int, Hashable] = field(default_factory=dict)
+    # For audits: each receipt with the class of its query, and the index of their `_PhaseInputs`.
+    receipts: Sequence[tuple[type, Receipt]] = ()
+    attempt: int = 0
 
     @property
     def nbytes(self) -> int:
         """Total size of all arrays in bytes."""
-        return count_bytes(values_of(self))
+        return count_bytes([self.nodes, self.records, self.row_values, self.kept])
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
         return self.nbytes
 
 
-def score_columns(task: ColumnTask) -> PhaseResult:
+def score_columns(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
     """Compute the contribution of this worker's columns to each row's raw prediction."""
     watch = Stopwatch()
+    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     added: dict[int, TreeSum[Array]] = {}
     for block, part, phase, columns in task.read():
-        added.setdefault(block, TreeSum(task.n_parts)).add((0, part), phase(columns))
+        scores = runner.run(ScoresQuery(phase), Block(block * task.n_parts + part, columns))
+        added.setdefault(block, TreeSum(task.n_parts)).add((0, part), scores)
         del columns  # free the memory before the next column block is read
     nodes = {block: total.nodes for block, total in added.items()}
-    return PhaseResult(nodes, [TaskRecord(get_worker().address, (), watch.seconds, "")])
+    records = [TaskRecord(get_worker().address, (), watch.seconds, "")]
+    return PhaseResult(nodes, records, receipts=runner.receipts)
 
 
 def evaluate_targets(
-    blocks: Sequence[int],
-    phase: Any,
-    targets: Sequence[tuple[Any, ...]],
-    scored: Sequence[PhaseResult],
-    n_parts: int,
+    query: TargetQuery,
+    targets: Mapping[int, tuple[Any, ...]],
     n_blocks: int,
+    request: ReceiptRequest | None,
+    attempt: int,
 ) -> PhaseResult:
     """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
 
-    - ``phase``: the function that evaluates the loss on one block.
-    - ``blocks``: the numbers of the blocks to evaluate.
-    - ``targets``: for each block, the arguments for `cut_block`, with None in place of X.
-    - ``scored``: the results of the `score_columns` tasks, or empty if ``phase`` needs no scores.
-    - ``n_parts``, ``n_blocks``: the numbers of column parts and of blocks in the whole dataset.
+    - ``targets``: for each column block with a target, the arguments for `cut_block`, with None in
+      place of X.
+    - ``n_blocks``: the number of blocks in the whole dataset.
 
     Returns the sums over the rows, and the per-row values that `sum_columns` needs.
     """
     watch, address = Stopwatch(), get_worker().address
+    runner = PhaseRunner(n_blocks * query.n_parts, request)
     total: TreeSum[Summable] = TreeSum(n_blocks)
     row_values: dict[int, Array | None] = {}
-    for block, parts in zip(blocks, targets, strict=True):
-        added: TreeSum[Array] = TreeSum(n_parts)
-        for partial_scores in scored:
-            added.update(partial_scores.nodes.get(block, ()))
-        scores = added.value if added.nodes else None
-        sums, row_values[block] = phase(cut_block(block, *parts), scores)
+    for column_block, parts in targets.items():
+        block = column_block // query.n_parts
+        sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
         total.add((0, block), sums)
+    receipts = runner.receipts
     records = [TaskRecord(address, (), watch.seconds, "")]
     moved_nbytes = 0
-    for partial_scores in scored:
+    for partial_scores in query.scored:
+        receipts += partial_scores.receipts
         records += partial_scores.records
         moved_nbytes += 0 if partial_scores.records[0].worker == address else partial_scores.nbytes
-    return PhaseResult({_TARGET: total.nodes}, records, moved_nbytes, row_values)
+    return PhaseResult(
+        {_TARGET: total.nodes},
+        records,
+        moved_nbytes,
+        row_values,
+        receipts=receipts,
+        attempt=attempt,
+    )
 
 
-def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> PhaseResult:
+def sum_columns(
+    task: ColumnTask, result: PhaseResult, with_target: bool, request: ReceiptRequest | None
+) -> PhaseResult:
     """Compute sums over rows, such as the gradient, for the column blocks on this worker.
 
     ``result`` comes from `evaluate_targets`. If ``with_target`` is true, the sums in ``result``
@@ -282,10 +359,12 @@ def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> Pha
     that those sums are counted once.
     """
     watch, address = Stopwatch(), get_worker().address
+    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals: dict[int, TreeSum[Summable]] = {}
     for block, part, phase, columns in task.read():
         total = totals.setdefault(part, TreeSum(task.n_blocks))
-        total.add((0, block), phase(block, columns, result.row_values[block]))
+        query = SumsQuery(phase, result, task.n_parts)
+        total.add((0, block), runner.run(query, Block(block * task.n_parts + part, columns)))
         del columns  # free the memory before the next column block is read
     nodes = {part: total.nodes for part, total in totals.items()}
     numbers = tuple(block * task.n_parts + part for block, part in task.column_blocks)
@@ -294,11 +373,13 @@ def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> Pha
     if result.records[0].worker != address:
         blocks = {block for block, _ in task.column_blocks}
         moved_nbytes = count_bytes([result.row_values[block] for block in blocks])
+    receipts = runner.receipts
     if with_target:
+        receipts += result.receipts
         nodes |= result.nodes
         records += result.records
         moved_nbytes += result.moved_nbytes
-    return PhaseResult(nodes, records, moved_nbytes)
+    return PhaseResult(nodes, records, moved_nbytes, receipts=receipts, attempt=result.attempt)
 
 
 def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:

@@ -46,6 +46,7 @@ class WorkerRegistry:
     - ``data_bytes``: the size of the data. It is only used to suggest a worker memory size in
       messages.
     - ``run_id``: the run whose RPCs the workers should answer, if any.
+    - ``faulty``: workers that an audit has found faulty, and that must not be used.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
     this version of the package. Raises `NoWorkersError` if no worker starts in time, if the
@@ -59,8 +60,10 @@ class WorkerRegistry:
         parties: Sequence[str] = (),
         data_bytes: float = 0.0,
         run_id: str = "",
+        faulty: Collection[str] = (),
     ) -> None:
         require_synchronous(client)
+        self.faulty = faulty
         self._client = client
         self._data_bytes, self._run_id = data_bytes, run_id
         self.restriction = Restriction.current()  # from the caller's `dask.annotate`
@@ -112,7 +115,7 @@ class WorkerRegistry:
         if now_s - self._refreshed_s >= max_age_s:
             self._refreshed_s = now_s
             self._workers = fetch_workers(self._client)
-            workers = sorted(self._workers.items())
+            workers = sorted(item for item in self._workers.items() if item[0] not in self.faulty)
             allowed = {a: w for a, w in workers if self.restriction.threads(a, w)}
             preferred = {a: w for a, w in allowed.items() if self.restriction.is_named(a, w)}
             self._usable = {
@@ -184,6 +187,11 @@ class WorkerRegistry:
         self.refresh()
         usable = {address: self._workers[address] for address in self.workers_of("")}
         missing = detect_shortage(usable, address_of(self._client), self._data_bytes)
+        if missing is not None and not usable and (left := self._workers.keys() & self.faulty):
+            names = ", ".join(sorted(left))
+            return missing._replace(
+                reason=f"all remaining workers have been found faulty ({names})"
+            )
         if missing is not None:
             return missing._replace(reason=self._explain_exclusion() or missing.reason)
         if absent := self.absent_parties:

@@ -11,7 +11,8 @@ is bit-for-bit identical. The rerun catches reordered rows, and a different targ
 have the same sums.
 
 A *replica* is the same record, handed to the job that the fit is a part of. It lets the fit survive
-the loss of the worker that hosts its driver.
+the loss of the worker that hosts its driver. The last record that an audit has verified is kept in
+memory, in case a later audit fails.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ import math
 import re
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
@@ -31,13 +34,22 @@ from typing import Any, NamedTuple, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._data.zarr.locations import check_options
+from dask_dml._data.zarr.atomic_write import load_arrays, remove_abandoned, save_arrays
+from dask_dml._data.zarr.locations import (
+    check_options,
+    iter_keys,
+    list_names,
+    remove,
+    resolve_location,
+)
+from dask_dml._data.zarr.overwrite import check_checkpoint_folder, check_replaceable
+from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.records import RecordStore
 from dask_dml._engine.solver import Solver
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.paths import without_secrets
@@ -64,6 +76,9 @@ _MAX_COST_FRACTION = 0.05
 # A replica is updated at most this often, in seconds. Shorter fits are simply repeated.
 _REPLICA_S = 3.0
 _NAME = re.compile(r"round-(\d{6,})")
+
+# The state of a fit after a round, as plain data; see `StateKeeper._make_record`.
+Record = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -150,7 +165,7 @@ class Progress(NamedTuple):
 
 
 class StateKeeper:
-    """Base class for the two ways to keep a fit's state between rounds: checkpoints and replicas.
+    """Keeps a fit's last verified state in memory. Subclasses also save checkpoints or replicas.
 
     The training loop updates ``progress`` after each completed round.
 
@@ -162,7 +177,59 @@ class StateKeeper:
         self.progress: Progress | None = None
         self._identity, self._run_id, self._log = identity, run_id, log
         # The saved state to resume from, if any. It is released once the fit has resumed.
-        self._loaded: dict[str, Any] | None = None
+        self._loaded: Record | None = None
+        self._verified: Record | None = None  # at first, the state that the fit has resumed from
+        self._is_returning = False  # whether it resumes from the state of an earlier attempt
+        self._faulty: Collection[str] = ()
+        # Whether the saved states are known to be this fit's, so that a rollback may replace them.
+        self._owns_saved_states = False
+        self._earlier_workers: Sequence[str] = ()  # those that have computed the restored state
+
+    def return_to(self, record: Record | None, faulty: Collection[str]) -> None:
+        """Resume from what `roll_back` has returned, and from no other work of these workers."""
+        self._faulty = faulty
+        if record is not None:
+            self._loaded = None
+            self._verified = record
+            self._is_returning = True
+            self._owns_saved_states = True
+
+    def mark_verified(self) -> None:
+        """Keep the state after the last completed round, since an audit has found no fault."""
+        if self.progress is None:
+            return
+        # If the state is not plain data, a rollback goes back to the start.
+        with suppress(TypeError, DaskDMLError):
+            record = self._make_record(self.progress)
+            self._verified = record | {"state": deepcopy(record["state"])}
+
+    def roll_back(self, doubted: Collection[str]) -> Record | None:
+        """Return the last verified state, and discard the saved states that came after it.
+
+        The result is None if a ``doubted`` worker has contributed to that state.
+        """
+        record = self._verified
+        if record is not None and _has_work_of(doubted, record):
+            record = None
+        self.progress = None
+        if self._owns_saved_states:
+            self._replace_saved_states(record)
+        return record
+
+    def _choose_record(self) -> Record | None:
+        """Return the state to resume from, unless a faulty worker may have spoilt it."""
+        self._owns_saved_states = True
+        record = self._verified if self._is_returning else self._loaded
+        if record is None:
+            return None
+        if self._is_returning:
+            is_spoilt = record["identity"] != self._identity  # The data summary was wrong.
+        else:
+            is_spoilt = _has_work_of(self._faulty, record)
+        if is_spoilt:
+            self._replace_saved_states(None)
+        self._verified = None if is_spoilt else record
+        return self._verified
 
     def check_data(self, summary: DataSummary) -> None:
         """Add the data summary to the fit's description, which a saved state has to match."""
@@ -180,19 +247,20 @@ class StateKeeper:
 
     def restore(self, solver: Solver[Any]) -> Progress | None:
         """Restore the solver state and the history, or return None if no state was saved."""
-        if (record := self._loaded) is None:
+        if (record := self._choose_record()) is None:
             return None
         # Imported lazily: every worker imports this module, and pandas would add 65 MB to each.
         import pandas as pd
 
         self._log.rows[:] = record["history"]
-        self._log.faults[:] = [
-            {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
-        ]
+        self._earlier_workers = record.get("workers", ())
+        if not self._is_returning:
+            saved = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
+            self._log.faults[:] = saved + [row for row in self._log.faults if row["kind"] == FAULTY]
         try:
-            state = solver.restore(Encoded(*record["state"]))
+            state = solver.restore(Encoded(*deepcopy(record["state"])))
         except MALFORMED_CONTENT_ERRORS as error:
-            raise self._mismatch_error(
+            raise self._reject_state(
                 f"its state does not have the fields and types of the solver's first ({error!r})"
             ) from error
         return Progress(state, record["n_rounds"], record["passes"])
@@ -216,7 +284,7 @@ class StateKeeper:
             with single_threaded_blas():
                 difference = solver.describe_difference(state, result.total)
             if difference:
-                raise self._mismatch_error(
+                raise self._reject_state(
                     f"{difference}. The sums of the columns agree, so rows, targets or weights are "
                     "in another order"
                 )
@@ -224,14 +292,21 @@ class StateKeeper:
         action = f"resumed after round {last_round}"
         if state.reason:
             action = f"nothing left to do: {state.reason} in round {last_round}"
-        event = replace(self._describe_resumption(action, cost_s), run=self._run_id)
-        self._loaded = None  # release the arrays of the saved state
+        if self._is_returning:
+            evidence = "an audit had verified that state"
+            event = FaultEvent(time.time(), "state-restored", "", evidence, action, cost_s)
+        else:
+            event = self._describe_resumption(action, cost_s)
+        event = replace(event, run=self._run_id)
+        self._loaded = None
         executor.publish(event)
         return replace(summary, faults=(*faults, event)), passes
 
     def write_if_due(self) -> None:
         """Save the state after the last completed round, if it is time to do so."""
-        raise NotImplementedError
+
+    def _replace_saved_states(self, record: Record | None) -> None:
+        """Make ``record`` the only saved state, or leave none."""
 
     def __enter__(self) -> Self:
         return self
@@ -239,24 +314,35 @@ class StateKeeper:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         pass
 
-    def _encode(self, progress: Progress) -> bytes:
-        record = {
+    def _make_record(self, progress: Progress) -> Record:
+        return {
             # The state is encoded separately, because only the solver can decode it.
             "state": [*encode(progress.state)],
             "n_rounds": progress.n_rounds,
             "passes": progress.passes,
             "run": self._run_id,
             "identity": self._identity,
-            "history": self._log.rows,
+            "workers": sorted({*self._earlier_workers, *self._log.workers.addresses}),
+            "history": list(self._log.rows),
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
-        return to_bytes(record)
+
+    def _reject_state(self, difference: str) -> BaseException:
+        """Return the error for a restored state that does not belong to the data."""
+        if not self._is_returning:
+            return self._mismatch_error(difference)
+        self._verified = None
+        return AuditError(f"the last verified state cannot be used: {difference}", self._run_id)
 
     def _mismatch_error(self, difference: str) -> BaseException:
         raise NotImplementedError
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         raise NotImplementedError
+
+
+def _has_work_of(workers: Collection[str], record: Record) -> bool:
+    return not set(workers).isdisjoint(record.get("workers", ()))
 
 
 class StaleReplica(BaseException):
@@ -272,6 +358,8 @@ class ReplicaStore(RecordStore, Protocol):
     restart: FaultEvent | None
 
     def make_state_key(self, token: str) -> str: ...
+    def release_state_key(self, key: str) -> None: ...
+    def remove(self, key: str) -> None: ...
 
 
 def describe_restart(restart: FaultEvent, action: str, cost_s: float = 0.0) -> FaultEvent:
@@ -308,13 +396,24 @@ class Replicator(StateKeeper):
         if self.progress is None or begun_s < self._due_s:
             return
         try:
-            self._store.put(self._key, self._encode(self.progress))
+            self._store.put(self._key, to_bytes(self._make_record(self.progress)))
         except (TypeError, DaskDMLError) as error:
             logger.warning("if its driver is lost, this fit will start afresh: %s", error)
             self._due_s = math.inf
             return
         cost_s = self._clock() - begun_s
         self._due_s = self._clock() + max(_REPLICA_S, cost_s / _MAX_COST_FRACTION)
+
+    def roll_back(self, doubted: Collection[str]) -> Record | None:
+        record = super().roll_back(doubted)
+        if self._key:
+            self._store.release_state_key(self._key)
+        return record
+
+    def _replace_saved_states(self, record: Record | None) -> None:
+        self._store.remove(self._key)
+        if record is not None and self._key:
+            self._store.put(self._key, to_bytes(record))
 
     def _mismatch_error(self, difference: str) -> BaseException:
         return StaleReplica(f"the state of the lost driver does not match the data: {difference}")
@@ -343,9 +442,6 @@ class CheckpointManager(StateKeeper):
         log: Any,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        from dask_dml._data.zarr.locations import resolve_location
-        from dask_dml._data.zarr.overwrite import check_checkpoint_folder
-
         super().__init__(identity, run_id, log)
         self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
         self._clock = clock
@@ -367,15 +463,11 @@ class CheckpointManager(StateKeeper):
 
     def _names(self) -> list[str]:
         """Return the names of the existing checkpoints, oldest first."""
-        from dask_dml._data.zarr.locations import list_names
-
         names = list_names(self._place)
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
     def _read_newest(self) -> dict[str, Any] | None:
         """Load the newest checkpoint that is not corrupt, or return None if there is none."""
-        from dask_dml._data.zarr.atomic_write import load_arrays
-
         damaged: list[str] = []
         for name in reversed(self._names()):
             place = self._place.at(name)
@@ -485,9 +577,9 @@ class CheckpointManager(StateKeeper):
         progress, begun_s = self.progress, self._clock()
         if progress is None or progress.n_rounds <= self._written:
             return
-        name = f"round-{progress.n_rounds:06d}"
+        name = _name_checkpoint(progress.n_rounds)
         try:
-            self._save(name, progress)
+            self._save(self._make_record(progress))
         except Exception as error:
             failure = (
                 f"run {self._run_id} cannot write the checkpoint {name} to {self._place.url}: "
@@ -505,36 +597,45 @@ class CheckpointManager(StateKeeper):
         self._tried, self._tried_s = progress.n_rounds, self._clock()
         self._cost_s = self._tried_s - begun_s
 
-    def _save(self, name: str, progress: Progress) -> None:
-        from dask_dml._data.zarr.atomic_write import remove_abandoned, save_arrays
+    def _replace_saved_states(self, record: Record | None) -> None:
+        n_rounds = 0 if record is None else record["n_rounds"]
+        for name in reversed(self._names()):
+            if int(name.removeprefix("round-")) > n_rounds:
+                self._remove(name)
+        self._complete = [name for name in self._names() if name in self._complete]
+        self._written = n_rounds
+        self._tried = n_rounds
+        if record is not None and _name_checkpoint(n_rounds) not in self._complete:
+            self._save(record)
 
+    def _save(self, record: Record) -> None:
+        name = _name_checkpoint(record["n_rounds"])
         # In object storage, every array costs a request, so we pack everything into a single one.
-        content = {"record": np.frombuffer(self._encode(progress), np.uint8)}
+        content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
         if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
             self._remove(name)
         save_arrays(self._place.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
-        self._written = progress.n_rounds
+        self._written = record["n_rounds"]
         for old in set(earlier).difference(self._complete):
             self._remove(old)
         remove_abandoned(self._place)
 
     def _check_removable(self, name: str) -> None:
         """Raise `StoreExistsError` if something else has the name of a checkpoint."""
-        from dask_dml._data.zarr.locations import iter_keys
-        from dask_dml._data.zarr.overwrite import check_replaceable
-
         location = self._place.at(name)
         if any(iter_keys(location)):  # An interrupted removal can leave empty folders.
             check_replaceable(location, "checkpoint")
 
     def _remove(self, name: str) -> None:
-        from dask_dml._data.zarr.locations import remove
-
         self._check_removable(name)
         remove(self._place.at(name))
+
+
+def _name_checkpoint(n_rounds: int) -> str:
+    return f"round-{n_rounds:06d}"
 
 
 def describe_fit(

@@ -194,6 +194,9 @@ def run(
         with limit_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
+        # Later in a round, the solver may have changed the previous state in place.
+        if checkpoints is not None and results[-1].is_verified and len(results) == 1:
+            checkpoints.mark_verified()
         try:
             with limit_blas():
                 state = solver.tell(state, query, results[-1].total)

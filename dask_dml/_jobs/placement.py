@@ -19,6 +19,7 @@ from dask.base import is_dask_collection
 from dask.sizeof import sizeof
 from distributed import Client
 
+from dask_dml._base.rollback import make_attempt_opener
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import (
@@ -85,7 +86,11 @@ def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[.
             partial(_call_method, cls, name), (self, *args), kwargs
         ) as result:
             if result is None:
-                return method(self, *args, **kwargs)
+                # This is `call_with_rollback`, without a frame that would misdirect warnings.
+                open_attempt = make_attempt_opener(self)
+                while True:
+                    with open_attempt():
+                        return method(self, *args, **kwargs)
         fitted, returned = result
         # The parameters remain the caller's own objects, and not copies of them.
         parameters = {key: vars(self)[key] for key in self.get_params(False) if key in vars(self)}

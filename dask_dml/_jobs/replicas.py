@@ -69,6 +69,17 @@ class Replicas:
             self._n_uses[token] += 1
             return f"{_STATE_PREFIX}{token}-{self._n_uses[token]}"
 
+    def release_state_key(self, key: str) -> None:
+        """Give a fit's key to the next fit with its token, which is about to repeat it."""
+        with self._lock:
+            self._n_uses[key.removeprefix(_STATE_PREFIX).rpartition("-")[0]] -= 1
+
+    def remove(self, key: str) -> None:
+        """Remove a record, if it exists."""
+        with self._lock:
+            self._records.pop(key, None)
+            self._inherited.discard(key)
+
     def get(self, key: str) -> bytes | None:
         """Return a record of an earlier driver. Work that a job itself repeats is done again."""
         return self._records.get(key) if key in self._inherited else None

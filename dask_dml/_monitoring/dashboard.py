@@ -16,7 +16,7 @@ from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
 from dask_dml._monitoring.job_list import JobList
-from dask_dml._supervision.fault_events import STEPS_TOPIC, TOPIC
+from dask_dml._supervision.fault_events import FAULTY, STEPS_TOPIC, TOPIC
 from dask_dml._utils.version import __version__
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ _STATES = {
     "worker-lost": "lost",
     "worker-evicted": "lost",
     "worker-left": "lost",
+    FAULTY: "faulty",
 }
 NAME = "dml-dashboard"
 _PLOT = "/individual-dml-fits"
@@ -115,6 +116,15 @@ class Board:
             if known:
                 gaps.add_metric([fit["id"]], known[-1])
         yield gaps
+        faulty = GaugeMetricFamily(
+            "dask_dml_faulty_worker",
+            "Unix time at which an audit last found a worker faulty",
+            labels=["worker", "evidence"],
+        )
+        latest = {event["worker"]: event for event in self._events if event["kind"] == FAULTY}
+        for worker, event in latest.items():
+            faulty.add_metric([worker, event["evidence"]], event["time_s"])
+        yield faulty
         for name, what, counts in (
             ("rounds", "Rounds of all fits", self.n_rounds),
             ("faults", "Fault events during fits", self.n_events),

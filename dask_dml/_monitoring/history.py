@@ -17,7 +17,9 @@ from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._engine.query import RoundResult
 from dask_dml._supervision.fault_events import (
+    FAULTY,
     LOSSES,
+    NOT_DETERMINISTIC,
     TOO_FAR,
     TOO_LATE,
     FaultEvent,
@@ -88,6 +90,11 @@ class WorkerTimes:
         self._last_rows: list[int] = []
         self._placement: Mapping[int, str] = {}
         self._blocks: dict[str, str] = {}
+
+    @property
+    def addresses(self) -> list[str]:
+        """The workers that have taken part so far."""
+        return [*self._rows]
 
     def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
         """Record a round, and return the compute time of each worker in it."""
@@ -165,6 +172,7 @@ class History:
     layout: str = ""
     driver: str = "client"  # where the solver ran: "client" or "worker"
     slow_link: str = ""  # describes the driver's link to the workers if it was slow or closed
+    audits: str = ""  # how many answers were audited, or why none were
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, StageStarted):
@@ -253,6 +261,13 @@ class History:
         """Record the fault events that occurred in round ``number``."""
         self.faults.extend(describe_fault(fault, number) for fault in faults)
 
+    def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
+        """Record a fault event, unless an earlier run of the same call has done so."""
+        if all(
+            (row["time_s"], row["kind"], row["worker"]) != fault.identity for row in self.faults
+        ):
+            self.add_faults((fault,), number)
+
     def frame(self) -> pd.DataFrame:
         """Return the history as a table with one row per round.
 
@@ -260,7 +275,7 @@ class History:
         -------
         DataFrame
             Its ``attrs`` record the `solver`, `why` it was chosen, `where` the fit ran, whether
-            its `driver` was the "client" or a "worker", and the
+            its `driver` was the "client" or a "worker", what the `audits` have covered, and the
             `environment` (library versions and BLAS kernels). For vertically partitioned data, they
             also record the `layout`; see `History`. The columns are:
 
@@ -291,6 +306,7 @@ class History:
             frame.insert(2, "validation_loss", validation_loss)
         frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
         frame.attrs["driver"] = self.driver
+        frame.attrs["audits"] = self.audits
         if self.slow_link:
             frame.attrs["slow_link"] = self.slow_link
         frame.attrs["environment"] = describe_environment()
@@ -336,8 +352,13 @@ class Diagnosis(tuple[Finding, ...]):
         return "\n".join(map(str, self)) or "Nothing slowed or disturbed this fit."
 
 
+LONG_STEPS = "steps that are too long"
 _ADVICE = {
-    "steps that are too long": "Scale the features to similar ranges; with SGD, "
+    "faulty worker": "The fit has redone its work without it, but later calls will use it again: "
+    "retire it, and check its memory, its libraries and its copy of the data",
+    "random answers": "Audits were stopped, and another fit may give another model: seed all "
+    "random numbers, or persist the data",
+    LONG_STEPS: "Scale the features to similar ranges; with SGD, "
     "choose a smaller eta0 or learning_rate='optimal'; in an asynchronous fit, use "
     "Runtime(consistency='bounded', staleness=1)",
     "late changes": "Retire this worker, or make the others wait for it: "
@@ -391,12 +412,16 @@ def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
 def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
     """Yield (cause, evidence, seconds lost) for each problem that the fault events reveal."""
     kinds, costly = faults["kind"], faults[faults["cost_s"] > 0.0].sort_values("cost_s")
+    for worker, evidence in faults.loc[kinds == FAULTY, ["worker", "evidence"]].to_numpy():
+        yield "faulty worker", f"{worker} miscalculates: {evidence}", math.inf
+    if not (events := faults[kinds == NOT_DETERMINISTIC]).empty:
+        yield "random answers", events["evidence"].iloc[0], math.inf
     if not (events := faults[kinds == TOO_FAR]).empty:
         # Steps that were too large may have spoilt the result. But if the last round has a bound on
         # the optimality gap, the result can be trusted and the fit has only lost time.
         is_certified = history["gap"].notna().iloc[-1]
         lost_s = events["cost_s"].sum() if is_certified else math.inf
-        yield "steps that are too long", events["evidence"].iloc[-1], lost_s
+        yield LONG_STEPS, events["evidence"].iloc[-1], lost_s
     if not (events := faults[kinds == TOO_LATE]).empty:
         worst = events.sort_values("cost_s").iloc[-1]
         evidence = f"{worst['worker']} is much slower than the others, and {worst['evidence']}"

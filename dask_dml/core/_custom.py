@@ -7,7 +7,7 @@ gets blocks in one format, whichever container the data came in, and cannot modi
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -16,6 +16,7 @@ import numpy as np
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates
+from dask_dml._base.rollback import call_with_rollback
 from dask_dml._data.dask_arrays import flatten_samples
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
@@ -91,6 +92,15 @@ def train(
     """
     estimator._check_arguments()
     rows, form = open_samples(estimator, X, y, sample_weight)
+    return call_with_rollback(estimator, partial(_train, estimator, make_solver, rows, form))
+
+
+def _train(
+    estimator: Estimator,
+    make_solver: Callable[[DataSummary], Solver[S]],
+    rows: Rows,
+    form: BlockFormat,
+) -> S:
     with estimator._open_run(rows) as run:
         summary = run.summarise(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
         solver, spec = make_solver(summary.total), run.describe(type(estimator).__name__)
@@ -311,6 +321,9 @@ class _GuardedQuery(Query[A]):
 
     def finish(self, total: A) -> A:
         return self.inner.finish(total)
+
+    def _snapshot(self) -> Self:
+        return deepcopy(self)  # A solver may go on to update the query's arrays in place.
 
 
 @dataclass(frozen=True)

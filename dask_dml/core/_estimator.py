@@ -26,6 +26,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.persistence import Storable, get_object_state
+from dask_dml._base.rollback import get_rollback
 from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
@@ -67,6 +68,7 @@ from dask_dml.errors import DaskDMLError, DataError, IncompatibleError
 # This is appended to errors about mismatched features. A common cause is passing untransformed data
 # directly to the final estimator of a pipeline.
 _LAST_STEP = "The last step of a pipeline takes model[:-1].transform(X)"
+_NO_ROLLBACK = "An asynchronous fit has no verified state: retire that worker, and fit again"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -347,13 +349,16 @@ class Estimator(FitsNearWorkers, Storable):
                 checkpoints = self._open_replica(source, history)
             small = load_into_this_process(source) if self.runtime is None and may_fetch else None
             # From here on, the executor reports the faults.
-            history.add_faults(tuple(fault.event for fault in scope.list_owners_faults()), -1)
+            for fault in scope.list_owners_faults():
+                history.add_fault_if_new(fault.event, fault.round)
+            rollback = get_rollback(self)
             executor: Executor
             if small is None:
                 n_rounds = self._expected_rounds(source) if is_fit else 1
                 if is_fit and cache is None:
                     cache = opened.enter_context(closing(runtime._create_cache(source)))
-                executor = runtime.executor(source, run_id, n_rounds, cache)
+                faulty = None if rollback is None else rollback.faulty
+                executor = runtime.executor(source, run_id, n_rounds, cache, faulty)
             else:
                 executor = LocalExecutor(small)
             opened.callback(executor.close)
@@ -365,6 +370,13 @@ class Estimator(FitsNearWorkers, Storable):
                 history.where += f", faster than a cluster: {megabytes:.2g} MB"
             if checkpoints is not None:
                 opened.enter_context(checkpoints)
+            elif is_fit and not is_local and self._can_resume(source):
+                checkpoints = StateKeeper({}, run_id, history)
+            if rollback is not None:
+                obstacle = "" if runtime.plan.is_synchronous else _NO_ROLLBACK
+                opened.enter_context(
+                    rollback.auditing(executor, checkpoints, history, scope, lambda _: obstacle)
+                )
             chunks = source.row_chunks
             call.size = sum(chunks), len(source.feature_names), len(chunks)
             yield Run(
@@ -433,13 +445,16 @@ class Estimator(FitsNearWorkers, Storable):
         if (restart := driver.replicas.restart) is not None:
             # If the fit resumes from a replica, its history and this event are replaced.
             history.add_faults((describe_restart(restart, "started afresh"),), -1)
-        is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
-        if is_in_turn or not self._runtime().plan.is_synchronous:
+        if not self._can_resume(source):
             return None
         try:
             return Replicator(driver.replicas, self._describe_fit(source), history.run_id, history)
         except (TypeError, DaskDMLError):  # a parameter is not plain data
             return None
+
+    def _can_resume(self, source: Source) -> bool:
+        is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
+        return self._runtime().plan.is_synchronous and not is_in_turn
 
     def _describe_fit(self, source: Source) -> dict[str, Any]:
         layout = source.row_chunks, source.feature_names

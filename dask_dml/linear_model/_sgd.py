@@ -23,6 +23,7 @@ from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
+from dask_dml._monitoring.history import LONG_STEPS
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
@@ -162,7 +163,11 @@ class _StochasticDescent(LinearEstimator):
             coef_init = self.coef_ if coef_init is None else coef_init
             intercept_init = self.intercept_ if intercept_init is None else intercept_init
         reason = self._descend(open_rows(X, y, sample_weight), coef_init, intercept_init)
-        findings = [str(finding) for finding in self.diagnose() if finding.lost_s == math.inf]
+        findings = [
+            str(finding)
+            for finding in self.diagnose()
+            if finding.cause == LONG_STEPS and finding.lost_s == math.inf
+        ]
         # Classifiers do not warn about a high learning rate, because their predictions depend only
         # on the signs of the raw predictions, which may still be correct.
         if findings and not isinstance(self, LinearClassifier):

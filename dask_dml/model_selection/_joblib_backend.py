@@ -25,6 +25,7 @@ from contextlib import ExitStack
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from inspect import signature
 from typing import Any, NamedTuple
 
@@ -47,6 +48,7 @@ from sklearn.utils.parallel import Parallel, delayed
 
 from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._base.interop import takes_lazy_data, to_memory
+from dask_dml._base.rollback import call_with_rollback
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import (
     fit_and_score,
@@ -595,7 +597,8 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
             scaler = clone(steps[0][1])
             X, scale = scaler.fit_transform(X), scaler.scale_
         rows = X, first.y, fit_params.get(weight_name)
-        scores = search_penalties(models, rows, [*splits.values()], metric, score, scale)
+        search = partial(search_penalties, models, rows, [*splits.values()], metric, score, scale)
+        scores = call_with_rollback(models[0], search)
     except (ValueError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None

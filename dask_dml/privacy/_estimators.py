@@ -18,11 +18,13 @@ from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import Storable
+from dask_dml._base.rollback import Rollback
 from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._base.supervision import open_scope, supervised
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
 from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import RoundResult
@@ -56,6 +58,19 @@ from dask_dml.privacy._solver import VERSION, PrivateSolver
 from dask_dml.privacy._table import PrivateTable
 
 _MIN_FIT_RHO = 1e-9  # This keeps the cheapest round's noise far below the limit of int64.
+
+
+def _give_up_if_released(
+    table: PrivateTable, fit: FitRecord, audit: float, error: AuditError
+) -> str:
+    """End a fit that may have paid for wrong answers, and return the explanation, or else ""."""
+    if audit == 1.0 and not error.doubted:
+        return ""
+    table._ledger.finish(fit.number)  # The next call must not resume it.
+    return (
+        f"The ledger may hold wrong answers of fit {fit.number}, whose budget is spent: do not "
+        "rebuild its model. With FaultPolicy(audit=1.0), answers are audited before their release"
+    )
 
 
 @with_parameters
@@ -142,18 +157,26 @@ class PrivateModel(Storable):
         if (rho := to_rho(float(self.epsilon), X._delta)) < _MIN_FIT_RHO:
             raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
         X._ledger.check_budget(description, rho)
-        with open_scope(self), track_call(self, runtime.client, self.callbacks) as call:
+        rollback = Rollback(self)
+        with open_scope(self) as scope, track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
             source, run_id = X._open(schema, runtime._client()), call.history.run_id
-            with (
-                closing(runtime._create_cache(source)) as cache,
-                closing(runtime.executor(source, run_id, cache=cache)) as executor,
-            ):
-                # We charge only now, so that a missing column or cluster costs nothing.
-                fit = X._ledger.charge(description, rho)
-                self._solve(X, fit, Gate(executor, X._ledger, fit.number), run_id, call.callbacks)
-        X._ledger.finish(fit.number)
-        return self
+            while True:
+                with (
+                    rollback.open_attempt(),
+                    closing(runtime._create_cache(source)) as cache,
+                    closing(
+                        runtime.executor(source, run_id, cache=cache, faulty=rollback.faulty)
+                    ) as executor,
+                ):
+                    # We charge only now, so that a missing column or cluster costs nothing.
+                    fit = X._ledger.charge(description, rho)
+                    gate = Gate(executor, X._ledger, fit.number)
+                    get_obstacle = partial(_give_up_if_released, X, fit, runtime.faults.audit)
+                    with rollback.auditing(executor, None, call.history, scope, get_obstacle):
+                        self._solve(X, fit, gate, run_id, call.callbacks)
+                    X._ledger.finish(fit.number)
+                    return self
 
     @property
     def _is_logistic(self) -> bool:

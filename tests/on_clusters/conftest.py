@@ -26,6 +26,7 @@ import dask_dml as dml
 import dask_dml._distributed.executor
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.chunking import BlockGrid
+from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.linear_model import LogisticRegression
@@ -187,6 +188,15 @@ def quiet(client: Client) -> Iterator[list[str]]:
     yield handler.messages
     logger.removeHandler(handler)
     assert handler.messages == []
+
+
+@pytest.fixture
+def unaudited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turn audits off, which do not count towards the limits on reads and transfers."""
+    monkeypatch.setattr(
+        "dask_dml._distributed.executor.ClusterAudits",
+        lambda executor, fraction: ClusterAudits(executor, 0.0),
+    )
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from distributed import Client, LocalCluster
 from distributed import Event as ClusterEvent
+from support.audits import list_accused
 from support.clusters import workers_of
 
 import dask_dml as dml
@@ -284,5 +285,11 @@ def test_a_worker_whose_memory_is_spoilt_is_named(client, problem, model, target
             client.run(spoil, workers=[bad])
 
     model.set_params(runtime=dml.Runtime(**plan), callbacks=[strike])
-    with pytest.raises(FitError, match=re.escape(bad)):
-        model.fit(problem.lazy(problem.X), problem.lazy(getattr(problem, target)))
+    data = problem.lazy(problem.X), problem.lazy(getattr(problem, target))
+    if plan:
+        with pytest.raises(FitError, match=re.escape(bad)):
+            model.fit(*data)
+        return
+    coef = model.fit(*data).coef_
+    assert list_accused(model) == [bad]
+    np.testing.assert_array_equal(coef, model.set_params(callbacks=()).fit(*data).coef_)

@@ -23,14 +23,12 @@ def wide(p, n=700):
 
 @pytest.fixture
 def two_kinds_of_blas(client):
-    """Workers that say by turns that their BLAS is of one kind and of another."""
+    """Two workers that say that their BLAS is of one kind and of another."""
 
-    def pretend():
-        from itertools import cycle
-
+    def pretend(name):
         from dask_dml._engine import query
 
-        query.blas_name = cycle(["openblas Haswell", "openblas Nehalem"]).__next__
+        query.blas_name = lambda: name
 
     def stop():
         from dask_dml._engine import query
@@ -38,7 +36,8 @@ def two_kinds_of_blas(client):
 
         query.blas_name = blas_name
 
-    client.run(pretend)
+    for worker, kernels in zip(client.nthreads(), ["Haswell", "Nehalem"], strict=True):
+        client.run(pretend, f"openblas {kernels}", workers=[worker])
     yield
     client.run(stop)
 

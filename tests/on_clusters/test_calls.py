@@ -123,6 +123,7 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unaudited")
 def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called, on_round):
     """The call only leaves the shard; the task's error says what is wrong."""
 

@@ -63,6 +63,7 @@ def reads(client):
 
 
 @pytest.mark.usefixtures("streamed", "split", "no_disk")
+@pytest.mark.usefixtures("unaudited")
 def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads, local, same_bits):
     X, y = problem.lazy(problem.X, 250), problem.lazy(problem.number, 250)
     fitted = Ridge().fit(reads.of(X), y)
@@ -82,6 +83,7 @@ def half_stays(client, problem, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "small_blocks", "no_disk")
+@pytest.mark.usefixtures("unaudited")
 def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
     client, problem, local, same_bits, reads
 ):
@@ -94,6 +96,7 @@ def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "split", "no_disk")
+@pytest.mark.usefixtures("unaudited")
 def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local, same_bits, reads):
     X, y = problem.lazy(problem.X), problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(reads.of(X), y)

@@ -1,0 +1,160 @@
+"""What a fit does when an audit has found a faulty worker.
+
+Anything may have been derived from the wrong answers: bins, class weights, the choice of solver.
+The whole call is therefore made again, without that worker, and it resumes from its last verified
+state as it would from a checkpoint. That way, no model needs to know about audits.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TypeVar
+from weakref import ref
+
+import numpy as np
+
+from dask_dml._base.supervision import open_scope
+from dask_dml._engine.audit.auditor import AuditError
+from dask_dml._engine.checkpoint import Record, StateKeeper
+from dask_dml._engine.job_context import current_driver
+from dask_dml._engine.query import Executor
+from dask_dml._monitoring.history import History
+from dask_dml._supervision.fault_events import FAULTY, FaultEvent
+from dask_dml._supervision.scope import Scope
+from dask_dml.errors import ClusterError, FitError
+
+T = TypeVar("T")
+_Generator = np.random.RandomState | np.random.Generator
+
+# Dask's asyncio tasks hold on to their context, so a strong reference would keep a model alive.
+_current: ContextVar[ref[Rollback] | None] = ContextVar("rollback", default=None)
+
+
+def call_with_rollback(estimator: object, fit: Callable[[], T]) -> T:
+    """Call a function that fits an estimator, and call it again after each failed audit."""
+    open_attempt = make_attempt_opener(estimator)
+    with open_scope(estimator):
+        while True:
+            with open_attempt():
+                return fit()
+
+
+def make_attempt_opener(estimator: object) -> Callable[[], AbstractContextManager[None]]:
+    """Return the function that opens each attempt at a fit; see `Rollback.open_attempt`.
+
+    If calls on the same estimator are nested, only the outermost one is repeated.
+    """
+    return Rollback(estimator).open_attempt if get_rollback(estimator) is None else nullcontext
+
+
+def get_rollback(estimator: object) -> Rollback | None:
+    """Return the rollback of the call that is fitting an estimator, if there is one."""
+    reference = _current.get()
+    rollback = None if reference is None else reference()
+    return rollback if rollback is not None and rollback.estimator is estimator else None
+
+
+class Rollback:
+    """What the attempts at one call pass on to each other."""
+
+    def __init__(self, estimator: object) -> None:
+        self.estimator = estimator
+        self.faulty: frozenset[str] = frozenset()
+        # The verified states, by the number of their run within the call.
+        self._records: dict[int, Record | None] = {}
+        self._n_runs = 0
+
+    @contextmanager
+    def open_attempt(self) -> Iterator[None]:
+        """Reset the estimator if an audit fails, and swallow its error unless that is fatal."""
+        attributes = vars(self.estimator)
+        before = dict(attributes)
+        rewinds = [
+            _save_generator(each) for each in before.values() if isinstance(each, _Generator)
+        ]
+        self._n_runs = 0
+        token = _current.set(ref(self))
+        try:
+            yield
+        except AuditError as error:
+            attributes.clear()
+            attributes.update(before)
+            if error.is_fatal:
+                raise
+            for rewind in rewinds:
+                rewind()
+        finally:
+            _current.reset(token)
+
+    @contextmanager
+    def auditing(
+        self,
+        executor: Executor,
+        keeper: StateKeeper | None,
+        history: History,
+        scope: Scope,
+        get_obstacle: Callable[[AuditError], str],
+    ) -> Iterator[None]:
+        """Audit the end of a run, and prepare the next attempt if any of its audits fails.
+
+        ``get_obstacle`` returns the reason why there can be no next attempt, or "".
+        """
+        number = self._n_runs
+        self._n_runs += 1
+        if keeper is not None:
+            keeper.return_to(self._records.get(number), self.faulty)
+        try:
+            with _audit_at_exit(executor, history):
+                yield
+        except AuditError as error:
+            if obstacle := get_obstacle(error):
+                error.make_fatal(obstacle)
+            record = None if keeper is None else keeper.roll_back(error.doubted)
+            self._records = {number: record}
+            self.faulty = self.faulty.union(error.faulty)
+            events = _describe_faults(error, record)
+            for event in events:
+                executor.publish(event)
+            scope.record_round(events, error.round)
+            history.add_faults(events, error.round)
+            raise
+
+
+def _save_generator(generator: _Generator) -> Callable[[], None]:
+    """Return a function that puts a random generator back into its present state."""
+    if isinstance(generator, np.random.RandomState):
+        return partial(generator.set_state, generator.get_state(legacy=False))
+    return partial(setattr, generator.bit_generator, "state", generator.bit_generator.state)
+
+
+@contextmanager
+def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
+    try:
+        yield
+    except (AuditError, ClusterError):
+        raise
+    except Exception as error:
+        if isinstance(error, FitError) and error.worker:
+            raise
+        # The error may blame the data or the settings for what a faulty worker has done.
+        with suppress(ClusterError, OSError):
+            executor.finish_audits()
+        raise
+    history.audits, faults = executor.finish_audits()
+    history.add_faults(faults, len(history.rows) - 1)
+
+
+def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEvent, ...]:
+    start = "starts afresh" if record is None else f"returns to round {record['n_rounds']}"
+    action = "the fit was stopped" if error.is_fatal else f"it gets no more blocks; the fit {start}"
+    driver = current_driver()
+    if driver is not None and driver.address in error.faulty:
+        action += f". {driver.address} also hosts the driver, whose own arithmetic is not audited"
+    return tuple(
+        FaultEvent(time.time(), FAULTY, worker, evidence, action, run=error.run)
+        for worker, evidence in error.faulty.items()
+    )

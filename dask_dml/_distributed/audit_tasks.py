@@ -1,0 +1,261 @@
+"""The tasks in which workers compute an answer again; see `dask_dml._engine.audit`."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from collections.abc import Collection, Sequence
+from concurrent.futures import Future as ThreadFuture
+from concurrent.futures import wait
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import proxy
+
+from distributed import Future
+
+from dask_dml._distributed.round import Outcome, start_fetch
+from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
+from dask_dml._engine.audit.rerun import Computation, Rerun
+from dask_dml._engine.query import Stopwatch
+from dask_dml._supervision.client import require_connection
+
+if TYPE_CHECKING:
+    from dask_dml._distributed.executor import ClusterExecutor
+
+logger = logging.getLogger(__name__)
+
+# Polling intervals for the status of tasks and for the list of workers, in seconds.
+_TASKS_S = 0.1
+_WORKERS_S = 0.5
+# At most this many workers are asked for the same reruns, since reading may be what kills them.
+_MAX_WORKERS = 3
+# A worker is late after `_LATE_S` seconds plus `_LATE_FACTOR` times as long as the slowest worker
+# that has finished. The next one is then asked too.
+_LATE_S = 1.0
+_LATE_FACTOR = 3.0
+# A late worker for which there is no substitute gets this many seconds more.
+_PATIENCE_S = 10.0
+# Until some worker has finished, none is late before this many seconds, plus `_LATE_FACTOR` times
+# the duration of the fit so far. They may all have to compile a kernel.
+_FIRST_RESULT_S = 60.0
+# Seconds to wait for lost workers to be replaced, if an audit needs them.
+_RETURN_S = 20.0
+
+
+class _Task(NamedTuple):
+    worker: str
+    holders: Collection[str]  # the workers from which it gets copies of blocks
+    futures: Sequence[Future[Any]]
+    fetch: ThreadFuture[Outcome]
+    watch: Stopwatch
+
+    def release(self) -> None:
+        self.fetch.cancel()
+        for future in self.futures:
+            future.release()
+
+
+@dataclass
+class _OpenRequest:
+    computations: Sequence[Computation]
+    untried: list[str]
+    tasks: list[_Task] = field(default_factory=list)
+    reruns: Sequence[Rerun] = ()
+
+    @property
+    def holders(self) -> set[str]:
+        return {worker for computation in self.computations for worker in computation.holders}
+
+    def close(self) -> None:
+        self.untried.clear()
+        while self.tasks:
+            self.tasks.pop().release()
+
+
+class AuditTasks:
+    """Runs reruns on a cluster, and never waits for a lost worker; see `Workers`."""
+
+    def __init__(self, executor: ClusterExecutor) -> None:
+        self._executor: ClusterExecutor = proxy(executor)
+        self._serial = itertools.count()
+        self._fit_watch = Stopwatch()
+        self._n_blocks = len(executor.source.column_block_nbytes)
+        # The blocks that some worker has failed to read, as from a file that only one of them has.
+        self._unreadable: set[int] = set()
+        self._responsive: set[str] = set()
+        self._workers_of: dict[str, list[str]] = {}  # the responsive ones of each party
+        parties = executor.source.columns.all_parties
+        self._usual_workers = {party: len(executor.workers.workers_of(party)) for party in parties}
+
+    def list_workers(self, block: int) -> Sequence[str]:
+        party = self._executor.source.columns.party(block)
+        if party not in self._workers_of:
+            allowed = self._executor.workers.workers_of(party)
+            self._workers_of[party] = sorted(self._responsive.intersection(allowed))
+        return self._workers_of[party]
+
+    def await_workers(self, block: int, n_workers: int) -> None:
+        party = self._executor.source.columns.party(block)
+        watch = Stopwatch()
+        n_expected = min(n_workers, self._usual_workers[party])
+        while len(self.list_workers(block)) < n_expected and watch.seconds < _RETURN_S:
+            time.sleep(_TASKS_S)
+            self.refresh()
+        n_present = len(self.list_workers(block))
+        if n_present < n_expected or n_present > self._usual_workers[party]:
+            self._usual_workers[party] = n_present
+
+    def refresh(self) -> set[str]:
+        """Look up and return the workers of all parties that can take a task now."""
+        require_connection(self._executor.client)
+        workers = self._executor.workers
+        present = set(workers.refresh(_WORKERS_S))
+        self._responsive = present - workers.paused - self._executor.monitor.unavailable
+        self._workers_of = {}
+        return self._responsive
+
+    def run(
+        self, function: RerunFunction, requests: Sequence[RerunRequest]
+    ) -> Sequence[Sequence[Rerun]]:
+        opened = [
+            _OpenRequest(_for_blocks(c), [*workers[:_MAX_WORKERS]]) for c, workers in requests
+        ]
+        durations_s: list[float] = []
+        first_limit_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
+        try:
+            while True:
+                responsive = self.refresh()
+                for request in opened:
+                    durations_s += self._collect(request, responsive)
+                limit_s = (
+                    _LATE_S + _LATE_FACTOR * max(durations_s) if durations_s else first_limit_s
+                )
+                for request in opened:
+                    self._ask_next(function, request, responsive, limit_s)
+                if not (fetches := [task.fetch for each in opened for task in each.tasks]):
+                    return [request.reruns for request in opened]
+                wait(fetches, _TASKS_S, "FIRST_COMPLETED")
+        finally:
+            for request in opened:
+                request.close()
+
+    def _collect(self, request: _OpenRequest, responsive: set[str]) -> list[float]:
+        """Take a request's result and return its duration, or drop its hopeless tasks."""
+        for task in [*request.tasks]:
+            if task.fetch.done():
+                outcome = _get_outcome(task.fetch)
+                if isinstance(outcome, list):
+                    request.reruns = outcome[0]
+                    request.close()
+                    return [task.watch.seconds]
+                logger.info("%s could not do an audit: %r", task.worker, outcome)
+                blocks = {computation.block for computation in request.computations}
+                if not (task.holders or blocks <= self._unreadable):
+                    self._unreadable |= blocks
+                    request.untried.insert(0, task.worker)
+            elif responsive.issuperset([task.worker, *task.holders, *request.holders]):
+                continue
+            request.tasks.remove(task)
+            task.release()
+        return []
+
+    def _ask_next(
+        self, function: RerunFunction, request: _OpenRequest, responsive: set[str], limit_s: float
+    ) -> None:
+        """Turn to the next worker if all that were asked are late or lost, or else give up."""
+
+        def are_late_by(extra_s: float) -> bool:
+            lagging = self._executor.lagging
+            return all(
+                task.watch.seconds > extra_s + (_LATE_S if task.worker in lagging else limit_s)
+                for task in request.tasks
+            )
+
+        while request.untried and are_late_by(0.0):
+            worker = request.untried.pop(0)
+            if worker == DRIVER:
+                request.reruns = self._run_here(function, request.computations)
+            elif responsive >= {worker, *request.holders}:
+                request.tasks.append(self._submit(function, request.computations, worker))
+        if are_late_by(_PATIENCE_S):
+            request.close()
+
+    def _locate(self, computations: Sequence[Computation]) -> dict[int, Any]:
+        """Return the loader of each block, or else the future of a copy."""
+        blocks = self._executor.blocks
+        sources: dict[int, Any] = {}
+        for block in dict.fromkeys(computation.block for computation in computations):
+            loader = None if block in self._unreadable else blocks.get_source_loader(block)
+            sources[block] = loader or blocks.submit_copy(block)
+        return sources
+
+    def _submit(
+        self, function: RerunFunction, computations: Sequence[Computation], worker: str
+    ) -> _Task:
+        executor = self._executor
+        sources = self._locate(computations)
+        copies = _select_copies(sources)
+        future = executor.tasks.submit_pinned(
+            function,
+            computations,
+            sources,
+            self._n_blocks,
+            worker,
+            key=executor.tasks.key("audit", next(self._serial)),
+            worker=worker,
+        )
+        return _Task(
+            worker=worker,
+            holders={executor.blocks.placed[block] for block in copies},
+            futures=[future, *copies.values()],
+            fetch=start_fetch(executor, [future]),
+            watch=Stopwatch(),
+        )
+
+    def _fetch_copies(self, sources: dict[int, Any]) -> dict[int, Any]:
+        """Replace the futures of `_locate` by their blocks. Their holders may be lost meanwhile."""
+        copies = _select_copies(sources)
+        if not copies:
+            return sources
+        fetch = start_fetch(self._executor, [*copies.values()])
+        try:
+            outcome = fetch.result(_FIRST_RESULT_S)
+        finally:
+            fetch.cancel()
+            for future in copies.values():
+                future.release()
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return sources | dict(zip(copies, outcome, strict=True))
+
+    def _run_here(
+        self, function: RerunFunction, computations: Sequence[Computation]
+    ) -> Sequence[Rerun]:
+        executor = self._executor
+        is_on_worker = executor.host in {*executor.workers.threads, *executor.workers.faulty}
+        if is_on_worker or executor.source.columns.is_owned:
+            return ()
+        try:
+            sources = self._fetch_copies(self._locate(computations))
+            reruns = function(computations, sources, self._n_blocks, DRIVER)
+        except Exception as error:  # noqa: BLE001 - the source may be out of the driver's reach
+            logger.info("the driver could not do an audit: %r", error)
+            return ()
+        # A function that needs a worker fails here, which must not count as a third opinion.
+        return () if any(each.has_failed for each in reruns) else reruns
+
+
+def _select_copies(sources: dict[int, Any]) -> dict[int, Future[Any]]:
+    return {block: each for block, each in sources.items() if isinstance(each, Future)}
+
+
+def _for_blocks(computations: Sequence[Computation]) -> list[Computation]:
+    return [
+        each._replace(steps=[step.for_block(each.block) for step in each.steps])
+        for each in computations
+    ]
+
+
+def _get_outcome(fetch: ThreadFuture[Outcome]) -> Outcome | None:
+    return None if fetch.cancelled() else fetch.exception() or fetch.result()

@@ -1,0 +1,147 @@
+"""The audits of a fit on a cluster; see `dask_dml._engine.audit`."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+from weakref import proxy
+
+from dask_dml._distributed.audit_tasks import AuditTasks
+from dask_dml._distributed.tasks import Shard
+from dask_dml._engine.audit.auditor import AuditError, Auditor, NotDeterministicError
+from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.audit.schedule import AuditSchedule, Entry
+from dask_dml._engine.query import Query, Receipt, Stopwatch
+from dask_dml._supervision.fault_events import NOT_DETERMINISTIC
+
+if TYPE_CHECKING:
+    from dask_dml._distributed.executor import ClusterExecutor
+
+
+class ClusterAudits:
+    """Connects an executor's rounds to an `AuditSchedule` and an `Auditor`."""
+
+    def __init__(self, executor: ClusterExecutor, fraction: float) -> None:
+        self._executor: ClusterExecutor = proxy(executor)
+        self._row_chunks = executor.source.row_chunks
+        self._schedule = AuditSchedule(fraction, random.Random(executor.run_id))
+        self._tasks = AuditTasks(executor)
+        self._auditor = Auditor(
+            self._tasks,
+            executor.source.column_block_nbytes,
+            sees_every_answer=fraction == 1.0,
+            has_excluded_workers=bool(executor.workers.faulty),
+        )
+        self._skips_empty_blocks = fraction < 1.0
+        self._shards: Sequence[Shard] = ()  # the latest ones, from which `_blocks_of` was made
+        self._blocks_of: dict[str, list[int]] = {}
+        self._n_answers = 0
+        self._why_off = "" if fraction else "none, since FaultPolicy(audit=0)"
+        self._is_asynchronous = False
+        self._failure: AuditError | None = None
+
+    def request_receipts(
+        self, query: Query[Any], round: int, shards: Sequence[Shard]
+    ) -> ReceiptRequest | None:
+        """Return what to ask of the workers along with a query, if it can be audited."""
+        self._repeat_failure()
+        self._is_asynchronous |= query.is_collective
+        if self._why_off or query.is_collective:
+            return None
+        if shards is not self._shards:
+            self._shards = shards
+            self._blocks_of = self._list_candidates(shards)
+        self._n_answers += sum(map(len, self._blocks_of.values()))
+        return self._schedule.request_receipts(_get_kind(query), round, self._blocks_of)
+
+    def _list_candidates(self, shards: Sequence[Shard]) -> dict[str, list[int]]:
+        """Return each worker's column blocks. A sample is not wasted on empty ones."""
+        columns = self._executor.source.columns
+        placed = self._executor.blocks.placed
+        blocks_of: dict[str, list[int]] = {}
+        for block in (block for _, blocks in shards for block in blocks):
+            if self._row_chunks[block] or not self._skips_empty_blocks:
+                for number in columns.in_block(block):
+                    blocks_of.setdefault(placed[number], []).append(number)
+        return blocks_of
+
+    def add(
+        self,
+        query: Query[Any],
+        round: int,
+        request: ReceiptRequest | None,
+        receipts: Sequence[Receipt],
+        query_s: float,
+    ) -> None:
+        """Keep the receipts of a query for the next audit."""
+        if request is None:
+            return
+        answers = self._executor.blocks.match_receipts(query, receipts)
+        entries = [Entry(receipt, computation, round) for receipt, computation in answers]
+        self._schedule.add(_get_kind(query), request, entries, query_s)
+
+    def audit_if_due(self) -> bool:
+        """Return whether an audit was due, and has found nothing; see `audit`."""
+        self._auditor.unaudited |= self._schedule.note_departures(self._executor.workers.threads)
+        if not self._schedule.is_due:
+            return False
+        self.audit()
+        return not self._why_off
+
+    def audit(self) -> None:
+        """Audit the latest answers of all workers, and raise `AuditError` if one is wrong."""
+        self._repeat_failure()
+        if self._why_off:
+            return
+        watch = Stopwatch()
+        self._auditor.unaudited |= self._schedule.note_departures(self._tasks.refresh())
+        try:
+            self._auditor.audit(self._schedule.take_entries())
+        except NotDeterministicError as error:
+            self._why_off = "stopped, since the data or a function is not deterministic"
+            self._executor.log.report(
+                NOT_DETERMINISTIC,
+                "",
+                f"{error}, so the source of the data or one of your functions is not deterministic",
+                "no more audits in this fit; seed all random numbers, or persist the data",
+            )
+        except AuditError as error:
+            error.run = self._executor.run_id
+            self._check_remaining_workers(error)
+            self._failure = error
+            raise
+        self._schedule.record_audit(watch.seconds)
+
+    def _repeat_failure(self) -> None:
+        """Keep a model that catches `FitError`, and tries something else, from carrying on."""
+        if self._failure is not None:
+            raise self._failure
+
+    def _check_remaining_workers(self, error: AuditError) -> None:
+        workers = self._executor.workers
+        party = self._executor.source.columns.party(error.blocks[0])
+        if error.faulty and error.faulty.keys() >= set(workers.workers_of(party)):
+            faulty = ", ".join(sorted({*workers.faulty, *error.faulty}))
+            of_party = f" of {party!r}" if party else ""
+            error.make_fatal(
+                f"All workers{of_party} have been found faulty ({faulty}): replace them"
+            )
+
+    def describe(self) -> str:
+        """Say how much has been audited, for ``history_``."""
+        auditor = self._auditor
+        if self._why_off:
+            return self._why_off
+        if self._is_asynchronous:
+            return "none of the updates, since the fit is asynchronous"
+        if not auditor.n_audited and len(self._executor.workers.threads) == 1:
+            return "none, since there is only one worker"
+        text = f"{auditor.n_audited:,} of {self._n_answers:,} answers"
+        if auditor.unaudited:
+            text += f"; no other worker could audit {', '.join(sorted(auditor.unaudited))}"
+        return text
+
+
+def _get_kind(query: Query[Any]) -> str:
+    return f"{query.class_name} {query.label}"

@@ -1,0 +1,82 @@
+"""Makes a worker miscalculate, for `Chaos` and for tests."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from copy import copy
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from typing import Any
+
+import numpy as np
+from distributed import Worker
+
+from dask_dml._engine.audit import receipts
+from dask_dml._engine.query import Block, Query, ShardResult
+
+# A function that returns a wrong version of an answer, or sometimes the answer itself.
+Spoiler = Callable[[object], object]
+
+
+class Corruption:
+    """Spoils answers with the probability ``rate``."""
+
+    def __init__(self, rate: float, seed: int) -> None:
+        self._rate = rate
+        self._rng = random.Random(seed)
+
+    def __call__(self, answer: object) -> object:
+        return _spoil(answer) if self._rng.random() < self._rate else answer
+
+
+def _spoil(value: Any) -> object:
+    """Return a copy with a wrong number in every float, array of floats and table of integers."""
+    if isinstance(value, float | np.floating):
+        return 2 * value + 1
+    if isinstance(value, np.ndarray):
+        # A vector of integers holds labels or indices more often than sums.
+        if value.size and (value.dtype.kind == "f" or (value.dtype.kind == "i" and value.ndim > 1)):
+            value = value.copy()
+            value.flat[-1] = 2 * value.flat[-1] + 1
+        return value
+    if type(value) is dict:
+        return {key: _spoil(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return getattr(type(value), "_make", type(value))(map(_spoil, value))
+    if is_dataclass(value) and not isinstance(value, type):
+        value = copy(value)
+        for each in fields(value):
+            object.__setattr__(value, each.name, _spoil(getattr(value, each.name)))
+    return value
+
+
+@dataclass(frozen=True)
+class _FaultySums:
+    """Takes the place of `compute_sums` in a process, which may host several workers."""
+
+    compute_sums: Callable[..., ShardResult[Any]]
+    spoilers: dict[str, Spoiler] = field(default_factory=dict)  # by worker
+
+    def __call__(
+        self, query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        result = self.compute_sums(query, n_blocks, blocks, worker)
+        if (spoil := self.spoilers.get(worker)) is None or query.is_collective:
+            return result
+        return replace(result, nodes=[(node, spoil(value)) for node, value in result.nodes])
+
+
+def start_corruption(spoil: Spoiler, dask_worker: Worker) -> None:
+    """Pass all of a worker's answers through ``spoil``, until `end_corruption` is called."""
+    current = receipts.compute_sums
+    faulty = current if isinstance(current, _FaultySums) else _FaultySums(current)
+    faulty.spoilers[dask_worker.address] = spoil
+    receipts.compute_sums = faulty
+
+
+def end_corruption(dask_worker: Worker) -> None:
+    """Undo `start_corruption`, if it has been called."""
+    if isinstance(faulty := receipts.compute_sums, _FaultySums):
+        faulty.spoilers.pop(dask_worker.address, None)
+        if not faulty.spoilers:
+            receipts.compute_sums = faulty.compute_sums

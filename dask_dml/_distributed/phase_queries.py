@@ -1,0 +1,81 @@
+"""The three `Phases` as queries of one column block each, which an audit can repeat.
+
+Their blocks carry the numbers of column blocks. In the driver, the results of earlier phases are
+futures, which Dask replaces when it runs a task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from distributed import get_worker
+
+from dask_dml._engine.audit.receipts import ReceiptRequest, compute_answer, write_receipt
+from dask_dml._engine.query import Block, Query, Receipt, Step, TargetResult, TreeSum
+from dask_dml._utils.typing import Array
+
+
+@dataclass(frozen=True)
+class ScoresQuery(Query[Array]):
+    """Returns a column block's contribution to the raw predictions."""
+
+    phase: Callable[[Any], Array]
+
+    what = "scores of a column block"
+
+    def __call__(self, block: Block) -> Array:
+        return self.phase(block.X)
+
+
+@dataclass(frozen=True)
+class TargetQuery(Query[TargetResult]):
+    """Adds up the contributions to the raw predictions, and evaluates the loss."""
+
+    phase: Callable[[Block, Array | None], TargetResult]
+    scored: Sequence[Any]  # the results of `score_columns`; empty if `phase` needs no scores
+    n_parts: int
+    steps: Sequence[Step] = ()  # those that the block has yet to run
+
+    what = "loss, on the column block with the target"
+
+    def __call__(self, block: Block) -> TargetResult:
+        rows = block._replace(number=block.number // self.n_parts, X=None).after(self.steps)
+        scores: TreeSum[Array] = TreeSum(self.n_parts)
+        for partial_scores in self.scored:
+            scores.update(partial_scores.nodes.get(rows.number, ()))
+        return self.phase(rows, scores.value if scores.nodes else None)
+
+
+@dataclass(frozen=True)
+class SumsQuery(Query[Any]):
+    """Returns a column block's sums over its rows, such as the gradient."""
+
+    phase: Callable[[int, Any, Array | None], Any]
+    targets: Any  # the result of `evaluate_targets`
+    n_parts: int
+
+    what = "sums of a column block"
+
+    def __call__(self, block: Block) -> Any:
+        number = block.number // self.n_parts
+        return self.phase(number, block.X, self.targets.row_values[number])
+
+
+class PhaseRunner:
+    """Runs the queries of one task, and collects each receipt with its query's class."""
+
+    def __init__(self, n_column_blocks: int, request: ReceiptRequest | None) -> None:
+        self.receipts: list[tuple[type, Receipt]] = []
+        self._n_column_blocks = n_column_blocks
+        self._request = request
+        self._worker: str = get_worker().address
+
+    def run(self, query: Query[Any], block: Block) -> Any:
+        """Return the answer for a column block."""
+        answer = compute_answer(query, self._n_column_blocks, block, self._worker)
+        earlier = (receipt for _, receipt in self.receipts)
+        if self._request is not None and self._request.wants(block.number, answer, earlier):
+            self.receipts.append((type(query), write_receipt(answer, block, self._worker)))
+        return answer
