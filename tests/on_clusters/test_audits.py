@@ -1,0 +1,393 @@
+"""What a fit does about a worker that miscalculates, and what it tells."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+from urllib.request import urlopen
+
+import dask.array as da
+import dask.dataframe as dd
+import numpy as np
+import pytest
+from distributed import Client, Worker, get_worker
+from support.audits import (
+    N_COLUMNS,
+    OneFlippedBit,
+    current_worker,
+    fit,
+    get_bits,
+    list_accused,
+    make_data,
+    miscalculating,
+    squares,
+)
+from support.clusters import start_cluster, workers_of
+from support.custom import OneQuery
+from support.federations import Federation
+from support.patients import make_patients, open_table, seeded_noise
+
+import dask_dml as dml
+from dask_dml import privacy
+from dask_dml._distributed.faults.corruption import Corruption
+from dask_dml.callbacks import FitStarted, RoundEnded
+from dask_dml.errors import DataError, FitError
+from dask_dml.linear_model import LogisticRegression, SGDRegressor
+from dask_dml.model_selection import GridSearchCV
+from dask_dml.naive_bayes import GaussianNB
+
+EVERY_ANSWER = dml.FaultPolicy(audit=1.0)
+A_QUARTER = dml.FaultPolicy(audit=0.25)  # one of each worker's four blocks, in every round
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def start():
+    """Return a function that starts workers with the given names, in this process."""
+    with ExitStack() as opened:
+
+        def start(*names):
+            workers = {name: {"memory_limit": 0} for name in names}
+            return opened.enter_context(
+                Client(opened.enter_context(start_cluster(workers, Worker)))
+            )
+
+        yield start
+
+
+@pytest.fixture
+def three(start):
+    return start("a", "b", "c")
+
+
+def address(client, name):
+    return client.cluster.workers[name].address
+
+
+def is_undisturbed(name, model, **parameters):
+    return get_bits(model) == get_bits(fit(name, "local", **parameters))
+
+
+def list_first_rounds(events):
+    return [event.first_round for event in events if isinstance(event, FitStarted)]
+
+
+def test_the_worker_the_block_and_the_evidence_are_named_everywhere(three, caplog, until):
+    faulty = address(three, "b")
+    events = []
+    with miscalculating(three, faulty, after_round=3) as callbacks:
+        model = fit("minimizer", three, callbacks=[*callbacks, events.append])
+    assert is_undisturbed("minimizer", model)
+    (fault,) = model.faults_.query("kind == 'worker-faulty'").itertuples()
+    assert fault.worker == faulty
+    assert re.search(r"block \d+.* differs from that of 2 others", fault.evidence)
+    for text in (caplog.text, str(model.diagnose())):
+        assert faulty in text
+        assert fault.evidence in text
+    metrics = three.dashboard_link.replace("status", "metrics")
+    series = f'dask_dml_faulty_worker{{evidence="{fault.evidence}",worker="{faulty}"}}'
+    until(lambda: series in urlopen(metrics).read().decode(), "Prometheus names the worker")
+    restart = max(i for i, event in enumerate(events) if isinstance(event, FitStarted))
+    later = [event for event in events[restart:] if isinstance(event, RoundEnded)]
+    assert faulty not in {worker for event in later for worker in event.result.busy_s}
+
+
+@slow
+@pytest.mark.parametrize("name", ["logistic", "boosting", "k-means"])
+def test_a_fit_returns_to_its_last_verified_state(three, name):
+    events = []
+    with miscalculating(three, address(three, "a"), after_round=9) as callbacks:
+        model = fit(name, three, policy=A_QUARTER, callbacks=[*callbacks, events.append])
+    assert list_first_rounds(events) == [0, 9]
+    assert is_undisturbed(name, model)
+    assert model.history_["round"].tolist() == [*range(len(model.history_))]
+
+
+@slow
+def test_an_intermittent_fault_puts_all_of_the_workers_answers_in_doubt(three):
+    events = []
+    with miscalculating(three, address(three, "a"), Corruption(0.3, 0), 3) as callbacks:
+        model = fit("k-means", three, policy=A_QUARTER, callbacks=[*callbacks, events.append])
+    assert list_first_rounds(events) == [0, 0]
+    assert is_undisturbed("k-means", model)
+
+
+@slow
+@pytest.mark.parametrize("policy", [None, dml.FaultPolicy(audit=0.06)], ids=["afresh", "verified"])
+def test_checkpoints_since_the_verified_state_are_not_used_again(three, tmp_path, policy):
+    checkpoint = dml.Checkpoint(tmp_path, every_rounds=1)
+    events = []
+
+    def interrupt_the_second_attempt(event):
+        events.append(event)
+        if len(list_first_rounds(events)) == 2:
+            raise KeyboardInterrupt
+
+    with miscalculating(three, address(three, "c"), after_round=8) as callbacks:
+        callbacks.append(interrupt_the_second_attempt)
+        with pytest.raises(KeyboardInterrupt):
+            fit("k-means", three, policy=policy, callbacks=callbacks, checkpoint=checkpoint)
+    resumed = fit("k-means", "local", checkpoint=checkpoint, callbacks=[events.append])
+    assert is_undisturbed("k-means", resumed)
+    _, verified_round, resumed_round = list_first_rounds(events)
+    assert verified_round == resumed_round <= 9
+    assert resumed_round > 0 or policy is None
+
+
+@slow
+def test_a_checkpoint_that_a_faulty_worker_has_spoilt_earlier_is_dropped(three, tmp_path, on_round):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with miscalculating(three, address(three, "c"), after_round=8) as callbacks:
+        callbacks.append(on_round(12, interrupt))
+        with pytest.raises(KeyboardInterrupt):
+            fit(
+                "k-means",
+                three,
+                None,
+                dml.FaultPolicy(audit=0),
+                callbacks=callbacks,
+                checkpoint=tmp_path,
+            )
+        assert is_undisturbed("k-means", fit("k-means", three, checkpoint=tmp_path))
+
+
+@slow
+def test_a_faulty_worker_is_caught_after_it_has_left(three, on_round):
+    faulty = address(three, "b")
+    with miscalculating(three, faulty, after_round=8) as callbacks:
+        callbacks.append(on_round(10, lambda: three.retire_workers([faulty])))
+        model = fit("k-means", three, callbacks=callbacks)
+    assert list_accused(model) == [faulty]
+    assert is_undisturbed("k-means", model)
+
+
+@slow
+@pytest.mark.parametrize("form", ["persisted", "in memory", "shuffled", "one chunk"])
+def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
+    X, y = make_data()
+    order = np.random.default_rng(0).permutation(len(y))
+    data = {
+        "persisted": lambda: three.persist([X, y]),
+        "in memory": lambda: da.compute(X, y),
+        "shuffled": lambda: (X[order], y[order]),
+        "one chunk": lambda: (X.rechunk(-1), y.rechunk(-1)),
+    }[form]()
+    expected = fit("logistic", three, data)
+    with miscalculating(three, address(three, "a"), after_round=2) as callbacks:
+        model = fit("logistic", three, data, callbacks=callbacks)
+    assert list_accused(model) == [address(three, "a")]
+    assert get_bits(model) == get_bits(expected)
+
+
+@slow
+@pytest.mark.parametrize("position", range(3))
+def test_a_driver_on_a_worker_rolls_back_too(three, position):
+    faulty = workers_of(three)[position]
+    with miscalculating(three, faulty):
+        model = fit("logistic", three, driver="worker")
+    assert list_accused(model) == [faulty]
+    assert is_undisturbed("logistic", model)
+
+
+@slow
+@pytest.mark.parametrize(
+    "train",
+    [
+        lambda X, y: GaussianNB().fit(X, y > 0).theta_,
+        lambda X, y: (
+            SGDRegressor(random_state=np.random.RandomState(0))
+            .partial_fit(X, y)
+            .partial_fit(X, y)
+            .coef_
+        ),
+        lambda X, y: (
+            GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2, scoring="neg_log_loss")
+            .fit(X, y > 0)
+            .best_score_
+        ),
+        lambda X, y: (
+            OneQuery(function=lambda block: {"sums": block.X.sum(axis=0)}).fit(X).total_["sums"]
+        ),
+    ],
+    ids=["one pass", "partial_fit", "search", "custom"],
+)
+def test_other_calls_are_repeated_from_where_they_began(three, train):
+    expected = train(*make_data())
+    with miscalculating(three, address(three, "a")), dml.supervise() as scope:
+        np.testing.assert_array_equal(train(*make_data()), expected)
+    assert "worker-faulty" in set(scope.faults["kind"])
+
+
+# -- answers that are not finite ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("n_calls", [30, 31, 32, 33])
+@pytest.mark.sampled(1)
+def test_a_single_nan_is_audited_at_once(three, n_calls):
+    faulty = address(three, "c")
+
+    def loss(theta, X, y):
+        value, gradient = squares(theta, X, y)
+        worker = get_worker()
+        worker.n_calls = getattr(worker, "n_calls", 0) + 1
+        return value, gradient * (
+            np.nan if (worker.address, worker.n_calls) == (faulty, n_calls) else 1
+        )
+
+    model = fit("minimizer", three, loss=loss, check_loss=False)
+    assert list_accused(model) == [faulty]
+    assert is_undisturbed("minimizer", model)
+
+
+def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
+    X, y = make_data()
+
+    def spoil_on(*workers):
+        return X.map_blocks(
+            lambda x: x * (np.nan if current_worker() in workers else 1), dtype=float
+        ), y
+
+    model = fit("ridge", three, spoil_on(address(three, "a")))
+    assert list_accused(model) == [address(three, "a")]
+    with pytest.raises(DataError, match="NaN"):
+        fit("ridge", three, spoil_on(*workers_of(three)))
+
+
+# -- no false accusations -------------------------------------------------------------------------
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("policy", [EVERY_ANSWER, dml.FaultPolicy()], ids=["everything", "default"])
+@pytest.mark.parametrize("cause", ["function", "source", "worker"])
+def test_random_answers_are_reported_once_and_the_fit_goes_on(three, cause, policy):
+    X, _ = make_data()
+    functions = {
+        "function": lambda block: np.random.default_rng().random(),
+        "source": lambda block: block.X.sum(),
+        "worker": lambda block: float(hash(current_worker())),
+    }
+    if cause == "source":
+        X = X.map_blocks(lambda x: x + np.random.default_rng().random())
+    model = OneQuery(function=functions[cause], max_iter=3, runtime=dml.Runtime(faults=policy)).fit(
+        X
+    )
+    assert model.faults_["kind"].tolist() == ["not-deterministic"]
+    assert "not deterministic" in model.history_.attrs["audits"]
+    assert "not deterministic" in str(model.diagnose())
+
+
+@slow
+@pytest.mark.parametrize("change", ["replaced", "deleted"])
+def test_a_source_that_changes_during_the_fit_is_no_workers_fault(
+    three, tmp_path, on_round, change
+):
+    file = tmp_path / "offset"
+    file.write_text("0")
+    X, y = make_data()
+    data = X.map_blocks(lambda x: x + int(file.read_text())), y
+    callback = on_round(1, file.unlink if change == "deleted" else lambda: file.write_text("1"))
+    model = fit("logistic", three, data, callbacks=[callback])
+    assert model.faults_["kind"].tolist() == ["not-deterministic"] * (change == "replaced")
+    assert is_undisturbed("logistic", model)
+
+
+def test_a_solver_may_update_the_arrays_of_its_query_in_place(three):
+    weights = np.ones(N_COLUMNS)
+    model = OneQuery(
+        function=lambda block, weights: (block.X @ weights).sum(),
+        arguments=(weights,),
+        callbacks=[lambda event: np.add(weights, 1, out=weights)],
+    )
+    assert model.fit(make_data()[0]).faults_.empty
+
+
+# -- too few workers ------------------------------------------------------------------------------
+
+
+def test_history_says_why_nothing_was_audited(start):
+    client = start("only")
+    assert "only one worker" in fit("ridge", client).history_.attrs["audits"]
+    unaudited = fit("ridge", client, policy=dml.FaultPolicy(audit=0))
+    assert "audit=0" in unaudited.history_.attrs["audits"]
+
+
+@slow
+def test_the_driver_decides_between_two_workers_if_it_can_read_the_block(start):
+    client = start("a", "b")
+    X, y = make_data()
+    only_on_workers = X.map_blocks(lambda x: get_worker() and x, meta=X._meta), y
+    with miscalculating(client, address(client, "b")):
+        model = fit("ridge", client)
+        assert list_accused(model) == [address(client, "b")]
+        assert is_undisturbed("ridge", model)
+        for arguments in ({"data": only_on_workers}, {"driver": "worker"}):
+            with pytest.raises(FitError, match="have different answers for block") as caught:
+                fit("ridge", client, **arguments)
+            assert all(worker in str(caught.value) for worker in workers_of(client))
+
+
+@slow
+def test_it_is_an_error_if_all_workers_are_found_faulty(start):
+    client = start("a", "b")
+    with (
+        miscalculating(client, address(client, "a"), OneFlippedBit(1, seed=0)),
+        miscalculating(client, address(client, "b"), OneFlippedBit(70, seed=0)),
+        pytest.raises(FitError, match="All workers have been found faulty"),
+    ):
+        fit("logistic", client, policy=EVERY_ANSWER)
+
+
+# -- columns, parties and privacy -----------------------------------------------------------------
+
+
+@slow
+@pytest.mark.sampled_in_ci(1)
+@pytest.mark.parametrize("solver", ["lbfgs", "block-newton"])
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_column_blocks_are_audited(three, solver, name):
+    X, y = make_data()
+    options = {"data": (X.rechunk((1800, 2)), y.rechunk(1800)), "solver": solver, "tol": 1e-4}
+    expected = fit("logistic", three, policy=EVERY_ANSWER, **options)
+    assert expected.faults_.empty
+    with miscalculating(three, address(three, name), after_round=1) as callbacks:
+        model = fit("logistic", three, callbacks=callbacks, **options)
+    assert list_accused(model) == [address(three, name)]
+    assert get_bits(model) == get_bits(expected)
+
+
+@slow
+@pytest.mark.parametrize("layout", ["horizontal", "vertical"])
+def test_a_party_audits_its_own_workers(start, tmp_path, layout):
+    client = start("shop-0", "shop-1", "shop-2", "bank-0")
+    data = Federation(tmp_path, layout, {"bank": "dense", "shop": "dense"}).open("label")
+    expected = LogisticRegression().fit(data)
+    alone = address(client, "bank-0")
+    assert expected.history_.attrs["audits"].endswith(f"no other worker could audit {alone}")
+    faulty = address(client, "shop-1")
+    with miscalculating(client, faulty):
+        model = LogisticRegression().fit(data)
+        assert list_accused(model) == [faulty]
+        assert get_bits(model) == get_bits(expected)
+        # Neither the bank nor the driver may settle a mismatch within the shop.
+        client.retire_workers([address(client, "shop-2")])
+        with pytest.raises(FitError, match="have different answers"):
+            LogisticRegression().fit(data)
+    assert "dml-audit" not in str(client.cluster.workers["bank-0"].state.log)
+
+
+@slow
+def test_a_private_fit_goes_on_only_if_no_wrong_answer_was_released(three, tmp_path):
+    def fit_privately(ledger, policy, callbacks=()):
+        table = open_table(dd.from_pandas(make_patients(6000), npartitions=3), tmp_path / ledger)
+        model = privacy.LogisticRegression(runtime=dml.Runtime(faults=policy), callbacks=callbacks)
+        with seeded_noise():
+            return get_bits(model.fit(table, "died")), table.spent_epsilon
+
+    faulty = address(three, "a")
+    expected = fit_privately("healthy", dml.FaultPolicy())
+    with miscalculating(three, faulty, lambda sums: sums + 1, after_round=5) as callbacks:
+        assert fit_privately("everything", EVERY_ANSWER, callbacks) == expected
+        with pytest.raises(FitError, match=f"{faulty} is faulty.*budget is spent"):
+            fit_privately("default", dml.FaultPolicy())
