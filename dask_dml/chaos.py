@@ -1,4 +1,4 @@
-"""Fault injection: kill, stop or slow down workers on a reproducible schedule."""
+"""Fault injection: kill, stop, slow down or corrupt workers on a reproducible schedule."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from typing import Any, Self
 from dask.tokenize import tokenize
 from distributed import Client
 
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._compat.distributed import fetch_workers, is_connected
+from dask_dml._distributed.faults.corruption import Corruption, end_corruption, start_corruption
 from dask_dml.errors import ClusterError
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 
-KINDS = ("kill", "stop", "slow")
+DEFAULT_KINDS = ("kill", "stop", "slow")
+KINDS = (*DEFAULT_KINDS, "corrupt")
 # Seconds within which a worker must accept a fault.
 _INJECT_S = 60.0
 # A child of the worker runs this program, since a frozen process could not wake itself up.
@@ -48,10 +50,10 @@ class Fault:
     ----------
     at_s : float
         Seconds since the start of the schedule.
-    kind : {"kill", "stop", "slow"}
+    kind : {"kill", "stop", "slow", "corrupt"}
         The kind of fault.
     duration_s : float
-        Duration of the fault in seconds, or 0 for a kill.
+        Duration of the fault in seconds, or 0 for a kill. A corruption lasts at least this long.
     worker : str
         Address of the affected worker, or "" if the cluster had no workers at that time.
 
@@ -79,12 +81,16 @@ class Chaos:
     seed : int
         The same seed gives the same faults at the same times.
     length_s : float
-        Length of the schedule in seconds. All faults have ended by then.
-    kinds : collection of {"kill", "stop", "slow"}
+        Length of the schedule in seconds. All faults but a corruption have ended by then.
+    kinds : collection of {"kill", "stop", "slow", "corrupt"}
         Kinds of fault to draw from. A stopped worker is frozen, and a slow worker runs only a tenth
-        of the time.
+        of the time. A corrupt worker returns wrong answers to fits until the context is left. Only
+        one worker is corrupt at a time, so that the others can outvote it.
     n_faults : int
         Number of faults in the schedule.
+    corrupt_rate : float
+        The probability that an answer of a corrupt worker is wrong: 1.0 for a permanent fault, and
+        less for an intermittent one, which only ``FaultPolicy(audit=1.0)`` is sure to catch.
 
     Attributes
     ----------
@@ -116,8 +122,9 @@ class Chaos:
         client: Client,
         seed: int = 0,
         length_s: float = 10.0,
-        kinds: Collection[str] = KINDS,
+        kinds: Collection[str] = DEFAULT_KINDS,
         n_faults: int = 3,
+        corrupt_rate: float = 1.0,
     ) -> None:
         if not kinds or not set(kinds) <= set(KINDS):
             raise ValueError(
@@ -125,7 +132,13 @@ class Chaos:
             )
         if not length_s > 0:
             raise ValueError(f"Chaos(length_s=...) must be positive, got {length_s!r}")
+        if not 0.0 < corrupt_rate <= 1.0:
+            raise ValueError(
+                f"Chaos(corrupt_rate=...) must be above 0 and at most 1, got {corrupt_rate!r}"
+            )
         self._client = client
+        self._corruption = Corruption(corrupt_rate, seed)
+        self._corrupt_worker = ""
         rng = random.Random(seed)
         self._plan = sorted(
             (
@@ -149,6 +162,8 @@ class Chaos:
     def __exit__(self, *exc: object) -> None:
         self._ended.set()
         self._thread.join()
+        if self._corrupt_worker and is_connected(self._client):
+            self._call_on(self._corrupt_worker, end_corruption)
         if self._problem and exc[0] is None:
             raise ClusterError(
                 f"Chaos cannot inject faults, since {self._problem}: allow the workers to start "
@@ -166,21 +181,26 @@ class Chaos:
                 return
             workers = sorted(fetch_workers(self._client))
             worker = workers[int(position * len(workers))] if workers else ""
-            duration_s = 0.0 if kind == "kill" else duration_s
-            if worker and (problem := self._inject(worker, kind, duration_s)):
+            duration_s = {"kill": 0.0, "corrupt": self._length_s - at_s}.get(kind, duration_s)
+            if kind == "corrupt" and self._corrupt_worker in workers:
+                continue
+            if kind == "corrupt" and worker:
+                self._corrupt_worker = worker
+                self._call_on(worker, start_corruption, self._corruption)
+            elif worker and (problem := self._call_on(worker, _disturb, kind, duration_s)):
                 self._problem = f"worker {worker} cannot start a child process ({problem})"
                 return
             self.faults.append(Fault(at_s, kind, duration_s, worker))
         self._ended.wait(self._start_s + self._length_s - time.monotonic())
 
-    def _inject(self, worker: str, kind: str, duration_s: float) -> str | None:
-        """Disturb a worker, and return what kept it from doing so, if anything."""
+    def _call_on(self, worker: str, function: Callable[..., object], *arguments: object) -> object:
+        """Return the result of a call on a worker, or None if it is gone or frozen."""
         run = partial(self._client.run, workers=[worker], on_error="ignore")
         try:
-            replies: dict[str, str] = self._client.sync(
-                run, _disturb, kind, duration_s, callback_timeout=_INJECT_S
+            replies: dict[str, object] = self._client.sync(
+                run, function, *arguments, callback_timeout=_INJECT_S
             )
-        except TimeoutError:  # It is frozen already.
+        except TimeoutError:
             return None
         return replies.get(worker)
 
@@ -234,7 +254,8 @@ def compare(
     client: Client,
     seeds: Iterable[int] = range(5),
     length_s: float = 10.0,
-    kinds: Collection[str] = KINDS,
+    kinds: Collection[str] = DEFAULT_KINDS,
+    corrupt_rate: float = 1.0,
 ) -> Iterator[Trial]:
     """Check that a job gives the same result with and without faults.
 
@@ -249,7 +270,7 @@ def compare(
         Client of the cluster into which faults are injected.
     seeds : iterable of int
         One seed for each fault schedule.
-    length_s, kinds
+    length_s, kinds, corrupt_rate
         See `Chaos`.
 
     Yields
@@ -274,7 +295,7 @@ def compare(
     for seed in seeds:
         start_s = time.monotonic()
         results: list[str] = []
-        with Chaos(client, seed, length_s, kinds) as chaos:
+        with Chaos(client, seed, length_s, kinds, corrupt_rate=corrupt_rate) as chaos:
             while not results or not chaos.is_over:
                 results.append(tokenize(job(client)))
         seconds, is_same = time.monotonic() - start_s, set(results) == {expected}

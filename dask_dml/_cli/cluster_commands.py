@@ -37,9 +37,10 @@ from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
 from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
 from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
+from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.resources import memory_bytes
-from dask_dml.chaos import KINDS, compare
+from dask_dml.chaos import DEFAULT_KINDS, KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
@@ -282,8 +283,20 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     "--kinds",
     metavar="KIND,...",
     type=_parse_kinds,
-    default=",".join(KINDS),
-    help="Kinds of fault to draw from.",
+    default=",".join(DEFAULT_KINDS),
+    help=f"Kinds of fault to draw from: {', '.join(KINDS)}.",
+)
+@click.option(
+    "--corrupt-rate",
+    type=click.FloatRange(0.0, 1.0, min_open=True),
+    default=1.0,
+    help="Fraction of a corrupt worker's answers that are wrong; below 1, use --audit 1.",
+)
+@click.option(
+    "--audit",
+    type=click.FloatRange(0.0, 1.0),
+    default=FaultPolicy.audit,
+    help="Fraction of the work that a second worker does again.",
 )
 @click.option(
     "--seconds",
@@ -294,8 +307,15 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
 @click.option("--store", metavar="STORE", help="Dataset to fit; random data by default.")
 @cluster_options
 @json_option
-def chaos_command(seeds: range, kinds: tuple[str, ...], seconds: float, store: str | None) -> None:
-    """Fit a model while workers are killed, stopped and slowed down.
+def chaos_command(
+    seeds: range,
+    kinds: tuple[str, ...],
+    corrupt_rate: float,
+    audit: float,
+    seconds: float,
+    store: str | None,
+) -> None:
+    """Fit a model while workers are killed, stopped, slowed down or corrupted.
 
     Faults are injected into the cluster at --scheduler, and affect everyone who uses that cluster.
     Without --scheduler, new workers are started on this machine (three by default).
@@ -306,11 +326,11 @@ def chaos_command(seeds: range, kinds: tuple[str, ...], seconds: float, store: s
     """
     client: Any = use_cluster(default_workers=3)
     with TemporaryDirectory("-dml-chaos") as folder:
-        job = partial(_fit, store or _write_random_dataset(folder))
+        job = partial(_fit, store or _write_random_dataset(folder), FaultPolicy(audit=audit))
         if not wants_json():
             click.echo(_TRIAL.format("seed", "faults", "seconds", "fits", "same"))
         are_same = True
-        for trial in compare(job, client, seeds, seconds, kinds):
+        for trial in compare(job, client, seeds, seconds, kinds, corrupt_rate):
             are_same &= trial.is_same
             counts = Counter(fault.kind for fault in trial.faults)
             faults = ", ".join(f"{n} {kind}" for kind, n in counts.items())
@@ -328,11 +348,11 @@ def _write_random_dataset(folder: str) -> str:
     return write_dataset(Path(folder, "random.zarr"), X, y, chunks=(4_000, 20)).url
 
 
-def _fit(path: str, client: Client) -> tuple[Any, ...]:
+def _fit(path: str, policy: FaultPolicy, client: Client) -> tuple[Any, ...]:
     """Fit a linear model on a dataset, and return its coefficients and objective history."""
     dataset = open_dataset(path)
     kind = LogisticRegression if dataset.classes is not None else LinearRegression
-    model = kind(solver="lbfgs", tol=1e-10, runtime=Runtime(client=client)).fit(dataset)
+    model = kind(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy)).fit(dataset)
     return model.coef_, model.intercept_, model.history_["objective"].to_numpy()
 
 

@@ -98,6 +98,36 @@ def data(problem):
     return problem.lazy(problem.X), problem.lazy(problem.two)
 
 
+def list_accused(model):
+    return model.faults_.query("kind == 'worker-faulty'")["worker"].tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rate", "audit"), [(1.0, dml.FaultPolicy.audit), (0.3, 1.0)], ids=["permanent", "intermittent"]
+)
+def test_one_worker_is_corrupt_until_the_context_is_left(
+    client, data, descent, local, same_bits, until, rate, audit
+):
+    runtime = dml.Runtime(client, faults=dml.FaultPolicy(audit=audit))
+    undisturbed = descent(runtime=local).fit(*data)
+    with chaos.Chaos(client, length_s=0.01, kinds=["corrupt"], corrupt_rate=rate) as schedule:
+        until(lambda: schedule.is_over, "all faults have been injected")
+        disturbed = descent(runtime=runtime).fit(*data)
+    (fault,) = schedule.faults
+    assert list_accused(disturbed) == [fault.worker]
+    same_bits(disturbed, undisturbed)
+    healed = descent(runtime=runtime).fit(*data)
+    assert list_accused(healed) == []
+    same_bits(healed, undisturbed)
+
+
+@pytest.mark.parametrize("rate", [0.0, -0.5, 1.5, np.nan])
+def test_a_bad_corrupt_rate_is_refused(rate):
+    with pytest.raises(ValueError, match=f"corrupt_rate.* above 0 and at most 1, got {rate}"):
+        chaos.Chaos(None, kinds=["corrupt"], corrupt_rate=rate)
+
+
 @pytest.mark.slow
 def test_a_worker_grows_beyond_its_memory_limit(
     client, data, descent, local, same_bits, on_round, until

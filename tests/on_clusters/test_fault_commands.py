@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import dask_dml as dml
 from dask_dml._cli import main
-from dask_dml._supervision.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.fault_events import FAULTY, TOPIC, FaultEvent
 
 DEADLINE_S = 60.0
 
@@ -31,7 +31,9 @@ def call(*arguments, status=0):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--kinds", "kill,murder"], "murder: choose from kill, stop, slow"),
+        (["--kinds", "kill,murder"], "murder: choose from kill, stop, slow, corrupt"),
+        (["--corrupt-rate", "0"], "--corrupt-rate"),
+        (["--audit", "2"], "--audit"),
         (["--seeds", "many"], "not a number or a range such as 0-19"),
         (["--seeds", "5-3"], "ends before it begins"),
         (["--workers", "0"], "--workers"),
@@ -60,9 +62,29 @@ def test_chaos_prints_a_row_for_each_schedule(client, store):
     assert row.endswith(" yes")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--corrupt-rate", "0.3", "--audit", "1"]], ids=str)
+def test_chaos_corrupts_a_worker_which_the_fits_catch(client, store, until, options):
+    started_s = time.time()
+    result = call(
+        "chaos", "--scheduler", client.scheduler.address, "--store", store,
+        "--seeds", "0", "--seconds", "0.01", "--kinds", "corrupt", "--json", *options,
+    )  # fmt: skip
+    trial = json.loads(result.stdout)
+    (fault,) = trial["faults"]
+    assert trial["is_same"]
+
+    def list_accused():
+        events = [message for at_s, message in client.get_events(TOPIC) if at_s >= started_s]
+        return {event["worker"] for event in events if event["kind"] == FAULTY}
+
+    until(list_accused, "the scheduler has heard of the faulty worker")
+    assert list_accused() == {fault["worker"]}
+
+
 def test_chaos_ends_with_status_1_if_bits_differ(client, store, monkeypatch):
     numbers = itertools.count()
-    monkeypatch.setattr("dask_dml._cli.cluster_commands._fit", lambda path, client: next(numbers))
+    monkeypatch.setattr("dask_dml._cli.cluster_commands._fit", lambda *arguments: next(numbers))
     result = call(
         "chaos", "--scheduler", client.scheduler.address, "--store", store,
         "--seeds", "1", "--seconds", "0.5", "--kinds", "slow", "--json", status=1,

@@ -1,8 +1,8 @@
 """A simulated cluster on a virtual clock, which runs the package's own state machines.
 
-`FailureDetector` judges the workers, and `RoundRecovery` decides what is attempted again. Only the
-machines, the network and Dask itself are simulated. This runs thousands of schedules of faults, and
-each of them again from its seed.
+`FailureDetector` judges the workers, `RoundRecovery` decides what is attempted again, and `Auditor`
+finds those that miscalculate. The machines, the network, Dask and the loop of the fit are
+simulated. This runs thousands of schedules of faults, and each of them again from its seed.
 """
 
 from support.simulation.clock import Noise

@@ -21,6 +21,7 @@ from typing import Any
 
 from distributed.scheduler import heartbeat_interval
 
+from dask_dml._distributed.faults.corruption import Corruption, end_corruption, start_corruption
 from dask_dml._distributed.faults.detector import (
     PROBE_S,
     TICK_S,
@@ -78,6 +79,8 @@ class SimulatedCluster:
         self.rng = rng
         self.noise = noise
         self.poison: frozenset[int] = frozenset()
+        self.corrupt: list[str] = []
+        self.excluded: set[str] = set()  # workers that the fit has found faulty
         self._policy = policy
         self._listener = listener
         self._paused: set[str] = set()
@@ -90,9 +93,14 @@ class SimulatedCluster:
     # -- requests of fits -------------------------------------------------------------------
 
     @property
+    def allowed(self) -> list[str]:
+        """Workers that the fit may use."""
+        return [worker for worker in self.workers if worker not in self.excluded]
+
+    @property
     def running(self) -> list[str]:
         """Workers that get work from Dask."""
-        return [worker for worker in self.workers if worker not in self._paused]
+        return [worker for worker in self.allowed if worker not in self._paused]
 
     @property
     def unavailable(self) -> frozenset[str]:
@@ -128,7 +136,7 @@ class SimulatedCluster:
     def _assign(self, task: Task) -> None:
         able = self.running
         task.is_done, task.at = False, ""
-        if not able:
+        if not able or (task.is_rerun and task.planned not in able):
             return
         if task.planned in self.workers and task.planned not in self._paused:
             task.at = task.planned
@@ -415,12 +423,20 @@ class SimulatedCluster:
             self._set(process, is_stopped=True)
             if fault.duration_s < math.inf:
                 self.clock.after(fault.duration_s, self._set, process, False)
+        elif fault.kind == "corrupt":
+            self.corrupt.append(process.address)
+            start_corruption(Corruption(fault.rate, self.rng.getrandbits(32)), process)
         elif fault.kind == "slow":
             process.change(n_slowed=process.n_slowed + 1)
             self.clock.after(
                 fault.duration_s, lambda: process.change(n_slowed=process.n_slowed - 1)
             )
         return process.address
+
+    def close(self) -> None:
+        """End all corruption, which would otherwise hit the same addresses in the next cluster."""
+        for worker in self.corrupt:
+            end_corruption(self.known[worker])
 
     def _set(self, process: Process, is_stopped: bool) -> None:
         if process.is_stopped == is_stopped or not process.is_alive:

@@ -10,14 +10,18 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.block_source import RawBlock
 from dask_dml._distributed.retries import (
     Action,
     Attempt,
     RoundRecovery,
 )
-from dask_dml._engine.query import Node, TreeSum
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._engine.audit.auditor import AuditError, NotDeterministicError
+from dask_dml._engine.audit.receipts import evaluate_with_receipts
+from dask_dml._engine.query import Block, Node, Query, ShardResult, TreeSum
+from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._supervision.policy import FaultPolicy
+from support.simulation.audits import SimulatedAudits, SimulatedWorkers, narrow_request
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.machines import BLOCK_S, Blocks, Process, Task, TaskKey
@@ -28,7 +32,8 @@ Array = NDArray[np.float64]
 START_S = 0.5
 TICK_S = 0.1  # between two checks of the round
 LOOK_S = 0.5  # between two looks at the cluster's workers
-LONGEST_S = 1200.0  # a fit that takes longer never ends
+# A fit never ends if it takes this much longer than one worker needs to do it twice.
+STALLED_S = 1200.0
 N_VALUES = 4
 _NEWS_S = 0.003  # mean delay of an event on its way to the client
 _SHARDS_A_WORKER = 2
@@ -45,9 +50,10 @@ class Recovery(NamedTuple):
 class SimulatedFit:
     """Result of a simulated fit; times are virtual.
 
-    `reason` is "done", or the reason to stop early: "poison", "exhausted", "no workers" or
-    "stalled". `same_bits` tells whether the result equals that of a fit without faults, to the last
-    bit. `n_falsely_evicted` counts evicted workers that worked and could be reached.
+    `reason` is "done", or the reason to stop early: "poison", "exhausted", "no workers", "stalled",
+    "tied" or "not deterministic". `same_bits` tells whether the result equals that of a fit without
+    faults, to the last bit. `n_falsely_evicted` counts evicted workers that worked and could be
+    reached. `was_misled` tells whether a `corrupt` worker has changed the total of any round.
     """
 
     schedule: Schedule
@@ -60,10 +66,32 @@ class SimulatedFit:
     n_falsely_evicted: int
     recoveries: list[Recovery]
     poison: list[int]
+    corrupt: list[str]
+    was_misled: bool
+    n_audited: int
+    returned_to: list[int]  # the round from which the fit went on after each failed audit
+
+    @property
+    def accused(self) -> list[str]:
+        return [event.worker for event in self.events if event.kind == FAULTY]
 
     @property
     def ended(self) -> bool:
         return self.reason == "done"
+
+
+@dataclass(frozen=True)
+class _ProductQuery(Query[Array]):
+    point: Array
+
+    def __call__(self, block: Block) -> Array:
+        return block.X * self.point
+
+
+class _State(NamedTuple):
+    point: Array
+    n_rounds: int = 0
+    workers: frozenset[str] = frozenset()  # those whose answers have gone into the point
 
 
 class _Work:
@@ -72,15 +100,14 @@ class _Work:
     def __init__(self, seed: int, n_blocks: int) -> None:
         rng = np.random.default_rng(seed)
         exponents = rng.integers(-8, 9, size=(n_blocks, 1))
-        self._values = list(rng.normal(size=(n_blocks, N_VALUES)) * 10.0**exponents)
+        values = rng.normal(size=(n_blocks, N_VALUES)) * 10.0**exponents
+        self.blocks = [Block(number, X) for number, X in enumerate(values)]
         self.n_blocks = n_blocks
         self.start: Array = np.ones(N_VALUES)
 
-    def sum_blocks(self, point: Array, blocks: Blocks) -> list[tuple[Node, Array]]:
-        total: TreeSum[Array] = TreeSum(self.n_blocks)
-        for block in blocks:
-            total.add((0, block), self._values[block] * point)
-        return total.nodes
+    def compute_total(self, point: Array) -> Array:
+        """Return the right sum of all blocks."""
+        return self.add_up(((0, block.number), block.X * point) for block in self.blocks)
 
     def add_up(self, nodes: Iterable[tuple[Node, Array]]) -> Array:
         total: TreeSum[Array] = TreeSum(self.n_blocks)
@@ -96,7 +123,7 @@ class _StopError(Exception):
 
 
 class _Client:
-    """Does on the virtual clock what `ClusterExecutor` and `ClusterRound` do."""
+    """Does on the virtual clock what `ClusterExecutor`, `ClusterRound` and `Rollback` do."""
 
     def __init__(
         self,
@@ -110,6 +137,11 @@ class _Client:
         self.events: list[FaultEvent] = []
         self.recoveries: list[Recovery] = []
         self.poison: list[int] = []
+        self.state = _State(work.start)
+        self.was_misled = False
+        self.n_audited = 0
+        self.returned_to: list[int] = []
+        self._verified = self.state
         self._policy = policy
         self._clock = clock
         self._rng = rng
@@ -120,45 +152,106 @@ class _Client:
         self.cluster = SimulatedCluster(clock, rng, noise, policy, n_workers, self._hear)
         # Results and failures that have arrived: (task's key, result or None).
         self._answers: list[tuple[TaskKey, Any]] = []
-        self.cluster.finished = lambda task: self.cluster.fetch(
-            task, lambda task: self._answers.append((task.key, task.result))
-        )
+        sources = {block.number: RawBlock(block.X, None, None) for block in work.blocks}
+        self._auditors = SimulatedWorkers(self.cluster, sources)
+        self.cluster.finished = lambda task: self.cluster.fetch(task, self._receive)
         self.cluster.erred = lambda key: self._answers.append((key, None))
         self._notices: list[tuple[str, tuple[TaskKey, ...]]] = []
         self._unavailable: frozenset[str] = frozenset()
         self._threads: dict[str, int] = {}
         self._looked_s = 0.0
+        self._deadline_s = STALLED_S
         self._lost: list[tuple[str, float, int, frozenset[int]]] = []
 
-    def evaluate(self, point: Array) -> Array:
-        """Return the sum of all blocks at a point."""
-        self._compute = lambda process, task: self._work.sum_blocks(point, task.blocks)
-        return self._work.add_up(self._run_round())
+    def fit(self, n_rounds: int, audit: float, seed: int, on_round: Callable[[int], None]) -> None:
+        """Run all rounds, and return to the last verified state whenever an audit fails."""
+        self._deadline_s += 2 * n_rounds * self._work.n_blocks * BLOCK_S
+        rng = random.Random(f"audits {seed}")
+        while True:
+            audits = SimulatedAudits(self._auditors, audit, rng)
+            try:
+                for number in range(self.state.n_rounds, n_rounds):
+                    on_round(number)
+                    self._advance(audits)
+                audits.audit()
+            except AuditError as error:
+                self._roll_back(error)
+            except NotDeterministicError as error:
+                # A real fit would carry on without audits, but here this verdict is always wrong.
+                raise _StopError("not deterministic") from error
+            else:
+                return
+            finally:
+                self.n_audited += audits.auditor.n_audited
+
+    def _roll_back(self, error: AuditError) -> None:
+        if error.is_fatal:
+            raise _StopError("tied") from error
+        for worker, evidence in error.faulty.items():
+            self._note(FAULTY, worker, evidence)
+        self.cluster.excluded.update(error.faulty)
+        if error.doubted & self._verified.workers:
+            self._verified = _State(self._work.start)
+        self.state = self._verified
+        self.returned_to.append(self.state.n_rounds)
 
     # -- rounds -----------------------------------------------------------------------------
 
-    def _run_round(self) -> list[Any]:
-        """Compute all blocks, and return the nodes of their sum."""
+    def _advance(self, audits: SimulatedAudits) -> None:
+        point, number, workers = self.state
+        results = self._evaluate(_ProductQuery(point), audits)
+        total = self._work.add_up(node for result in results for node in result.nodes)
+        if self.cluster.corrupt:
+            self.was_misled |= not np.array_equal(total, self._work.compute_total(point))
+        if audits.schedule.is_due:
+            audits.audit()
+            self._verified = self.state
+        workers |= {result.worker for result in results}
+        self.state = _State(self._work.step(point, total), number + 1, workers)
+
+    def _evaluate(self, query: Query[Array], audits: SimulatedAudits) -> list[ShardResult[Array]]:
         self._look()
+        started_s = self._clock.now_s
+        shards = [shard for shard in self._cut() if shard[1]]
+        request = audits.request_receipts(self.state.n_rounds, shards)
+        self._compute = lambda process, task: evaluate_with_receipts(
+            query,
+            n_blocks=self._work.n_blocks,
+            blocks=[self._work.blocks[number] for number in task.blocks],
+            worker=process.address,
+            request=narrow_request(request, task.blocks),
+        )
+        results = self._run_round(shards)
+        receipts = [receipt for result in results for receipt in result.receipts]
+        audits.add(query, self.state.n_rounds, request, receipts, self._clock.now_s - started_s)
+        return results
+
+    def _run_round(self, shards: list[tuple[str, Blocks]]) -> list[ShardResult[Array]]:
+        """Compute all blocks, and return the results that count."""
         self._n_round += 1
         self._recovery = RoundRecovery(
             self._policy, [1.0] * self._work.n_blocks, is_computed_before=self._n_round > 1
         )
-        shards = [shard for shard in self._cut() if shard[1]]
         self._carry_out(self._recovery.start(shards, self._clock.now_s))
-        nodes: list[Any] = []
+        results: list[ShardResult[Array]] = []
         planned_s = self._clock.now_s
         while not self._recovery.is_complete:
             self._clock.play(planned_s + TICK_S, lambda: bool(self._answers))
-            nodes += self._read_answers()
+            results += self._read_answers()
             if self._clock.now_s >= planned_s + TICK_S:
                 planned_s = self._clock.now_s
                 self._plan()
         self._record_recoveries()
         self.cluster.cancel(list(self.cluster.tasks))
-        return nodes
+        return results
 
-    def _read_answers(self) -> Iterable[Any]:
+    def _receive(self, task: Task) -> None:
+        if task.is_rerun:
+            self._auditors.fetched[task.key] = task.result
+        else:
+            self._answers.append((task.key, task.result))
+
+    def _read_answers(self) -> Iterable[ShardResult[Array]]:
         answers, self._answers = self._answers, []
         for key, result in answers:
             attempt = key[1:]
@@ -169,7 +262,8 @@ class _Client:
                 self._recovery.record_failure(attempt, self._clock.now_s)
             elif self.cluster.tasks.pop(key, None) is not None:
                 counts, useless = self._recovery.record_result(attempt, self._clock.now_s)
-                yield from result if counts else ()
+                if counts:
+                    yield result
                 self.cluster.cancel([(self._n_round, *key) for key in useless])
 
     def _plan(self) -> None:
@@ -197,14 +291,14 @@ class _Client:
     def _look(self) -> None:
         """Look which workers there are; if there are none, wait as long as the policy says."""
         until_s = self._clock.now_s + self._policy.wait_for_workers_s
-        while not self.cluster.workers:
+        while not self.cluster.allowed:
             if self._clock.now_s >= until_s:
                 raise _StopError("no workers")
             self._clock.play(self._clock.now_s + TICK_S)
-        if self._clock.now_s > LONGEST_S:
+        if self._clock.now_s > self._deadline_s:
             raise _StopError("stalled")
         self._looked_s = self._clock.now_s
-        self._threads = dict.fromkeys(sorted(self.cluster.workers), 1)
+        self._threads = dict.fromkeys(sorted(self.cluster.allowed), 1)
         for (number, *attempt), task in self.cluster.tasks.items():
             if number == self._n_round and task.at:
                 self._recovery.attempts[attempt[0], attempt[1]].worker = task.at
@@ -250,7 +344,7 @@ class _Client:
         """Cause a fault, and watch who takes over the work."""
         worker = self.cluster.strike(fault)
         if worker and fault.kind in ("kill", "hang", "partition") and self._n_round:
-            tasks = self.cluster.tasks.values()
+            tasks = [task for task in self.cluster.tasks.values() if not task.is_rerun]
             running = [task for task in tasks if task.at == worker and not task.is_done]
             blocks = frozenset(block for task in running for block in task.blocks)
             self._lost.append((fault.kind, self._clock.now_s, self._n_round, blocks))
@@ -280,11 +374,14 @@ def simulate(
     noise: Noise | None = None,
     poison: Collection[int] = (),
     poison_round: int = 0,
+    audit: float = 0.0,
 ) -> SimulatedFit:
     """Fit on a simulated cluster while a schedule of faults runs.
 
     A seed draws a schedule that is as long as the fit, for `n_workers` workers. Blocks in `poison`
-    kill the process that computes them, from `poison_round` on. Equal arguments give equal results.
+    kill the process that computes them, from `poison_round` on. `audit` takes the place of the
+    policy's, so that only tests of audits have them in their timings. Equal arguments give equal
+    results.
     """
     policy = policy or FaultPolicy()
     if isinstance(schedule, int):
@@ -296,23 +393,26 @@ def simulate(
     client = _Client(policy, clock, rng, noise or Noise(), schedule.n_workers, work)
     for fault in schedule.faults:
         clock.after(START_S + fault.at_s, client.strike, fault)
-    point, reason = work.start, "done"
-    clock.play(START_S)
+
+    def start_poison(number: int) -> None:
+        if number == poison_round:
+            client.cluster.poison = frozenset(poison)
+
+    reason = "done"
     try:
-        for number in range(n_rounds):
-            if number == poison_round:
-                client.cluster.poison = frozenset(poison)
-            point = work.step(point, client.evaluate(point))
+        clock.play(START_S)
+        client.fit(n_rounds, audit, schedule.seed, on_round=start_poison)
     except _StopError as stopped:
         reason = str(stopped)
+    finally:
+        client.cluster.close()
     undisturbed = work.start
     for _ in range(n_rounds):
-        nodes = work.sum_blocks(undisturbed, tuple(range(n_blocks)))
-        undisturbed = work.step(undisturbed, work.add_up(nodes))
+        undisturbed = work.step(undisturbed, work.compute_total(undisturbed))
     return SimulatedFit(
         schedule=schedule,
         reason=reason,
-        same_bits=point.tobytes() == undisturbed.tobytes(),
+        same_bits=client.state.point.tobytes() == undisturbed.tobytes(),
         virtual_s=clock.now_s - START_S,
         undisturbed_s=n_rounds * BLOCK_S * -(-n_blocks // schedule.n_workers),
         events=client.events,
@@ -320,4 +420,8 @@ def simulate(
         n_falsely_evicted=client.cluster.n_falsely_evicted,
         recoveries=client.recoveries,
         poison=client.poison,
+        corrupt=client.cluster.corrupt,
+        was_misled=client.was_misled,
+        n_audited=client.n_audited,
+        returned_to=client.returned_to,
     )

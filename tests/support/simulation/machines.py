@@ -17,6 +17,7 @@ RESTART_S = (0.8, 2.5)  # shortest and longest time in which a nanny replaces a 
 SLOWED = 10.0
 BLOCK_S = 0.25  # to compute a block
 REMADE_S = 0.15  # to load a block that the worker does not hold
+RERUNS = -1  # takes the place of the round in the keys of an audit's tasks
 
 Blocks = tuple[int, ...]
 TaskKey = tuple[int, int, int]
@@ -39,6 +40,11 @@ class Task:
     is_done: bool = False
     result: Any = None
     n_deaths: int = 0
+
+    @property
+    def is_rerun(self) -> bool:
+        """If so, it runs only on its planned worker, which reads the blocks and keeps none."""
+        return self.key[0] == RERUNS
 
 
 @dataclass(eq=False)
@@ -136,7 +142,8 @@ class Process:
 
     def _begin(self) -> None:
         blocks = self._queue[0].blocks
-        work_s = BLOCK_S * len(blocks) + REMADE_S * len(set(blocks) - self.blocks)
+        held = set() if self._queue[0].is_rerun else self.blocks
+        work_s = BLOCK_S * len(blocks) + REMADE_S * len(set(blocks) - held)
         if not self.blocks:
             work_s += self._cluster.noise.warm_up_s
         sigma = self._cluster.noise.work_sigma
@@ -148,7 +155,8 @@ class Process:
         if token != self._token or not self.is_alive:
             return
         task = self._queue.pop(0)
-        self.blocks.update(task.blocks)
+        if not task.is_rerun:
+            self.blocks.update(task.blocks)
         if not self._cluster.poison.isdisjoint(task.blocks):
             self._cluster.kill(self)
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 KINDS = {
     "kill": "the worker's process gets SIGKILL; its nanny starts another",
@@ -30,13 +30,15 @@ class Fault:
     """One fault, which hits the machine with the number `target`.
 
     Machines that join get the next numbers. `duration_s` is infinite for a hang that nothing ends,
-    and 0 for kinds that take no time.
+    and 0 for kinds that take no time. Besides `KINDS`, there is "corrupt": for as long as the
+    worker's process lives, each of its answers is wrong with the probability `rate`.
     """
 
     kind: str
     at_s: float
     duration_s: float
     target: int
+    rate: float = 1.0
 
     def __str__(self) -> str:
         span = f" for {self.duration_s:.1f} s" if 0.0 < self.duration_s < math.inf else ""
@@ -93,6 +95,15 @@ def draw_wave(seed: int, n_workers: int, start_s: float) -> Schedule:
         faults.append(Fault("kill", round(at_s, 3), 0.0, rng.randrange(n_workers)))
         at_s += rng.uniform(1.0, 5.0)
     return Schedule(seed, n_workers, tuple(faults))
+
+
+def add_corruption(schedule: Schedule, length_s: float, rate: float = 1.0) -> Schedule:
+    """Corrupt one worker, from the start or from a time within `length_s`; other faults stay."""
+    rng = random.Random(f"corruption {schedule.seed}")
+    at_s = 0.0 if rng.random() < 0.25 else round(rng.uniform(0.0, length_s), 3)
+    corruption = Fault("corrupt", at_s, math.inf, rng.randrange(schedule.n_workers), rate)
+    faults = sorted([*schedule.faults, corruption], key=lambda fault: fault.at_s)
+    return replace(schedule, faults=tuple(faults))
 
 
 def _draw(rng: random.Random, kind: str, at_s: float, length_s: float, target: int) -> Fault:
