@@ -17,6 +17,7 @@ import time
 from dataclasses import asdict, replace
 from functools import partial
 
+import audits
 import components
 import costs
 import dashboard
@@ -63,6 +64,7 @@ def main() -> int:
         groups,
         growth,
         recovery,
+        audits,
         scaling,
         waiting,
         parquet,
