@@ -23,7 +23,7 @@ from support.audits import (
     miscalculating,
     open_cluster,
 )
-from support.clusters import workers_of
+from support.clusters import DEADLINE_S, workers_of
 
 import dask_dml as dml
 from dask_dml._engine.blas import blas_name
@@ -31,7 +31,7 @@ from dask_dml.chaos import Chaos
 
 pytestmark = pytest.mark.slow
 
-EVERY_ANSWER = dml.FaultPolicy(audit=1.0)
+EVERY_ANSWER = dml.FaultPolicy(audit=1.0, pause_s=DEADLINE_S)
 SEEDS = range(6)
 
 
