@@ -68,7 +68,7 @@ def test_by_the_cost_of_writing(tmp_path, monkeypatch):
         clock.now_s += 1.0
         save(*arguments, **keywords)
 
-    monkeypatch.setattr(drafts, "save_arrays", slow)
+    monkeypatch.setattr("dask_dml._engine.checkpoint.save_arrays", slow)
     assert written(tmp_path, clock, [8.0] * 10) == [1, 4, 7, 10]
 
 

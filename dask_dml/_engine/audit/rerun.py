@@ -81,7 +81,7 @@ def rerun(
         raw_blocks = read_ahead((sources[same[0].block] for same in by_block), n_ahead=0)
         for same in by_block:
             fresh = _FreshBlock(same[0].block, next(raw_blocks), n_blocks, worker)
-            reruns += [Rerun([fresh.write_receipt(fresh.compute(each))]) for each in same]
+            reruns += [Rerun([fresh.write_receipt(fresh.evaluate(each))]) for each in same]
             del fresh  # free the memory before the next read
     return reruns
 
@@ -118,13 +118,13 @@ def _repeat(
     watch = Stopwatch()
     raw = read()
     fresh = open_block(raw)
-    answer = fresh.compute(computation)
+    answer = fresh.evaluate(computation)
     receipts = [fresh.write_receipt(answer)]
     arrays = deepcopy(flatten(answer))
     with np.errstate(all="ignore"):
         # The target is left alone, since it may hold labels.
         fresh = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
-        jittered = fresh.compute(computation._replace(query=jitter(computation.query)))
+        jittered = fresh.evaluate(computation._replace(query=jitter(computation.query)))
     tolerances = estimate_tolerances(arrays, flatten(jittered))
     if computation.is_confidential:
         arrays, tolerances = reduce_to_totals(arrays, tolerances)
@@ -147,7 +147,7 @@ class _FreshBlock:
         self._worker = worker
         self._n_steps = 0
 
-    def compute(self, computation: Computation) -> object:
+    def evaluate(self, computation: Computation) -> object:
         try:
             self._block = self._block.after(computation.steps[self._n_steps :])
             self._n_steps = max(len(computation.steps), self._n_steps)
