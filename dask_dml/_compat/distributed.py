@@ -62,6 +62,7 @@ __all__ = [
     "count_running_tasks",
     "disconnect_from",
     "dumps",
+    "extend_metrics",
     "fetch_idle_timeout_s",
     "fetch_removal",
     "fetch_workers",
@@ -343,6 +344,26 @@ def install_scheduler_plugin(client: Client, module: str, class_name: str) -> No
     plugin = CallOnLoad(operator.call, CallOnLoad(resolve_name, f"{module}:{class_name}"))
     request = partial(call_scheduler, client, "register_scheduler_plugin")
     client.sync(request, plugin=pickle.dumps(plugin), idempotent=True)
+
+
+def extend_metrics(scheduler: Scheduler, render: Callable[[], bytes]) -> None:
+    """Append text to a scheduler's page `/metrics`, if it serves one.
+
+    Prometheus's own registry would not do, since all schedulers of a process share it.
+    """
+    try:
+        from distributed.http.scheduler.prometheus.core import PrometheusHandler
+    except ImportError:  # prometheus_client is optional
+        return
+
+    class ExtendedHandler(PrometheusHandler):
+        def get(self) -> None:
+            super().get()
+            self.write(render())
+
+    for rule in scheduler.http_application.wildcard_router.rules:
+        if isinstance(rule.target, type) and issubclass(rule.target, PrometheusHandler):
+            rule.target = ExtendedHandler
 
 
 def cancel_keys(client: Client, keys: Iterable[Any]) -> None:

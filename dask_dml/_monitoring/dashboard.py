@@ -7,7 +7,6 @@ import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, suppress
 from html import escape
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
+from dask_dml._compat.distributed import extend_metrics
 from dask_dml._monitoring.job_list import JobList
 from dask_dml._supervision.fault_events import FAULTY, STEPS_TOPIC, TOPIC
 from dask_dml._utils.version import __version__
@@ -202,7 +202,6 @@ class DashboardPlugin(SchedulerPlugin):
         self._jobs = JobList(scheduler)
         self._responses: dict[str, bytes] = {}  # cached JSON, keyed by the selected fit
         self._cached_s = 0.0
-        self._opened = ExitStack()
         scheduler.handlers["dml_fit"] = self.dml_fit
         server = getattr(scheduler, "http_application", None)
         if server is None:
@@ -225,18 +224,15 @@ class DashboardPlugin(SchedulerPlugin):
             ),
         ]
         server.add_application(Application(routes))
-        # Skip the metrics if prometheus_client is not installed (ImportError), or if another
-        # scheduler in this process has already registered them (ValueError).
-        with suppress(ImportError, ValueError):
-            from prometheus_client import REGISTRY
+        extend_metrics(scheduler, self._render_metrics)
 
-            for collector in (self._board, self._jobs):
-                REGISTRY.register(collector)
-                self._opened.callback(REGISTRY.unregister, collector)
+    def _render_metrics(self) -> bytes:
+        from prometheus_client import CollectorRegistry, generate_latest
 
-    async def close(self) -> None:
-        """Unregister the metrics, since the Prometheus registry outlives the scheduler."""
-        self._opened.close()
+        registry = CollectorRegistry()
+        registry.register(self._board)
+        registry.register(self._jobs)
+        return generate_latest(registry)
 
     def dml_fit(self, client: str, version: str, fit: dict[str, Any]) -> None:
         """Store a client's progress update. Raises ValueError if its dask_dml version differs."""

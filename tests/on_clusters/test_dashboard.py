@@ -221,6 +221,20 @@ def scrape(client, metric, label):
     return {sample.labels[label]: sample.value for sample in family.samples}
 
 
+def test_each_scheduler_of_a_process_serves_its_own_metrics(rows):
+    options = {"n_workers": 1, "processes": False, "dashboard_address": ":0"}
+    with Client(**options) as first, Client(**options) as second:
+        n_rounds = {}
+        for client, solver in ((first, "newton"), (second, "lbfgs")):
+            model = LogisticRegression(solver=solver, runtime=Runtime(client)).fit(*rows)
+            n_rounds[client] = len(model.history_)
+            wait_until(lambda client=client: last_fit(client).get("ended_s"), "an end")
+        assert n_rounds[first] != n_rounds[second]
+        for client in (first, second):
+            assert sum(scrape(client, "dask_dml_rounds", "kind").values()) == n_rounds[client]
+            assert scrape(client, "dask_scheduler_workers", "state")
+
+
 @pytest.mark.slow
 def test_the_page_and_prometheus_show_the_jobs(client, page, tmp_path):
     submit_function(int, name="done").result()
