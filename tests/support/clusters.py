@@ -39,5 +39,5 @@ def start_cluster(workers, cls=Nanny):
     """Start workers of one thread each, given the options of each name."""
     return SpecCluster(
         {name: {"cls": cls, "options": {"nthreads": 1, **workers[name]}} for name in workers},
-        {"cls": Scheduler, "options": {"dashboard_address": ":0"}},
+        {"cls": Scheduler, "options": {"host": "127.0.0.1", "dashboard_address": ":0"}},
     )
