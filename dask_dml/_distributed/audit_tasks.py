@@ -41,11 +41,13 @@ _PATIENCE_S = 10.0
 _FIRST_RESULT_S = 60.0
 # Seconds to wait for lost workers to be replaced, if an audit needs them.
 _RETURN_S = 20.0
+# Seconds that the driver waits for the copy of a block.
+_COPY_S = 60.0
 
 
 class _Task(NamedTuple):
     worker: str
-    holders: Collection[str]  # the workers from which it gets copies of blocks
+    copy_holders: Collection[str]  # the workers from which it gets copies of blocks
     futures: Sequence[Future[Any]]
     fetch: ThreadFuture[Outcome]
     watch: Stopwatch
@@ -60,15 +62,26 @@ class _Task(NamedTuple):
 class _OpenRequest:
     computations: Sequence[Computation]
     untried: list[str]
+    may_fall_back_to_copies: bool
     tasks: list[_Task] = field(default_factory=list)
+    failed_readers: list[str] = field(default_factory=list)
     reruns: Sequence[Rerun] = ()
 
+    @classmethod
+    def open(cls, request: RerunRequest) -> _OpenRequest:
+        return cls(
+            computations=_for_blocks(request.computations),
+            untried=[*request.workers[:_MAX_WORKERS]],
+            may_fall_back_to_copies=request.may_fall_back_to_copies,
+        )
+
     @property
-    def holders(self) -> set[str]:
-        return {worker for computation in self.computations for worker in computation.holders}
+    def input_holders(self) -> set[str]:
+        return {worker for each in self.computations for worker in each.input_holders}
 
     def close(self) -> None:
         self.untried.clear()
+        self.failed_readers.clear()
         while self.tasks:
             self.tasks.pop().release()
 
@@ -81,8 +94,8 @@ class AuditTasks:
         self._serial = itertools.count()
         self._fit_watch = Stopwatch()
         self._n_blocks = len(executor.source.column_block_nbytes)
-        # The blocks that some worker has failed to read, as from a file that only one of them has.
-        self._unreadable: set[int] = set()
+        # The blocks that no auditor could read, as from a file that only one worker has.
+        self.unreadable: set[int] = set()
         self._responsive: set[str] = set()
         self._workers_of: dict[str, list[str]] = {}  # the responsive ones of each party
         parties = executor.source.columns.all_parties
@@ -118,9 +131,7 @@ class AuditTasks:
     def run(
         self, function: RerunFunction, requests: Sequence[RerunRequest]
     ) -> Sequence[Sequence[Rerun]]:
-        opened = [
-            _OpenRequest(_for_blocks(c), [*workers[:_MAX_WORKERS]]) for c, workers in requests
-        ]
+        opened = [_OpenRequest.open(request) for request in requests]
         durations_s: list[float] = []
         first_limit_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
         try:
@@ -132,6 +143,7 @@ class AuditTasks:
                     _LATE_S + _LATE_FACTOR * max(durations_s) if durations_s else first_limit_s
                 )
                 for request in opened:
+                    self._fall_back_to_copies(request)
                     self._ask_next(function, request, responsive, limit_s)
                 if not (fetches := [task.fetch for each in opened for task in each.tasks]):
                     return [request.reruns for request in opened]
@@ -150,15 +162,21 @@ class AuditTasks:
                     request.close()
                     return [task.watch.seconds]
                 logger.info("%s could not do an audit: %r", task.worker, outcome)
-                blocks = {computation.block for computation in request.computations}
-                if not (task.holders or blocks <= self._unreadable):
-                    self._unreadable |= blocks
-                    request.untried.insert(0, task.worker)
-            elif responsive.issuperset([task.worker, *task.holders, *request.holders]):
+                if not task.copy_holders:
+                    request.failed_readers.append(task.worker)
+            elif responsive.issuperset([task.worker, *task.copy_holders, *request.input_holders]):
                 continue
             request.tasks.remove(task)
             task.release()
         return []
+
+    def _fall_back_to_copies(self, request: _OpenRequest) -> None:
+        """If no worker could read the blocks, arrange to ask the same workers with copies."""
+        is_exhausted = not (request.untried or request.tasks)
+        if is_exhausted and request.failed_readers and request.may_fall_back_to_copies:
+            self.unreadable.update(computation.block for computation in request.computations)
+            request.untried += request.failed_readers
+            request.may_fall_back_to_copies = False
 
     def _ask_next(
         self, function: RerunFunction, request: _OpenRequest, responsive: set[str], limit_s: float
@@ -176,7 +194,7 @@ class AuditTasks:
             worker = request.untried.pop(0)
             if worker == DRIVER:
                 request.reruns = self._run_here(function, request.computations)
-            elif responsive >= {worker, *request.holders}:
+            elif responsive >= {worker, *request.input_holders}:
                 request.tasks.append(self._submit(function, request.computations, worker))
         if are_late_by(_PATIENCE_S):
             request.close()
@@ -186,7 +204,7 @@ class AuditTasks:
         blocks = self._executor.blocks
         sources: dict[int, Any] = {}
         for block in dict.fromkeys(computation.block for computation in computations):
-            loader = None if block in self._unreadable else blocks.get_source_loader(block)
+            loader = None if block in self.unreadable else blocks.get_source_loader(block)
             sources[block] = loader or blocks.submit_copy(block)
         return sources
 
@@ -207,7 +225,7 @@ class AuditTasks:
         )
         return _Task(
             worker=worker,
-            holders={executor.blocks.placed[block] for block in copies},
+            copy_holders={executor.blocks.placed[block] for block in copies},
             futures=[future, *copies.values()],
             fetch=start_fetch(executor, [future]),
             watch=Stopwatch(),
@@ -220,7 +238,7 @@ class AuditTasks:
             return sources
         fetch = start_fetch(self._executor, [*copies.values()])
         try:
-            outcome = fetch.result(_FIRST_RESULT_S)
+            outcome = fetch.result(_COPY_S)
         finally:
             fetch.cancel()
             for future in copies.values():

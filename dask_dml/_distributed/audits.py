@@ -138,6 +138,8 @@ class ClusterAudits:
         if not auditor.n_audited and len(self._executor.workers.threads) == 1:
             return "none, since there is only one worker"
         text = f"{auditor.n_audited:,} of {self._n_answers:,} answers"
+        if unreadable := self._tasks.unreadable:
+            text += f"; {len(unreadable):,} blocks were copied, since no auditor could read them"
         if auditor.unaudited:
             text += f"; no other worker could audit {', '.join(sorted(auditor.unaudited))}"
         return text

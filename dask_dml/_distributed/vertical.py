@@ -183,7 +183,7 @@ class VerticalBlockManager(BlockManager):
                     phase_query,
                     receipt.block,
                     steps=(),
-                    holders=holders,
+                    input_holders=holders,
                     is_confidential=self._columns.is_owned,
                 )
                 self._answers.append((receipt, computation))

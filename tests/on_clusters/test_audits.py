@@ -17,6 +17,7 @@ from support.audits import (
     current_worker,
     fit,
     get_bits,
+    is_auditing,
     list_accused,
     make_data,
     miscalculating,
@@ -297,6 +298,40 @@ def test_a_source_that_changes_during_the_fit_is_no_workers_fault(
     model = fit("logistic", three, data, callbacks=[callback])
     assert list_findings(model) == ["not-deterministic"] * (change == "replaced")
     assert is_undisturbed("logistic", model)
+
+
+@slow
+@pytest.mark.parametrize("position", [1, 2])
+def test_a_worker_that_cannot_read_a_block_does_not_side_with_its_owner(three, position):
+    outdated = workers_of(three)[0]
+    cut_off = workers_of(three)[position]
+    X, y = make_data(misreading_worker=outdated)
+
+    def read(block):
+        if is_auditing() and current_worker() == cut_off:
+            raise OSError("the mount is gone")
+        return block
+
+    model = fit("ridge", three, (X.map_blocks(read, dtype=float), y))
+    assert list_accused(model) == [outdated]
+    assert is_undisturbed("ridge", model)
+
+
+@slow
+def test_a_block_that_only_its_worker_can_read_is_copied(three):
+    X, y = make_data()
+
+    def read(block):
+        if is_auditing():
+            raise FileNotFoundError("it is on another machine")
+        return block
+
+    faulty = address(three, "b")
+    with miscalculating(three, faulty):
+        model = fit("ridge", three, (X.map_blocks(read, dtype=float), y))
+    assert "copied, since no auditor could read them" in model.history_.attrs["audits"]
+    assert list_accused(model) == [faulty]
+    assert is_undisturbed("ridge", model)
 
 
 def test_a_solver_may_update_the_arrays_of_its_query_in_place(three):

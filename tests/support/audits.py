@@ -53,6 +53,11 @@ def current_worker():
         return "driver"
 
 
+def is_auditing():
+    """Whether this worker is running the task of an audit."""
+    return current_worker() != "driver" and "dml-audit" in str(get_worker().state.executing)
+
+
 def make_data(misreading_worker="", is_sorted=False):
     """Return lazy features and a numeric target. One worker may have outdated features."""
     rng = np.random.default_rng(0)

@@ -35,6 +35,9 @@ class RerunRequest(NamedTuple):
 
     computations: Sequence[Computation]
     workers: Sequence[str]
+    # Whether copies of the blocks will do if none of these workers can read them. Not so in a
+    # dispute, where the copy of a suspect's outdated block would vote for that suspect.
+    may_fall_back_to_copies: bool = False
 
 
 class Workers(Protocol):
@@ -167,7 +170,10 @@ class Auditor:
                 auditors = self._list_auditors(batch[0].receipt) or self._last_resort
                 if auditors != asked[number]:
                     asked[number] = auditors
-                    requests[number] = RerunRequest([each.computation for each in batch], auditors)
+                    computations = [entry.computation for entry in batch]
+                    requests[number] = RerunRequest(
+                        computations, auditors, may_fall_back_to_copies=True
+                    )
             if not requests:
                 break
             results = self._workers.run(rerun, [*requests.values()])
@@ -292,7 +298,7 @@ class Auditor:
             return False
         if block == entry.receipt.block:
             return True
-        if entry.computation.holders:
+        if entry.computation.input_holders:
             return False  # Its query cannot be asked of another block.
         votes = self._collect_votes(entry.computation._replace(block=block), [worker])
         return _is_always_wrong(worker, reach_verdict([], votes, self._kernels))

@@ -42,7 +42,7 @@ class Computation(NamedTuple):
     block: int
     steps: Sequence[Step]  # those that had run before the query
     # If the columns are split, a query takes the results of its earlier phases from these workers.
-    holders: frozenset[str] = frozenset()
+    input_holders: frozenset[str] = frozenset()
     is_confidential: bool = False  # whether the driver may see only totals of the answer's arrays
 
 

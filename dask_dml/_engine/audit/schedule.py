@@ -131,7 +131,7 @@ class AuditSchedule:
         orphaned = [
             key
             for key, entries in self._entries.items()
-            if any(holder not in present for each in entries for holder in each.computation.holders)
+            if not all(entry.computation.input_holders.issubset(present) for entry in entries)
         ]
         for key in orphaned:
             del self._entries[key]

@@ -59,8 +59,8 @@ class SimulatedWorkers:
         self, function: RerunFunction, requests: Sequence[RerunRequest]
     ) -> Sequence[Sequence[Rerun]]:
         opened = [
-            _OpenRequest(computations, [*workers[: audit_tasks._MAX_WORKERS]])
-            for computations, workers in requests
+            _OpenRequest(request.computations, [*request.workers[: audit_tasks._MAX_WORKERS]])
+            for request in requests
         ]
         durations_s: list[float] = []
         limit_s = audit_tasks._FIRST_RESULT_S + audit_tasks._LATE_FACTOR * self._clock.now_s
