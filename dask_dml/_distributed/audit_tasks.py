@@ -93,7 +93,9 @@ class AuditTasks:
         self._executor: ClusterExecutor = proxy(executor)
         self._serial = itertools.count()
         self._fit_watch = Stopwatch()
-        self._n_blocks = len(executor.source.column_block_nbytes)
+        self._block_nbytes = executor.source.column_block_nbytes
+        self._n_blocks = len(self._block_nbytes)
+        self._has_loader: dict[int, bool] = {}  # for the blocks that have been looked up
         # The blocks that no auditor could read, as from a file that only one worker has.
         self.unreadable: set[int] = set()
         self._responsive: set[str] = set()
@@ -118,6 +120,13 @@ class AuditTasks:
         n_present = len(self.list_workers(block))
         if n_present < n_expected or n_present > self._usual_workers[party]:
             self._usual_workers[party] = n_present
+
+    def count_copied_bytes(self, block: int) -> float:
+        """Return the size of a block that auditors cannot read themselves, and otherwise 0."""
+        if block not in self._has_loader:
+            self._has_loader[block] = self._executor.blocks.get_source_loader(block) is not None
+        is_read = self._has_loader[block] and block not in self.unreadable
+        return 0.0 if is_read else self._block_nbytes[block]
 
     def refresh(self) -> set[str]:
         """Look up and return the workers of all parties that can take a task now."""

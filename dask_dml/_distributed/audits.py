@@ -25,8 +25,10 @@ class ClusterAudits:
     def __init__(self, executor: ClusterExecutor, fraction: float) -> None:
         self._executor: ClusterExecutor = proxy(executor)
         self._row_chunks = executor.source.row_chunks
-        self._schedule = AuditSchedule(fraction, random.Random(executor.run_id))
         self._tasks = AuditTasks(executor)
+        self._schedule = AuditSchedule(
+            fraction, random.Random(executor.run_id), self._tasks.count_copied_bytes
+        )
         self._auditor = Auditor(
             self._tasks,
             executor.source.column_block_nbytes,
@@ -73,13 +75,14 @@ class ClusterAudits:
         request: ReceiptRequest | None,
         receipts: Sequence[Receipt],
         query_s: float,
+        query_bytes: int,
     ) -> None:
         """Keep the receipts of a query for the next audit."""
         if request is None:
             return
         answers = self._executor.blocks.match_receipts(query, receipts)
         entries = [Entry(receipt, computation, round) for receipt, computation in answers]
-        self._schedule.add(_get_kind(query), request, entries, query_s)
+        self._schedule.add(_get_kind(query), request, entries, query_s, query_bytes)
 
     def audit_if_due(self) -> bool:
         """Return whether an audit was due, and has found nothing; see `audit`."""

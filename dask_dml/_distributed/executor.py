@@ -229,7 +229,14 @@ class ClusterExecutor(Executor):
             try:
                 round_.run(shards, rpc, is_repeated=kind in self._busy_s, poll=poll)
             finally:  # A failed round is audited too.
-                self._audits.add(query, round, request, round_.receipts, watch.seconds)
+                self._audits.add(
+                    query,
+                    round,
+                    request,
+                    round_.receipts,
+                    query_s=watch.seconds,
+                    query_bytes=round_.nbytes,
+                )
             busy_s = self._update_speeds(round_)
             self._busy_s.setdefault(kind, []).append(max(busy_s.values(), default=0.0))
             self._compare_blas(round_.records)

@@ -61,8 +61,9 @@ class FaultPolicy:
         as long for a scheduler that does not answer, but at least `unreachable_s`.
     audit : float
         Fraction of a fit's work that a second worker does again, in order to catch a worker that
-        miscalculates: 0 for none, and 1.0 for every block of every round. Up to 0.05, the time for
-        reading the blocks again counts too. One more block of each worker is audited at the end.
+        miscalculates: 0 for none, and 1.0 for every block of every round. Up to 0.05, the time and
+        traffic for reading or copying the blocks count too. One more block of each worker is
+        audited at the end.
 
     Raises
     ------

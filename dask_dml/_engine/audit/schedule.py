@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.query import Receipt
 
-# Up to this fraction, audits are also held to that fraction of the fit's time. Reading a block can
-# take a hundred times as long as answering a query.
+# Up to this fraction, audits are also held to that fraction of the fit's time and traffic. Reading
+# a block can take a hundred times as long as answering a query, and its copy is larger than
+# thousands of answers.
 _SMALL_FRACTION = 0.05
 # The expected duration of an audit in seconds, apart from reading, until one has been timed.
 _OVERHEAD_S = 0.05
 # That estimate may include compilation, so the first audit waits for no more rounds than this.
 _MAX_FIRST_ROUND = 100
+# The kind under which the last answer of a departed worker waits, whatever its query was.
+_LAST_ANSWER = "last answer"
 
 
 class Entry(NamedTuple):
@@ -37,12 +40,16 @@ class AuditSchedule:
     """Has about ``fraction`` of the answers audited.
 
     For each query, call `request_receipts` and `add`, and then `take_entries` if `is_due`.
+    ``count_copied_bytes`` returns how much data an audit of a block has to send to the auditor.
     """
 
-    def __init__(self, fraction: float, rng: random.Random) -> None:
+    def __init__(
+        self, fraction: float, rng: random.Random, count_copied_bytes: Callable[[int], float]
+    ) -> None:
         self.is_due = False
         self._fraction = fraction
         self._rng = rng
+        self._count_copied_bytes = count_copied_bytes
         self._entries: dict[tuple[str, str], list[Entry]] = {}  # by worker and kind, oldest first
         self._last_entry: dict[str, Entry] = {}  # of each worker, whether requested or not
         # A worker's receipts are for the same block until it is audited, so that one read will do.
@@ -53,6 +60,7 @@ class AuditSchedule:
         self._not_finite: dict[str, set[str]] = {}
         self._credit_blocks = 0.0  # how many of each worker's answers may be audited by now
         self._credit_s = 0.0
+        self._credit_bytes = 0.0
         self._audit_s = math.inf  # how long the next audit is expected to take
         self._mean_blocks = 1.0
         self._has_audited = False
@@ -66,28 +74,43 @@ class AuditSchedule:
             self._round = round
             self._kinds_in_round.clear()
         self._mean_blocks = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
-        n_audited = self._count_audited_blocks(starts_round)
+        n_audited = self._count_audited_blocks(starts_round, blocks_of)
         self.is_due = n_audited > 0
         n_chosen = max(n_audited, 0 if kind in self._kinds_in_round else 1)
         self._kinds_in_round.add(kind)
         chosen = [
             b for worker, own in blocks_of.items() for b in self._choose(worker, own, n_chosen)
         ]
-        return ReceiptRequest(tuple(chosen), expects_finite=self._not_finite.get(kind) == set())
+        was_finite = kind in self._not_finite and not self._not_finite[kind]
+        return ReceiptRequest(tuple(chosen), expects_finite=was_finite)
 
-    def _count_audited_blocks(self, starts_round: bool) -> float:
+    def _count_audited_blocks(
+        self, starts_round: bool, blocks_of: Mapping[str, Sequence[int]]
+    ) -> float:
         """Return how many of each worker's answers to the coming query are audited at once."""
         if self._fraction == 1.0:
             return math.inf
         self._credit_blocks += self._fraction * self._mean_blocks
         n_blocks = math.floor(self._credit_blocks)
-        if self._fraction <= _SMALL_FRACTION:
-            # An audit within a round verifies no state, so it is worth waiting for the next round.
-            needed_s = self._audit_s if starts_round else 2 * self._audit_s
-            is_overdue = self._round >= _MAX_FIRST_ROUND and not self._has_audited
-            n_blocks = min(n_blocks, 1) if self._credit_s >= needed_s or is_overdue else 0
+        if n_blocks and self._fraction <= _SMALL_FRACTION:
+            is_affordable = self._has_time(starts_round) and self._reserve_traffic(blocks_of)
+            n_blocks = 1 if is_affordable else 0
         self._credit_blocks -= n_blocks
         return n_blocks
+
+    def _has_time(self, starts_round: bool) -> bool:
+        # An audit within a round verifies no state, so it is worth waiting for the next round.
+        needed_s = self._audit_s if starts_round else 2 * self._audit_s
+        is_overdue = self._round >= _MAX_FIRST_ROUND and not self._has_audited
+        return self._credit_s >= needed_s or is_overdue
+
+    def _reserve_traffic(self, blocks_of: Mapping[str, Sequence[int]]) -> bool:
+        """Charge the copies for an audit of each worker, or return False if they cost too much."""
+        needed_bytes = sum(self._count_copied_bytes(own[0]) for own in blocks_of.values())
+        if needed_bytes > self._credit_bytes:
+            return False
+        self._credit_bytes -= needed_bytes
+        return True
 
     def _choose(self, worker: str, blocks: Sequence[int], n_chosen: float) -> Sequence[int]:
         if n_chosen >= len(blocks):
@@ -99,9 +122,14 @@ class AuditSchedule:
         return [self._next_block[worker]]
 
     def add(
-        self, kind: str, request: ReceiptRequest, entries: Iterable[Entry], query_s: float
+        self,
+        kind: str,
+        request: ReceiptRequest,
+        entries: Iterable[Entry],
+        query_s: float,
+        query_bytes: int,
     ) -> None:
-        """Keep the receipts of a query that took ``query_s`` seconds, in place of older ones."""
+        """Keep the receipts of a query in place of older ones, and note its time and traffic."""
         by_worker: dict[str, list[Entry]] = {}
         for entry in entries:
             by_worker.setdefault(entry.receipt.worker, []).append(entry)
@@ -114,9 +142,13 @@ class AuditSchedule:
             if not all(entry.receipt.is_finite for entry in own):
                 not_finite.add(worker)
         # The passes before training often return NaN or inf on purpose, as for missing values.
-        self.is_due |= self._round >= 0 and not not_finite <= self._not_finite.get(kind, set())
+        is_training = self._round >= 0
+        newly_not_finite = not_finite - self._not_finite.get(kind, set())
+        if is_training and newly_not_finite:
+            self.is_due = True
         self._not_finite[kind] = not_finite
         self._credit_s += self._fraction * query_s
+        self._credit_bytes += self._fraction * query_bytes
         if math.isinf(self._audit_s):  # The first query has waited for the blocks to be read.
             self._audit_s = _OVERHEAD_S + query_s / max(self._mean_blocks, 1.0)
 
@@ -125,9 +157,10 @@ class AuditSchedule:
 
         Returns the workers whose answers can no longer be audited, since their inputs are gone.
         """
-        # A fault that began in mid-round shows when its worker does an audit, but this one cannot.
+        # A fault that begins in mid-round shows when its worker audits another. A departed worker
+        # audits nobody, so its last answer is audited instead.
         for worker in self._last_entry.keys() - present:
-            self._entries[worker, "its last answer"] = [self._last_entry.pop(worker)]
+            self._entries[worker, _LAST_ANSWER] = [self._last_entry.pop(worker)]
         orphaned = [
             key
             for key, entries in self._entries.items()

@@ -15,14 +15,15 @@ BLOCKS_OF = {"a": range(10), "b": range(10, 20)}
 N_ROUNDS = 1000
 
 
-def list_audited(fraction, audit_s):
-    """Return the audited answers of a fit whose rounds take a second each."""
-    schedule = AuditSchedule(fraction, random.Random(0))
+def list_audited(fraction, audit_s, copied_bytes=0):
+    """Return the audited answers of a fit whose rounds take a second and send 1,000 bytes each."""
+    schedule = AuditSchedule(fraction, random.Random(0), lambda block: copied_bytes)
     audited = []
     for number in range(N_ROUNDS):
         request = schedule.request_receipts("sums", number, BLOCKS_OF)
         receipts = [Receipt("ab"[b // 10], b, 0, 0.0, True, 0, False) for b in request.blocks]
-        schedule.add("sums", request, [Entry(each, None, number) for each in receipts], 1.0)
+        entries = [Entry(each, None, number) for each in receipts]
+        schedule.add("sums", request, entries, query_s=1.0, query_bytes=1000)
         if schedule.is_due:
             audited += schedule.take_entries()
             schedule.record_audit(audit_s)
@@ -41,6 +42,14 @@ def test_that_fraction_is_spread_over_blocks_and_rounds_up_to_the_last(fraction)
 def test_the_default_audits_less_often_if_reading_is_slow():
     rounds = {entry.round for entry in list_audited(FaultPolicy().audit, audit_s=4.0)}
     assert 2 < len(rounds) - 1 <= FaultPolicy().audit * N_ROUNDS / 4.0
+
+
+@pytest.mark.parametrize(("copied_bytes", "n_early_audits"), [(3000, 3), (10**6, 0)])
+def test_the_default_spends_that_fraction_of_the_traffic_on_copies(copied_bytes, n_early_audits):
+    audited = list_audited(FaultPolicy().audit, audit_s=0.05, copied_bytes=copied_bytes)
+    rounds = sorted({entry.round for entry in audited})
+    assert len(rounds) - 1 == n_early_audits
+    assert rounds[-1] == N_ROUNDS - 1
 
 
 @pytest.mark.parametrize("audit", [-0.1, 1.01, math.nan, True, "all", None])

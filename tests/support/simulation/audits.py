@@ -122,7 +122,7 @@ class SimulatedAudits:
     """Does for one attempt at a fit what `ClusterAudits` does."""
 
     def __init__(self, workers: SimulatedWorkers, fraction: float, rng: random.Random) -> None:
-        self.schedule = AuditSchedule(fraction, rng)
+        self.schedule = AuditSchedule(fraction, rng, count_copied_bytes=lambda block: 0)
         self.auditor = Auditor(
             workers,
             [block.X.nbytes for block in workers.sources.values()],
@@ -153,7 +153,7 @@ class SimulatedAudits:
     ) -> None:
         if request is not None:
             entries = [Entry(each, Computation(query, each.block, ()), round) for each in receipts]
-            self.schedule.add(_KIND, request, entries, query_s)
+            self.schedule.add(_KIND, request, entries, query_s, query_bytes=0)
 
     def audit(self) -> None:
         started_s = self._clock.now_s
