@@ -150,11 +150,11 @@ class Receipt(NamedTuple):
     is_finite: bool
     # What may change the last bits of an answer; see `identify_kernels`.
     kernels: int
-    is_column_major: bool
+    memory_order: str  # of X: "C", "F", or "" if it is a strided view
 
     def rounds_like(self, other: Receipt) -> bool:
         """Whether the two answers would be identical if both were right."""
-        return (self.kernels, self.is_column_major) == (other.kernels, other.is_column_major)
+        return self.kernels == other.kernels and self.memory_order == other.memory_order
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates
@@ -256,7 +257,7 @@ def read_only(value: T) -> T:
     """Return a copy of nested containers and objects, with read-only views of their arrays."""
     given: Any = value
     if isinstance(given, np.ndarray):
-        result: Any = given.view()
+        result: Any = _normalise_memory(given).view()
         result.flags.writeable = False
     elif type(given) is dict:
         result = {key: read_only(item) for key, item in given.items()}
@@ -270,6 +271,16 @@ def read_only(value: T) -> T:
         return value
     protected: T = result
     return protected
+
+
+def _normalise_memory(array: NDArray[Any]) -> NDArray[Any]:
+    """Return an array whose sums do not depend on whether it has been sent to another worker.
+
+    Dask delivers arrays unaligned and contiguous, which changes the order in which NumPy adds.
+    """
+    if array.ndim == 1:
+        return np.require(array, requirements=["ALIGNED", "C_CONTIGUOUS"])
+    return array if array.flags.aligned else array.copy(order="K")
 
 
 def _list_attributes(value: Any) -> list[str]:

@@ -189,6 +189,15 @@ def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
 
 
 @slow
+def test_a_long_fit_of_persisted_data_copies_one_block_of_each_worker(three):
+    X = three.persist(da.random.default_rng(0).normal(size=(120_000, 6), chunks=(10_000, 6)))
+    model = OneQuery(function=lambda block: block.X.sum(), max_iter=150).fit(X)
+    assert len(model.history_) >= 150
+    keys = {entry[0] for entry in three.cluster.scheduler.transition_log}
+    assert len([key for key in keys if "dml-copy" in str(key)]) == 3
+
+
+@slow
 @pytest.mark.parametrize("position", range(3))
 def test_a_driver_on_a_worker_rolls_back_too(three, position):
     faulty = workers_of(three)[position]

@@ -51,9 +51,22 @@ def describe_error(error: Exception) -> object:
 
 def write_receipt(answer: object, block: Block, worker: str) -> Receipt:
     """Return the receipt for a block's answer."""
-    is_column_major = isinstance(block.X, np.ndarray) and not block.X.flags.c_contiguous
     digest = compute_digest(flatten(answer))
-    return Receipt(worker, block.number, *digest, identify_kernels(), is_column_major)
+    return Receipt(
+        worker=worker,
+        block=block.number,
+        checksum=digest.checksum,
+        magnitude=digest.magnitude,
+        is_finite=digest.is_finite,
+        kernels=identify_kernels(),
+        memory_order=_get_memory_order(block.X),
+    )
+
+
+def _get_memory_order(X: object) -> str:
+    if not isinstance(X, np.ndarray) or X.flags.c_contiguous:
+        return "C"
+    return "F" if X.flags.f_contiguous else ""
 
 
 def get_receipts(error: BaseException) -> list[Receipt]:

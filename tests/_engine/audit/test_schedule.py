@@ -21,7 +21,7 @@ def list_audited(fraction, audit_s, copied_bytes=0):
     audited = []
     for number in range(N_ROUNDS):
         request = schedule.request_receipts("sums", number, BLOCKS_OF)
-        receipts = [Receipt("ab"[b // 10], b, 0, 0.0, True, 0, False) for b in request.blocks]
+        receipts = [Receipt("ab"[b // 10], b, 0, 0.0, True, 0, "C") for b in request.blocks]
         entries = [Entry(each, None, number) for each in receipts]
         schedule.add("sums", request, entries, query_s=1.0, query_bytes=1000)
         if schedule.is_due:

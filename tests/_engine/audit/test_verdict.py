@@ -14,7 +14,7 @@ ALMOST_1 = 1 + 1e-12
 
 def write_receipt(worker, answer):
     """Workers with capital names have other kernels."""
-    return Receipt(worker, 0, *compute_digest(flatten(float(answer))), worker.isupper(), False)
+    return Receipt(worker, 0, *compute_digest(flatten(float(answer))), worker.isupper(), "C")
 
 
 @pytest.mark.parametrize(
