@@ -359,6 +359,7 @@ class ReplicaStore(RecordStore, Protocol):
 
     def make_state_key(self, token: str) -> str: ...
     def release_state_key(self, key: str) -> None: ...
+    def note_new_state(self) -> None: ...
     def remove(self, key: str) -> None: ...
 
 
@@ -427,7 +428,7 @@ class CheckpointManager(StateKeeper):
     """Writes the checkpoints of a fit, and loads the newest one when an interrupted fit resumes.
 
     Used as a context manager, it writes a final checkpoint if the fit fails, and adds the
-    checkpoint's location to the error message.
+    checkpoint's location to the error message. ``on_write`` is called after each new checkpoint.
 
     Raises `IncompatibleError` if the checkpoint was written for a different estimator, parameters,
     blocks or features, `StoreVersionError` if another version of the package wrote it, and
@@ -441,8 +442,10 @@ class CheckpointManager(StateKeeper):
         run_id: str,
         log: Any,
         clock: Callable[[], float] = time.monotonic,
+        on_write: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(identity, run_id, log)
+        self._on_write = on_write
         self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
         self._clock = clock
         self._place = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
@@ -619,6 +622,8 @@ class CheckpointManager(StateKeeper):
         save_arrays(self._place.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
         self._written = record["n_rounds"]
+        if self._on_write is not None:
+            self._on_write()
         for old in set(earlier).difference(self._complete):
             self._remove(old)
         remove_abandoned(self._place)

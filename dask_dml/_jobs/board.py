@@ -17,7 +17,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
@@ -63,8 +63,10 @@ DRIVER_RESOURCE = "dml-driver"
 # misses the oldest ones.
 _MAX_BATCHES = 10_000
 # A job fails once this many workers in a row have left as planned before it had a new state. Its
-# own code may close them, or each may live too briefly, and it would start again for ever.
+# own code may close them, or each may live too briefly, and it would start again for ever. A
+# rolling restart of a large cluster retires as many, so they must also span this many seconds.
 _MAX_FRUITLESS_DEPARTURES = 20
+_MIN_FRUITLESS_S = 900.0
 # Timeout for starting a driver, in seconds. It is long because the worker's first import is slow.
 _START_S = 120.0
 # Seconds to wait until the scheduler knows a job's input, which its client may have just persisted.
@@ -577,7 +579,7 @@ class JobBoard(SchedulerPlugin):
         """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
         lost_worker = ""
         n_failures = 0
-        n_fruitless = 0
+        fruitless_departures_s: list[float] = []
         while (worker := await self._wait_for_host(job)) is not None:
             assignment = self._assign(job, worker, lost_worker)
             starting = self._spawn(self._start_driver(job, worker, assignment), job)
@@ -592,16 +594,10 @@ class JobBoard(SchedulerPlugin):
             lost_worker = worker
             self._disconnect_driver(job)
             if job.has_new_state:
-                n_fruitless = 0
+                fruitless_departures_s.clear()
             elif job.is_departure_planned:
-                n_fruitless += 1
-            if n_fruitless >= _MAX_FRUITLESS_DEPARTURES:
-                raise FitError(
-                    f"{n_fruitless} workers in a row have left before job {job.name!r} had a new "
-                    f"state to resume from, last {worker}. Check that its code does not close its "
-                    "worker, or give the workers a longer lifetime",
-                    worker=worker,
-                )
+                fruitless_departures_s.append(time.monotonic())
+                _check_for_endless_restarts(job, worker, fruitless_departures_s)
             if job.is_departure_planned:
                 job.set_status(QUEUED, f"{worker} has left as planned")
                 continue
@@ -748,3 +744,15 @@ def _record_end(settings: JobSettings, outcome: Outcome | None) -> None:
         loads(settings.pickled_output).record_end(settings.token, outcome)
     except (ImportError, OSError, StoreError) as error:
         logger.warning("The scheduler cannot update %s: %s", settings.output_url, error)
+
+
+def _check_for_endless_restarts(job: _Job, worker: str, departures_s: Sequence[float]) -> None:
+    """Raise a `FitError` if workers keep leaving before the job has anything to resume from."""
+    span_s = departures_s[-1] - departures_s[0]
+    if len(departures_s) >= _MAX_FRUITLESS_DEPARTURES and span_s >= _MIN_FRUITLESS_S:
+        raise FitError(
+            f"{len(departures_s)} workers in a row have left before job {job.name!r} had a new "
+            f"state to resume from, last {worker}. Check that its code does not close its "
+            "worker, or give the workers a longer lifetime",
+            worker=worker,
+        )

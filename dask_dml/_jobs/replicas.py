@@ -74,6 +74,10 @@ class Replicas:
         with self._lock:
             self._n_uses[key.removeprefix(_STATE_PREFIX).rpartition("-")[0]] -= 1
 
+    def note_new_state(self) -> None:
+        """Note that a fit has written a state elsewhere, from which the next driver can resume."""
+        self.has_new_state = True
+
     def remove(self, key: str) -> None:
         """Remove a record, if it exists."""
         with self._lock:

@@ -433,7 +433,14 @@ class Estimator(FitsNearWorkers, Storable):
                 "leave the checkpoint out, or fit each column by itself"
             )
         location = location if isinstance(location, Checkpoint) else Checkpoint(location)
-        return CheckpointManager(location, self._describe_fit(source), history.run_id, history)
+        driver = current_driver()
+        return CheckpointManager(
+            location,
+            identity=self._describe_fit(source),
+            run_id=history.run_id,
+            log=history,
+            on_write=None if driver is None else driver.replicas.note_new_state,
+        )
 
     def _open_replica(self, source: Source, history: History) -> Replicator | None:
         """If the driver is on a worker, arrange for the fit to survive that worker.

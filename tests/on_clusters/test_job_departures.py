@@ -70,6 +70,7 @@ def test_a_job_that_closes_its_own_worker_is_given_up(has_output, monkeypatch, t
             make_waiter(tmp_path / "never")()
 
     monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 2)
+    monkeypatch.setattr(board, "_MIN_FRUITLESS_S", 0.0)
     monkeypatch.setattr(Outbox, "log_event", close_worker)
     output = tmp_path / "output" if has_output else None
     with start_threaded_cluster(1):
@@ -78,12 +79,32 @@ def test_a_job_that_closes_its_own_worker_is_given_up(has_output, monkeypatch, t
             job.result(DEADLINE_S)
 
 
-def test_a_job_that_advances_outlives_any_number_of_departures(monkeypatch):
+def test_a_job_without_a_state_outlives_a_rolling_restart(monkeypatch, tmp_path):
     monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 1)
+    with start_threaded_cluster(1) as client:
+        job = submit_function(make_waiter(tmp_path / "go"))
+        for number in (1, 2):
+            wait_until(lambda: job.status == "running", "the job runs")
+            (worker,) = client.cluster.workers.values()
+            client.sync(worker.close)
+            wait_for_line(job, "left as planned", n_times=number)
+        (tmp_path / "go").touch()
+        job.result(DEADLINE_S)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_job_that_advances_outlives_any_number_of_departures(
+    has_checkpoint, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 1)
+    monkeypatch.setattr(board, "_MIN_FRUITLESS_S", 0.0)
     monkeypatch.setattr(checkpoint, "_REPLICA_S", 0.1)
     with start_threaded_cluster(1) as client:
         with dml.supervise(faults=dml.FaultPolicy(retries=0)):
-            job = dml.submit(SGDRegressor(max_iter=10**9, tol=None), np.eye(9), np.arange(9.0))
+            model = SGDRegressor(
+                max_iter=10**9, tol=None, checkpoint=tmp_path if has_checkpoint else None
+            )
+            job = dml.submit(model, np.eye(9), np.arange(9.0))
         (kept,) = client.cluster.scheduler.plugins[board.NAME]._jobs.values()
         for number in (1, 2):
             wait_for_line(job, "training on", n_times=number)
