@@ -8,14 +8,16 @@ state as it would from a checkpoint. That way, no model needs to know about audi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TypeVar
+from itertools import tee
+from typing import Any, TypeVar
 from weakref import ref
 
 import numpy as np
+from sklearn.utils import check_random_state
 
 from dask_dml._base.supervision import open_scope
 from dask_dml._engine.audit.auditor import AuditError
@@ -38,7 +40,7 @@ def call_with_rollback(estimator: object, fit: Callable[[], T]) -> T:
     """Call a function that fits an estimator, and call it again after each failed audit."""
     open_attempt = make_attempt_opener(estimator)
     with open_scope(estimator):
-        while True:
+        while True:  # An attempt swallows the error of a failed audit, and is then repeated.
             with open_attempt():
                 return fit()
 
@@ -67,19 +69,19 @@ class Rollback:
         # The verified states, by the number of their run within the call.
         self._records: dict[int, Record | None] = {}
         self._n_runs = 0
+        self._replays: dict[str, Iterator[object]] = {}  # by the name of the parameter
 
     @contextmanager
     def open_attempt(self) -> Iterator[None]:
         """Reset the estimator if an audit fails, and swallow its error unless that is fatal."""
         attributes = vars(self.estimator)
         before = dict(attributes)
-        rewinds = [
-            _save_generator(each) for each in before.values() if isinstance(each, _Generator)
-        ]
+        rewinds = [_save_generator(each) for each in _iter_generators(before.values())]
         self._n_runs = 0
         token = _current.set(ref(self))
         try:
-            yield
+            with self._replaying_iterators():
+                yield
         except AuditError as error:
             attributes.clear()
             attributes.update(before)
@@ -89,6 +91,18 @@ class Rollback:
                 rewind()
         finally:
             _current.reset(token)
+
+    @contextmanager
+    def _replaying_iterators(self) -> Iterator[None]:
+        """Let each attempt see all items of a parameter such as ``cv=splitter.split(X)``."""
+        attributes = vars(self.estimator)
+        iterators = {name: each for name, each in attributes.items() if isinstance(each, Iterator)}
+        for name, iterator in iterators.items():
+            attributes[name], self._replays[name] = tee(self._replays.get(name, iterator))
+        try:
+            yield
+        finally:
+            attributes.update(iterators)
 
     @contextmanager
     def auditing(
@@ -122,6 +136,17 @@ class Rollback:
             scope.record_round(events, error.round)
             history.add_faults(events, error.round)
             raise
+
+
+def _iter_generators(attributes: Iterable[Any]) -> Iterator[_Generator]:
+    """Yield the random generators among an estimator's attributes, and those of its splitters."""
+    for attribute in attributes:
+        is_random_splitter = hasattr(attribute, "split") and hasattr(attribute, "random_state")
+        source = attribute.random_state if is_random_splitter else attribute
+        if isinstance(source, _Generator):
+            yield source
+        elif is_random_splitter and source is None:
+            yield check_random_state(None)
 
 
 def _save_generator(generator: _Generator) -> Callable[[], None]:

@@ -11,6 +11,7 @@ import dask.dataframe as dd
 import numpy as np
 import pytest
 from distributed import Client, Worker, get_worker
+from sklearn.model_selection import KFold
 from support.audits import (
     N_COLUMNS,
     OneFlippedBit,
@@ -33,7 +34,7 @@ from dask_dml import privacy
 from dask_dml._distributed.faults.corruption import Corruption
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.errors import DataError, FitError
-from dask_dml.linear_model import LogisticRegression, SGDRegressor
+from dask_dml.linear_model import LogisticRegression, RidgeCV, SGDRegressor
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.naive_bayes import GaussianNB
 
@@ -234,6 +235,26 @@ def test_other_calls_are_repeated_from_where_they_began(three, train):
     with miscalculating(three, address(three, "a")), dml.supervise() as scope:
         np.testing.assert_array_equal(train(*make_data()), expected)
     assert "worker-faulty" in set(scope.faults["kind"])
+
+
+@slow
+@pytest.mark.parametrize(
+    "make_cv",
+    [
+        lambda X: KFold(3).split(X),
+        lambda X: KFold(3, shuffle=True, random_state=np.random.RandomState(0)),
+    ],
+    ids=["iterator", "random splitter"],
+)
+def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
+    X, y = da.compute(*make_data())
+    expected = RidgeCV(cv=make_cv(X)).fit(X, y)
+    cv = make_cv(X)
+    with miscalculating(three, address(three, "a")):
+        model = RidgeCV(cv=cv).fit(X, y)
+    assert list_accused(model) == [address(three, "a")]
+    assert model.best_score_ == expected.best_score_
+    assert model.cv is cv
 
 
 # -- answers that are not finite ------------------------------------------------------------------
