@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rerun_in_detail
 from dask_dml._engine.audit.schedule import Entry
-from dask_dml._engine.audit.verdict import Errors, NoVerdict, Verdict, reach_verdict
+from dask_dml._engine.audit.verdict import QUORUM, Errors, NoVerdict, Verdict, reach_verdict
 from dask_dml._engine.query import Receipt
 from dask_dml.errors import FitError
 
@@ -18,8 +18,7 @@ from dask_dml.errors import FitError
 DRIVER = "the driver"
 # A worker is given blocks of at most this many bytes at a time, unless a single block has more.
 _BATCH_BYTES = 2**25
-# The fewest and the most workers that should settle a mismatch, and how often each may rerun.
-_QUORUM = 3
+# The most workers that vote on a mismatch, and how often each may rerun the computation.
 _MAX_VOTERS = 7
 _MAX_REPEATS = 16
 # The answers of at most this many mismatches are in the driver's memory at once.
@@ -139,7 +138,7 @@ class Auditor:
             yield [batch for batch in wave if batch]
 
     def _list_auditors(self, receipt: Receipt) -> list[str]:
-        """Return the other workers, so ordered that all audit one each, and another next time."""
+        """Return the other workers, in an order that evens out the load and varies the pairs."""
         ring = sorted({receipt.worker, *self._workers.list_workers(receipt.block)})
         position = ring.index(receipt.worker)
         others = ring[position + 1 :] + ring[:position]
@@ -212,28 +211,33 @@ class Auditor:
         """Have the suspects and some others rerun a computation, and the driver if they are few."""
         function = partial(rerun_in_detail, max_repeats=_MAX_REPEATS)
         votes: dict[str, Sequence[Rerun]] = {}
+
+        def has_quorum() -> bool:
+            return sum(len(own) for own in votes.values()) >= QUORUM
+
+        def ask(voters: Sequence[str]) -> None:
+            requests = [RerunRequest([computation], [voter]) for voter in voters]
+            votes.update(zip(voters, self._workers.run(function, requests), strict=True))
+
         for _ in range(_MAX_TRIES):
             allowed = set(self._workers.list_workers(computation.block)).difference(votes)
-            voters = sorted(allowed, key=lambda worker: (worker not in suspects, worker))
-            requests = [RerunRequest([computation], [worker]) for worker in voters[:_MAX_VOTERS]]
-            votes.update(zip(voters, self._workers.run(function, requests), strict=False))
-            if sum(map(len, votes.values())) < _QUORUM and DRIVER not in votes:
-                (votes[DRIVER],) = self._workers.run(
-                    function, [RerunRequest([computation], [DRIVER])]
-                )
-            if sum(map(len, votes.values())) >= _QUORUM:
+            suspects_first = sorted(allowed, key=lambda worker: (worker not in suspects, worker))
+            ask(suspects_first[:_MAX_VOTERS])
+            if not has_quorum() and DRIVER not in votes:
+                ask([DRIVER])
+            if has_quorum():
                 break
             # A worker that was silent may vote when it is back.
             present = {DRIVER, *self._workers.list_workers(computation.block)}
             votes = {worker: own for worker, own in votes.items() if own or worker in present}
-            self._workers.await_workers(computation.block, _QUORUM)
+            self._workers.await_workers(computation.block, QUORUM)
         return [vote for own in votes.values() for vote in own]
 
     def _settle(self, mismatches: Iterator[_Mismatch]) -> None:
         """Put the mismatches to the vote, and raise an error unless all are rounding errors.
 
-        A worker that is right in its reruns may have taken over a spoilt block. It is accused only
-        if no other is wrong again, or was wrong and has left.
+        A worker whose reruns are right may only have inherited a corrupt block. It is accused only
+        if no other worker is proven faulty.
         """
         wrong_once: dict[str, tuple[Entry, Verdict]] = {}
         for mismatch in mismatches:
@@ -248,9 +252,8 @@ class Auditor:
                 voters = ", ".join(vote.receipt.worker for vote in votes)
                 raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
             faulty = {w: errors for w, errors in verdict.faulty.items() if w != DRIVER}
-            if proven := [
-                w for w, errors in faulty.items() if errors.n_wrong or not errors.n_reruns
-            ]:
+            proven = [worker for worker, errors in faulty.items() if errors.is_proven]
+            if proven:
                 error = self._accuse(dict.fromkeys(proven, (entry, verdict)))
                 error.doubted |= self._doubt({*wrong_once, *faulty}.difference(proven))
                 raise error
@@ -266,11 +269,11 @@ class Auditor:
     def _doubt(self, suspects: Iterable[str], votes: Sequence[Rerun] = ()) -> frozenset[str]:
         """Return the suspects that may have passed their earlier audits by luck."""
         steady = {vote.receipt.worker for vote in votes if vote.is_repeatable}
-        return frozenset(
-            worker
-            for worker in suspects
-            if worker in self.unaudited or not (self._sees_every_answer or worker in steady)
-        )
+
+        def is_vouched_for(worker: str) -> bool:
+            return worker not in self.unaudited and (self._sees_every_answer or worker in steady)
+
+        return frozenset(worker for worker in suspects if not is_vouched_for(worker))
 
     def _accuse(self, cases: Mapping[str, tuple[Entry, Verdict]]) -> AuditError:
         faulty = {worker: _give_evidence(worker, *case) for worker, case in cases.items()}

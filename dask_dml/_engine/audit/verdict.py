@@ -10,6 +10,9 @@ from dask_dml._engine.audit.answers import are_close, reduce_to_totals
 from dask_dml._engine.audit.rerun import Rerun
 from dask_dml._engine.query import Receipt
 
+# It takes this many workers to settle a mismatch.
+QUORUM = 3
+
 
 class NoVerdict(Enum):
     """The reasons why reruns do not tell the right answer."""
@@ -24,6 +27,11 @@ class Errors(NamedTuple):
     n_wrong: int
     n_reruns: int
     is_not_finite: bool = False  # whether it had NaN, inf or an error where the others had none
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether it was wrong again in a rerun, or has left before it could do one."""
+        return self.n_wrong > 0 or self.n_reruns == 0
 
 
 class Verdict(NamedTuple):
@@ -56,7 +64,11 @@ def reach_verdict(
     best = max(repeatable, key=lambda each: (count_support(each), len(list_identical(each))))
     right = [each for each in repeatable if all(_agree(each, b) for b in list_identical(best))]
     right_workers = [each.receipt.worker for each in right]
-    others = [each for each in reruns if each.receipt.worker not in right_workers]
+    others = [
+        each
+        for each in reruns
+        if each.receipt.worker not in right_workers and not _varies_within_rounding(each, right)
+    ]
     n_reruns = {each.receipt.worker: len(each.receipts) for each in reruns}
     faulty = {
         receipt.worker: Errors(
@@ -68,8 +80,9 @@ def reach_verdict(
     faulty |= {each.receipt.worker: _count_errors(each, right) for each in others}
     if not faulty:
         return Verdict(right_workers, {})
-    if len(right) < 2 or len(right) < len(others):
-        return NoVerdict.NOT_DETERMINISTIC if len(reruns) > 2 else NoVerdict.TIED
+    is_supported = len(right) >= 2 and len(right) >= len(others)
+    if not is_supported:
+        return NoVerdict.NOT_DETERMINISTIC if len(reruns) >= QUORUM else NoVerdict.TIED
     are_others_united = all(each.is_repeatable and _agree(each, others[0]) for each in others)
     if len(others) == len(right) and are_others_united:
         return NoVerdict.TIED
@@ -87,13 +100,25 @@ def _agree(one: Rerun, other: Rerun) -> bool:
     )
 
 
+def _varies_within_rounding(rerun: Rerun, right: Sequence[Rerun]) -> bool:
+    """Whether a worker's own kernels can explain its answers, as they can if threads add sums."""
+    has_own_kernels = not any(rerun.receipt.rounds_like(each.receipt) for each in right)
+    return (
+        has_own_kernels
+        and all(_agree(rerun, each) for each in right)
+        and not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
+    )
+
+
 def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> bool:
     """Whether an answer of which only the receipt is left was wrong."""
     if any(receipt.checksum == each.receipt.checksum for each in right):
         return False
-    # A block may have been prepared by another worker, so all kernels must give the same bits.
-    alike = {each.receipt.checksum for each in right if receipt.rounds_like(each.receipt)}
-    if alike and kernels <= {e.receipt.kernels for e in right if e.receipt.checksum in alike}:
+    # Another worker may have prepared the block, so the checksum is proof only if the answer is
+    # identical under all kernels.
+    expected = {each.receipt.checksum for each in right if receipt.rounds_like(each.receipt)}
+    agreeing_kernels = {each.receipt.kernels for each in right if each.receipt.checksum in expected}
+    if expected and kernels <= agreeing_kernels:
         return True
     return not any(_has_similar_magnitude(receipt, each) for each in right)
 
