@@ -624,7 +624,9 @@ class BlockManager:
             return None
         cut = self._cuts[column_block]
         loader = GraphLoader(graph, tuple(part.key for part in self._chunks[cut.chunk])).culled()
-        needs_other_chunks = len(loader.graph) > 2 * len(graph) / len(self._chunks) + _SHARED_TASKS
+        # After a shuffle, each chunk depends on most of the graph.
+        tasks_per_chunk = len(graph) / len(self._chunks)
+        needs_other_chunks = len(loader.graph) > 2 * tasks_per_chunk + _SHARED_TASKS
         return None if needs_other_chunks else slice_loader(loader, cut)
 
     @cached_property

@@ -471,7 +471,8 @@ class ClusterRound(Generic[A]):
         own = [column_block for block in attempt.blocks for column_block in in_block(block)]
         blocks = set(own).intersection(request.blocks)
         # Any task may end up on a worker that would otherwise write no receipt.
-        if not blocks and (request.blocks or attempt.kind):
+        is_retry_or_copy = bool(attempt.kind)
+        if not blocks and (request.blocks or is_retry_or_copy):
             blocks = set(in_block(attempt.blocks[0]))
         return request._replace(blocks=blocks)
 

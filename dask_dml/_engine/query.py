@@ -341,7 +341,7 @@ class RoundResult(Generic[T_co]):
     faults: tuple[FaultEvent, ...] = ()  # fault events during this round
     passes: float = 1.0  # passes over the full data
     placement: Mapping[int, str] | None = None  # maps block to worker; None for a local fit
-    is_verified: bool = False  # whether an audit has just confirmed every worker's latest answers
+    is_verified: bool = False  # whether the latest answers have just passed all possible audits
 
 
 class Executor:

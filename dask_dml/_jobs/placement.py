@@ -88,7 +88,7 @@ def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[.
             if result is None:
                 # This is `call_with_rollback`, without a frame that would misdirect warnings.
                 open_attempt = make_attempt_opener(self)
-                while True:
+                while True:  # until an attempt passes its audits
                     with open_attempt():
                         return method(self, *args, **kwargs)
         fitted, returned = result

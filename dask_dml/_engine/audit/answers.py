@@ -120,7 +120,8 @@ def jitter(value: T) -> T:
         if (code := memoryview(buffer).format[-1]) in "fd":
             numbers = np.frombuffer(copied, code)
             errors = _JITTER_ULPS * np.finfo(code).eps * rng.uniform(-1.0, 1.0, len(numbers))
-            numbers *= 1.0 + errors * (numbers != np.rint(numbers))
+            errors[numbers == np.rint(numbers)] = 0.0
+            numbers *= 1.0 + errors
     result: T = pickle.loads(pickled, buffers=copies)  # noqa: S301 - it was made just now
     return result
 
@@ -171,8 +172,9 @@ def _measure_distance(first: NDArray[Any], second: NDArray[Any]) -> float:
     is_compared = np.isfinite(first)
     if not np.array_equal(is_compared, np.isfinite(second)):
         return math.inf
+    as_floats = 1.0 * first[is_compared]  # A difference of integers could wrap around.
     with np.errstate(over="ignore"):
-        return float(np.abs(1.0 * first[is_compared] - second[is_compared]).max(initial=0.0))
+        return float(np.abs(as_floats - second[is_compared]).max(initial=0.0))
 
 
 def _is_numeric(array: NDArray[Any]) -> bool:
