@@ -54,7 +54,8 @@ class ClusterAudits:
         if shards is not self._shards:
             self._shards = shards
             self._blocks_of = self._list_candidates(shards)
-        self._n_answers += sum(map(len, self._blocks_of.values()))
+        n_column_blocks = sum(map(len, self._blocks_of.values()))
+        self._n_answers += self._executor.blocks.count_answers(query, n_column_blocks)
         return self._schedule.request_receipts(_get_kind(query), round, self._blocks_of)
 
     def _list_candidates(self, shards: Sequence[Shard]) -> dict[str, list[int]]:

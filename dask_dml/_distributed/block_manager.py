@@ -610,6 +610,10 @@ class BlockManager:
 
     # -- audits -----------------------------------------------------------------------------
 
+    def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
+        """Return how many answers of a round on this many column blocks could be audited."""
+        return n_column_blocks
+
     def match_receipts(
         self, query: Query[Any], receipts: Sequence[Receipt]
     ) -> list[tuple[Receipt, Computation]]:

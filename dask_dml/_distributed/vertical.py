@@ -199,6 +199,12 @@ class VerticalBlockManager(BlockManager):
         steps = [step.for_block(block) for step in self._steps]
         return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
 
+    def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
+        """Count each phase, since it is audited by itself."""
+        n_scores = n_column_blocks if query.phases(self._columns.edges).has_scores else 0
+        n_targets = n_column_blocks // self._columns.n_parts
+        return n_scores + n_targets + n_column_blocks
+
     def match_receipts(
         self, query: Query[Any], receipts: Sequence[Receipt]
     ) -> list[tuple[Receipt, Computation]]:

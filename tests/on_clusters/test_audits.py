@@ -422,6 +422,8 @@ def test_column_blocks_are_audited(three, solver, name):
     options = {"data": (X.rechunk((1800, 2)), y.rechunk(1800)), "solver": solver, "tol": 1e-4}
     expected = fit("logistic", three, policy=EVERY_ANSWER, **options)
     assert list_findings(expected) == []
+    n_audited, _, n_answers, _ = expected.history_.attrs["audits"].split()
+    assert n_audited == n_answers
     with miscalculating(three, address(three, name), after_round=1) as callbacks:
         model = fit("logistic", three, callbacks=callbacks, **options)
     assert list_accused(model) == [address(three, name)]
