@@ -19,7 +19,7 @@ import reprlib
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from contextvars import copy_context
@@ -355,6 +355,9 @@ class SharedPasses(ParallelBackendBase):
         self._store = store
         self._fallback_backend = active_backend()
         self._waiting: list[_Batch] = []
+        # The results that an interrupted search has left. Their fits stay in their groups, since
+        # the last digits of a joint fit depend on its members.
+        self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
         # If all fits of the latest batch failed, this is the first fit; otherwise it is None.
         self.failed: _Fit | None = None
@@ -399,15 +402,17 @@ class SharedPasses(ParallelBackendBase):
         transformed data. The remaining fits run separately.
         """
         fits = {job: fit for job in jobs if (fit := job.fit) is not None}
+        self._stored = {}
         if self._store is not None:
             for job, fit in fits.items():
                 if (result := self._store.read(fit.describe())) is not None:
-                    job.results = [result]
+                    self._stored[job] = result
         with parallel_config(backend=self._fallback_backend):
             sharing = {job: fit for job, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
             for group in _group_fits(sharing, by_split=True):
-                self._run_split({job: fits[job] for job in group})
+                if not self._are_stored(group):
+                    self._run_split({job: fits[job] for job in group})
             self._run_separately(fits)
         have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
@@ -423,8 +428,21 @@ class SharedPasses(ParallelBackendBase):
     def _run_together(self, fits: Mapping[_Batch, _Fit]) -> None:
         linear = {job: fit for job, fit in fits.items() if job.results is None and fit.is_linear}
         for group in _group_fits(linear, *_PENALTIES):
-            if results := _fit_together([fits[job] for job in group]):
-                self._finish(group, results)
+            if self._are_stored(group):
+                self._adopt_stored(group)
+            elif results := _fit_together([fits[job] for job in group]):
+                by_job = dict(zip(group, results, strict=True))
+                missing = [job for job in group if job not in self._stored]
+                self._finish(missing, [by_job[job] for job in missing])
+                self._adopt_stored(group)
+
+    def _are_stored(self, jobs: Iterable[_Batch]) -> bool:
+        return all(job in self._stored for job in jobs)
+
+    def _adopt_stored(self, jobs: Iterable[_Batch]) -> None:
+        for job in jobs:
+            if job in self._stored:
+                job.results = [self._stored.pop(job)]
 
     def _run_separately(self, fits: Mapping[_Batch, _Fit]) -> None:
         """Run each unfinished fit by itself.
@@ -432,6 +450,7 @@ class SharedPasses(ParallelBackendBase):
         Fits of other libraries' estimators become tasks if there is a cluster. This package's own
         estimators are driven from this process, and spread their work over the cluster themselves.
         """
+        self._adopt_stored(fits)
         may_use_tasks = self._n_jobs != 1 and not is_in_task() and cluster_client() is not None
         suitable = {job: fit for job, fit in fits.items() if may_use_tasks and fit.suits_a_task}
         if suitable:

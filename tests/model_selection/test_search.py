@@ -36,7 +36,7 @@ from dask_dml.model_selection import (
 )
 from dask_dml.model_selection import _cache as keeping
 from dask_dml.naive_bayes import GaussianNB
-from dask_dml.preprocessing import StandardScaler
+from dask_dml.preprocessing import MinMaxScaler, StandardScaler
 
 N_ROWS, N_BLOCKS = 1_200, 6
 CS = translated(logisticregression__C=[1e-4, 1e-3, 1e-2, 0.1, 1.0])
@@ -239,6 +239,32 @@ def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_p
     assert count(X + 1e-9, {"alpha": [1.0]}) == 3
     with pytest.raises(IncompatibleError, match=r"random_state=None.*an integer"):
         RandomizedSearchCV(Ridge(), {"alpha": [1.0]}, checkpoint=tmp_path / "b").fit(X, y)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n_saved", [4, 7, 11])
+@pytest.mark.parametrize("step", [StandardScaler, MinMaxScaler])
+def test_a_resumed_search_has_the_undisturbed_scores(rows, tmp_path, monkeypatch, step, n_saved):
+    X, y = rows
+    data = da.from_array(X, chunks=(400, 5)), da.from_array(y, chunks=400)
+    search = GridSearchCV(
+        make_pipeline(step(), LogisticRegression()), CS, cv=3, scoring="neg_log_loss", refit=False
+    )
+    expected = search.fit(*data).cv_results_["mean_test_score"]
+    written = []
+    write = keeping.ResultStore.write
+
+    def write_until_interrupted(*arguments):
+        if len(written) == n_saved:
+            raise KeyboardInterrupt
+        written.append(write(*arguments))
+
+    search.set_params(checkpoint=tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(keeping.ResultStore, "write", write_until_interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            search.fit(*data)
+    np.testing.assert_array_equal(search.fit(*data).cv_results_["mean_test_score"], expected)
 
 
 def test_the_number_of_splits_needs_no_rows():
