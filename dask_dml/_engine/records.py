@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Protocol
 
 import numpy as np
@@ -10,6 +11,8 @@ from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, list_names, remove
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
+
+logger = logging.getLogger(__name__)
 
 _ATTRIBUTES = {"kind": "result", "version": __version__}
 
@@ -45,6 +48,13 @@ class ZarrRecords:
         remove(self._location.at(key))
 
     def read_all(self) -> dict[str, bytes]:
-        """Return all valid records, by their keys."""
-        keys = (name for name in list_names(self._location) if not name.startswith("."))
-        return {key: record for key in keys if (record := self.get(key)) is not None}
+        """Return all valid records, by their keys, and log a warning for each of the others."""
+        records = {}
+        for key in list_names(self._location):
+            if key.startswith("."):
+                continue
+            if (record := self.get(key)) is None:
+                logger.warning("%s is damaged, so its work is repeated", self._location.at(key).url)
+            else:
+                records[key] = record
+        return records
