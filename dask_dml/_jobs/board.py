@@ -49,7 +49,7 @@ from dask_dml._jobs.messages import (
 from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
 from dask_dml._supervision.policy import Restriction
-from dask_dml._utils.job_statuses import CANCELLED, ENDED, QUEUED, RUNNING
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, FINISHED, QUEUED, RUNNING
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError
 
@@ -130,6 +130,20 @@ class _Job:
         return self.status in ENDED
 
     @property
+    def has_unsaved_model(self) -> bool:
+        """Whether its model is only on the cluster, since it could not be written to its output."""
+        return self.status == FINISHED and self.outcome is not None and bool(self.outcome.error)
+
+    @property
+    def listed_name(self) -> str:
+        """The name by which the job is listed and attached, or "" if it no longer has one."""
+        if self.is_forgotten:
+            return ""
+        if not self.superseded_by:
+            return self.name
+        return f"{self.name}-unsaved-{self.settings.token[:6]}" if self.has_unsaved_model else ""
+
+    @property
     def pseudo_client(self) -> str:
         """The name under which the job holds data on the scheduler, as if it were a client."""
         return f"dml-job-{self.settings.token}"
@@ -149,7 +163,7 @@ class _Job:
 
     def summarise(self) -> JobSummary:
         return JobSummary(
-            name=self.name,
+            name=self.listed_name or self.name,
             token=self.settings.token,
             owner=self.settings.owner,
             status=self.status,
@@ -311,9 +325,8 @@ class JobBoard(SchedulerPlugin):
         return job.status, job.has_opened_output
 
     def dml_job_list(self) -> list[JobSummary]:
-        """Return the latest job of each name, oldest first."""
-        jobs = self._jobs.values()
-        return [job.summarise() for job in jobs if not (job.superseded_by or job.is_forgotten)]
+        """Return the latest job of each name and those with an unsaved model, oldest first."""
+        return [job.summarise() for job in self._jobs.values() if job.listed_name]
 
     async def dml_job_poll(
         self, token: str, first: int | None, wait_s: float
@@ -363,10 +376,11 @@ class JobBoard(SchedulerPlugin):
         await job.wait_until(lambda: job.has_ended, wait_s)
 
     def dml_job_forget(self, token: str) -> None:
-        """Remove a job as soon as it has ended, and the earlier jobs whose name it has taken."""
+        """Remove a job as soon as it has ended, and the earlier jobs that it hides."""
         tokens = {token}
         for job in reversed(self._jobs.values()):
-            if job.settings.token == token or job.superseded_by in tokens:
+            is_hidden = job.superseded_by in tokens and not job.listed_name
+            if job.settings.token == token or is_hidden:
                 tokens.add(job.settings.token)
                 job.is_forgotten = True
                 job.notify()
@@ -533,10 +547,12 @@ class JobBoard(SchedulerPlugin):
             await self._keep_driving(job)
         except (ClusterError, FitError) as error:
             self._end(job, Outcome.of_error(error))
-        if job.is_cancelled:
-            await self._stop(job)
+        client = await self._stop_driver(job) if job.is_cancelled else ""
+        # This comes before the remaining steps, which take minutes if a machine is frozen.
         if job.attempt and job.settings.pickled_output and not job.has_reported_end:
             await asyncio.to_thread(_record_end, job.settings, job.outcome)
+        if job.is_cancelled:
+            await self._stop_computations(job, client)
 
     async def _hold_input(self, job: _Job) -> None:
         """Keep the job's input on the cluster."""
@@ -683,14 +699,18 @@ class JobBoard(SchedulerPlugin):
             job.unfinished_tasks.update(task.key for task in list_unfinished(client.wants_what))
         job.notify()
 
-    async def _stop(self, job: _Job) -> None:
-        """Stop the job's driver, then its tasks, and last the workers on which neither helps."""
+    async def _stop_driver(self, job: _Job) -> str:
+        """End the job, with or without its driver's answer. Returns the ID of that one's client."""
         await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
         client = job.client
         if not job.has_ended:
             job.stuck_workers.add(job.worker)
             self._disconnect_driver(job)
             self._end(job, Outcome(CANCELLED))
+        return client
+
+    async def _stop_computations(self, job: _Job, client: str) -> None:
+        """Stop the tasks of the driver's client, and restart the workers on which that fails."""
         # Dask releases the driver's tasks when it has noticed that its client is gone.
         deadline_s = time.monotonic() + _DEATH_NOTICE_S
         while client in self._scheduler.clients and time.monotonic() < deadline_s:

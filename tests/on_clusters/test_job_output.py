@@ -200,6 +200,38 @@ def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, 
 
 
 @pytest.mark.usefixtures("threaded")
+def test_an_unsaved_model_can_be_attached_after_its_name_is_taken(output, monkeypatch):
+    monkeypatch.setattr(job_output, "save", lambda *_, **__: fail(threading.Event()))
+    first = dml.submit(Ridge(), X, Y, name="night", output=output)
+    wait_until(lambda: first.status == "finished", "the job has finished")
+    second = dml.submit(Ridge(), X * np.nan, Y, name="night")
+    wait_until(lambda: second.status == "failed", "its successor has failed")
+    second.forget()
+    (name,) = dml.jobs()["name"]
+    assert name.startswith("night-unsaved-")
+    with pytest.warns(RuntimeWarning, match="only on the cluster"):
+        model = dml.attach(name).result()
+    np.testing.assert_array_equal(model.coef_, Ridge().fit(X, Y).coef_)
+    dml.attach(name).forget()
+    assert dml.jobs().empty
+
+
+@pytest.mark.usefixtures("threaded")
+def test_the_log_says_that_a_damaged_state_was_not_used(output, monkeypatch):
+    search = RandomizedSearchCV(Ridge(), {"alpha": stats.uniform()}, n_iter=2, cv=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(job_output, "save", lambda *_, **__: fail(threading.Event()))
+        job = dml.submit(search, X, Y, output=output)
+        wait_until(lambda: job.status == "finished", "the job has finished")
+    record = next((output / "state").glob("*fit-*"))
+    for file in record.rglob("*"):
+        if file.is_file():
+            file.write_bytes(file.read_bytes()[:5])
+    dml.submit(search, X, Y, output=output).result()
+    assert f"{record.name} is damaged" in (output / "log.txt").read_text()
+
+
+@pytest.mark.usefixtures("threaded")
 def test_a_failure_is_in_the_output(output):
     job = dml.submit(Ridge(), X * np.nan, Y, output=output)
     with pytest.raises(DataError, match="NaN"):
