@@ -75,7 +75,7 @@ class PhaseRunner:
     def run(self, query: Query[Any], block: Block) -> Any:
         """Return the answer for a column block."""
         answer = compute_answer(query, self._n_column_blocks, block, self._worker)
-        earlier = (receipt for _, receipt in self.receipts)
-        if self._request is not None and self._request.wants(block.number, answer, earlier):
+        earlier = [receipt for _, receipt in self.receipts]
+        if self._request is not None and self._request.wants(block, answer, earlier):
             self.receipts.append((type(query), write_receipt(answer, block, self._worker)))
         return answer

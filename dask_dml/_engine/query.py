@@ -151,6 +151,8 @@ class Receipt(NamedTuple):
     # What may change the last bits of an answer; see `identify_kernels`.
     kernels: int
     memory_order: str  # of X: "C", "F", or "" if it is a strided view
+    # If all rows have the weight 0, even a faulty worker is likely to get the answer right.
+    is_weightless: bool = False
 
     def rounds_like(self, other: Receipt) -> bool:
         """Whether the two answers would be identical if both were right."""

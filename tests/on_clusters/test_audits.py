@@ -13,6 +13,7 @@ import pytest
 from distributed import Client, Worker, get_worker
 from sklearn.model_selection import KFold
 from support.audits import (
+    BLOCK_ROWS,
     N_COLUMNS,
     OneFlippedBit,
     current_worker,
@@ -187,6 +188,22 @@ def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
         model = fit("logistic", three, data, callbacks=callbacks)
     assert list_accused(model) == [address(three, "a")]
     assert get_bits(model) == get_bits(expected)
+
+
+@slow
+@pytest.mark.parametrize("n_rounds", [1, 5])
+def test_an_audit_is_not_wasted_on_a_block_without_weight(three, n_rounds):
+    X, _ = make_data()
+    is_last_of_worker = np.arange(len(X)) // BLOCK_ROWS % 4 == 3
+    weight = da.from_array(is_last_of_worker * 1.0, chunks=BLOCK_ROWS)
+    faulty = address(three, "b")
+
+    def add_up(block):
+        return (block.sample_weight @ block.X) * (2 if current_worker() == faulty else 1)
+
+    for _ in range(4):  # The audited block is drawn at random.
+        model = OneQuery(function=add_up, max_iter=n_rounds).fit(X, sample_weight=weight)
+        assert list_accused(model) == [faulty]
 
 
 @slow

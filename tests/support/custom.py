@@ -54,9 +54,9 @@ class OneQuery(core.RunParameters, core.Estimator):
     blocks: Any = None
     max_iter: int = 1
 
-    def fit(self, X, y=None):
+    def fit(self, X, y=None, sample_weight=None):
         solver = Repeat(Call(self.function, self.arguments, self.blocks), self.max_iter)
-        self.total_ = core.train(self, lambda summary: solver, X, y).total
+        self.total_ = core.train(self, lambda summary: solver, X, y, sample_weight).total
         return self
 
 

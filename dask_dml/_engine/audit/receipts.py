@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -27,9 +27,15 @@ class ReceiptRequest(NamedTuple):
     # Whether the answers are likely to be finite, so that it is enough to look at their sums.
     expects_finite: bool
 
-    def wants(self, block: int, answer: object, earlier: Iterable[Receipt]) -> bool:
+    def wants(self, block: Block, answer: object, earlier: Sequence[Receipt]) -> bool:
         """Whether an answer needs a receipt, given those that the same task has written so far."""
-        return block in self.blocks or (_are_finite(earlier) and not is_finite(answer))
+        if block.number in self.blocks:
+            return True
+        # This tells the driver which blocks prove nothing, and gives it another to audit instead.
+        lacks_proof = bool(earlier) and all(receipt.is_weightless for receipt in earlier)
+        if lacks_proof or _is_weightless(block):
+            return True
+        return _are_finite(earlier) and not is_finite(answer)
 
 
 def compute_sums(
@@ -60,7 +66,12 @@ def write_receipt(answer: object, block: Block, worker: str) -> Receipt:
         is_finite=digest.is_finite,
         kernels=identify_kernels(),
         memory_order=_get_memory_order(block.X),
+        is_weightless=_is_weightless(block),
     )
+
+
+def _is_weightless(block: Block) -> bool:
+    return isinstance(block.sample_weight, np.ndarray) and not block.sample_weight.any()
 
 
 def _get_memory_order(X: object) -> str:
@@ -122,7 +133,7 @@ def _evaluate_in_groups(
             setattr(error, _RECEIPT, write_receipt(describe_error(error), block, worker))
             raise
         answer = _get_answer(result)
-        if request.wants(block.number, answer, receipts):
+        if request.wants(block, answer, receipts):
             receipts.append(write_receipt(answer, block, worker))
         return result
 

@@ -54,6 +54,7 @@ class AuditSchedule:
         self._last_entry: dict[str, Entry] = {}  # of each worker, whether requested or not
         # A worker's receipts are for the same block until it is audited, so that one read will do.
         self._next_block: dict[str, int] = {}
+        self._weightless_blocks: set[int] = set()
         self._round = -1
         self._kinds_in_round: set[str] = set()
         # For each kind of query so far, the workers whose latest answers were not finite.
@@ -115,8 +116,10 @@ class AuditSchedule:
     def _choose(self, worker: str, blocks: Sequence[int], n_chosen: float) -> Sequence[int]:
         if n_chosen >= len(blocks):
             return blocks
+        if self._weightless_blocks:
+            blocks = [block for block in blocks if block not in self._weightless_blocks] or blocks
         if n_chosen != 1:
-            return self._rng.sample(blocks, int(n_chosen))
+            return self._rng.sample(blocks, min(int(n_chosen), len(blocks)))
         if self._next_block.get(worker) not in blocks:
             self._next_block[worker] = self._rng.choice(blocks)
         return [self._next_block[worker]]
@@ -133,6 +136,8 @@ class AuditSchedule:
         by_worker: dict[str, list[Entry]] = {}
         for entry in entries:
             by_worker.setdefault(entry.receipt.worker, []).append(entry)
+            if entry.receipt.is_weightless:
+                self._weightless_blocks.add(entry.receipt.block)
         requested = set(request.blocks)
         not_finite = set()
         for worker, own in by_worker.items():
@@ -186,8 +191,10 @@ class AuditSchedule:
 
 
 def _select_entries(entries: Sequence[Entry], requested: set[int]) -> list[Entry]:
-    """Keep what was requested of a worker, and one answer that is not finite, or else any one."""
+    """Keep what was requested of a worker, with one answer that has weight and one not finite."""
     kept = [entry for entry in entries if entry.receipt.block in requested]
+    if all(entry.receipt.is_weightless for entry in kept):
+        kept += [entry for entry in entries if not entry.receipt.is_weightless][:1]
     if all(entry.receipt.is_finite for entry in kept):
         kept += [entry for entry in entries if not entry.receipt.is_finite][:1]
     return kept or [entries[0]]
