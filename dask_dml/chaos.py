@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self
@@ -17,7 +18,13 @@ from dask.tokenize import tokenize
 from distributed import Client
 
 from dask_dml._compat.distributed import fetch_workers, is_connected
-from dask_dml._distributed.faults.corruption import Corruption, end_corruption, start_corruption
+from dask_dml._distributed.faults.corruption import (
+    Corruption,
+    end_corruption,
+    extend_corruption,
+    start_corruption,
+)
+from dask_dml._utils.threads import repeating
 from dask_dml.errors import ClusterError
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
@@ -26,6 +33,10 @@ DEFAULT_KINDS = ("kill", "stop", "slow")
 KINDS = (*DEFAULT_KINDS, "corrupt")
 # Seconds within which a worker must accept a fault.
 _INJECT_S = 60.0
+# A corruption is renewed at the first interval and lapses after the second, so that it does not
+# outlive a process that is killed.
+_RENEWAL_S = 5.0
+_LEASE_S = 60.0
 # A child of the worker runs this program, since a frozen process could not wake itself up.
 _PROGRAM = """
 import sys, time, psutil
@@ -84,8 +95,8 @@ class Chaos:
         Length of the schedule in seconds. All faults but a corruption have ended by then.
     kinds : collection of {"kill", "stop", "slow", "corrupt"}
         Kinds of fault to draw from. A stopped worker is frozen, and a slow worker runs only a tenth
-        of the time. A corrupt worker returns wrong answers to fits until the context is left. Only
-        one worker is corrupt at a time, so that the others can outvote it.
+        of the time. A corrupt worker returns wrong answers to synchronous fits until the context is
+        left. Only one worker is corrupt at a time, so that the others can outvote it.
     n_faults : int
         Number of faults in the schedule.
     corrupt_rate : float
@@ -157,11 +168,16 @@ class Chaos:
     def __enter__(self) -> Self:
         self._start_s = time.monotonic()
         self._thread.start()
+        self._renewal = ExitStack()
+        self._renewal.enter_context(
+            repeating(self._renew_corruption, _RENEWAL_S, "dml-chaos-lease")
+        )
         return self
 
     def __exit__(self, *exc: object) -> None:
         self._ended.set()
         self._thread.join()
+        self._renewal.close()
         if self._corrupt_worker and is_connected(self._client):
             self._call_on(self._corrupt_worker, end_corruption)
         if self._problem and exc[0] is None:
@@ -181,17 +197,26 @@ class Chaos:
                 return
             workers = sorted(fetch_workers(self._client))
             worker = workers[int(position * len(workers))] if workers else ""
-            duration_s = {"kill": 0.0, "corrupt": self._length_s - at_s}.get(kind, duration_s)
-            if kind == "corrupt" and self._corrupt_worker in workers:
+            if kind == "corrupt":
+                if self._corrupt_worker not in workers:
+                    self._corrupt(worker)
+                    self.faults.append(Fault(at_s, kind, self._length_s - at_s, worker))
                 continue
-            if kind == "corrupt" and worker:
-                self._corrupt_worker = worker
-                self._call_on(worker, start_corruption, self._corruption)
-            elif worker and (problem := self._call_on(worker, _disturb, kind, duration_s)):
+            duration_s = 0.0 if kind == "kill" else duration_s
+            if worker and (problem := self._call_on(worker, _disturb, kind, duration_s)):
                 self._problem = f"worker {worker} cannot start a child process ({problem})"
                 return
             self.faults.append(Fault(at_s, kind, duration_s, worker))
         self._ended.wait(self._start_s + self._length_s - time.monotonic())
+
+    def _corrupt(self, worker: str) -> None:
+        self._corrupt_worker = worker
+        if worker:
+            self._call_on(worker, start_corruption, self._corruption, _LEASE_S)
+
+    def _renew_corruption(self) -> None:
+        if self._corrupt_worker and is_connected(self._client):
+            self._call_on(self._corrupt_worker, extend_corruption, _LEASE_S)
 
     def _call_on(self, worker: str, function: Callable[..., object], *arguments: object) -> object:
         """Return the result of a call on a worker, or None if it is gone or frozen."""

@@ -122,6 +122,21 @@ def test_one_worker_is_corrupt_until_the_context_is_left(
     same_bits(healed, undisturbed)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_corruption_lapses_unless_its_process_renews_it(
+    client, data, descent, until, monkeypatch, is_renewed
+):
+    monkeypatch.setattr(chaos, "_LEASE_S", 0.0)
+    monkeypatch.setattr(chaos, "_RENEWAL_S", 3600.0)
+    with chaos.Chaos(client, length_s=0.01, kinds=["corrupt"]) as schedule:
+        until(lambda: schedule.is_over, "all faults have been injected")
+        if is_renewed:
+            monkeypatch.setattr(chaos, "_LEASE_S", 3600.0)
+            schedule._renew_corruption()
+        assert len(list_accused(descent().fit(*data))) == is_renewed
+
+
 @pytest.mark.parametrize("rate", [0.0, -0.5, 1.5, np.nan])
 def test_a_bad_corrupt_rate_is_refused(rate):
     with pytest.raises(ValueError, match=f"corrupt_rate.* above 0 and at most 1, got {rate}"):

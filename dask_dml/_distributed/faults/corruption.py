@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+import time
 from collections.abc import Callable, Iterable
 from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass, replace
@@ -56,22 +58,32 @@ class _FaultySums:
 
     compute_sums: Callable[..., ShardResult[Any]]
     spoilers: dict[str, Spoiler] = field(default_factory=dict)  # by worker
+    deadlines_s: dict[str, float] = field(default_factory=dict)  # likewise, on the monotonic clock
 
     def __call__(
         self, query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[Any]:
         result = self.compute_sums(query, n_blocks, blocks, worker)
-        if (spoil := self.spoilers.get(worker)) is None or query.is_collective:
+        spoil = self.spoilers.get(worker)
+        if spoil is None or query.is_collective or time.monotonic() > self.deadlines_s[worker]:
             return result
         return replace(result, nodes=[(node, spoil(value)) for node, value in result.nodes])
 
 
-def start_corruption(spoil: Spoiler, dask_worker: Worker) -> None:
-    """Pass all of a worker's answers through ``spoil``, until `end_corruption` is called."""
+def start_corruption(spoil: Spoiler, limit_s: float = math.inf, *, dask_worker: Worker) -> None:
+    """Pass a worker's answers through ``spoil``, for ``limit_s`` seconds or to `end_corruption`."""
     current = receipts.compute_sums
     faulty = current if isinstance(current, _FaultySums) else _FaultySums(current)
+    faulty.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
     faulty.spoilers[dask_worker.address] = spoil
     receipts.compute_sums = faulty
+
+
+def extend_corruption(limit_s: float, dask_worker: Worker) -> None:
+    """Let a worker's corruption last for ``limit_s`` more seconds."""
+    faulty = receipts.compute_sums
+    if isinstance(faulty, _FaultySums) and dask_worker.address in faulty.spoilers:
+        faulty.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
 
 
 def end_corruption(dask_worker: Worker) -> None:

@@ -425,7 +425,7 @@ class SimulatedCluster:
                 self.clock.after(fault.duration_s, self._set, process, False)
         elif fault.kind == "corrupt":
             self.corrupt.append(process.address)
-            start_corruption(Corruption(fault.rate, self.rng.getrandbits(32)), process)
+            start_corruption(Corruption(fault.rate, self.rng.getrandbits(32)), dask_worker=process)
         elif fault.kind == "slow":
             process.change(n_slowed=process.n_slowed + 1)
             self.clock.after(
