@@ -176,6 +176,7 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
 def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEvent, ...]:
     start = "starts afresh" if record is None else f"returns to round {record['n_rounds']}"
     action = "the fit was stopped" if error.is_fatal else f"it gets no more blocks; the fit {start}"
+    action += ". Earlier steps of a pipeline are neither audited nor repeated"
     driver = current_driver()
     if driver is not None and driver.address in error.faulty:
         action += f". {driver.address} also hosts the driver, whose own arithmetic is not audited"

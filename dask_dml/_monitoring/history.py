@@ -355,7 +355,8 @@ class Diagnosis(tuple[Finding, ...]):
 LONG_STEPS = "steps that are too long"
 _ADVICE = {
     "faulty worker": "The fit has redone its work without it, but later calls will use it again: "
-    "retire it, and check its memory, its libraries and its copy of the data",
+    "retire it, and check its memory, its libraries and its copy of the data. Then fit any "
+    "transformers again, since they are not audited",
     "random answers": "Audits were stopped, and another fit may give another model: seed all "
     "random numbers, or persist the data",
     LONG_STEPS: "Scale the features to similar ranges; with SGD, "
