@@ -57,7 +57,10 @@ class ScoredSamples(NamedTuple):
     def weight(self) -> NDArray[np.float64]:
         """The sample weights as floats, which are all 1 if none were given."""
         given = self.sample_weight
-        return np.ones(len(self.y)) if given is None else np.asarray(given, np.float64).ravel()
+        if given is None:
+            return np.ones(len(self.y))
+        # Weights from another worker may be unaligned, and NumPy would add them in another order.
+        return np.require(np.asarray(given), np.float64, ["ALIGNED"]).ravel()
 
     def take(self, rows: Any) -> ScoredSamples:
         """Return the rows that a mask or an array of indices selects."""

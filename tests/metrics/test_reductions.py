@@ -15,6 +15,7 @@ import pytest
 import sklearn.metrics
 from dask.callbacks import Callback
 from sklearn.linear_model import LinearRegression, LogisticRegression
+from support.bits import unaligned
 
 import dask_dml as dml
 from dask_dml import metrics
@@ -296,3 +297,16 @@ def test_evaluations_and_reports_do_not_depend_on_the_blocks(y):
         errors = np.abs(model.predict(AMOUNTS) - y)
         within = np.quantile(errors, [0.5, 0.9], method="averaged_inverted_cdf")
         np.testing.assert_allclose(ours["errors"]["within"], within)
+
+
+@pytest.mark.parametrize("metric", [metrics.log_loss, metrics.mean_squared_error])
+def test_a_score_is_the_same_if_its_chunks_come_from_another_worker(metric):
+    def score(seed, move):
+        columns = np.random.default_rng(seed).uniform(size=(3, 30_000))
+        columns[0] = columns[0].round()
+        y, predicted, weight = (da.from_array(c).map_blocks(move, meta=c[:0]) for c in columns)
+        return metric(y, predicted, sample_weight=weight)
+
+    # Two orders of addition often give the same sum, so one sample would not do.
+    seeds = range(10)
+    assert [score(seed, unaligned) for seed in seeds] == [score(seed, np.copy) for seed in seeds]
