@@ -69,7 +69,7 @@ class Rollback:
         # The verified states, by the number of their run within the call.
         self._records: dict[int, Record | None] = {}
         self._n_runs = 0
-        self._replays: dict[str, Iterator[object]] = {}  # by the name of the parameter
+        self._unread_splits: Iterator[object] | None = None
 
     @contextmanager
     def open_attempt(self) -> Iterator[None]:
@@ -80,7 +80,7 @@ class Rollback:
         self._n_runs = 0
         token = _current.set(ref(self))
         try:
-            with self._replaying_iterators():
+            with self._replaying_splits():
                 yield
         except AuditError as error:
             attributes.clear()
@@ -93,16 +93,18 @@ class Rollback:
             _current.reset(token)
 
     @contextmanager
-    def _replaying_iterators(self) -> Iterator[None]:
-        """Let each attempt see all items of a parameter such as ``cv=splitter.split(X)``."""
+    def _replaying_splits(self) -> Iterator[None]:
+        """Let each attempt see all splits of ``cv=splitter.split(X)``, which is an iterator."""
         attributes = vars(self.estimator)
-        iterators = {name: each for name, each in attributes.items() if isinstance(each, Iterator)}
-        for name, iterator in iterators.items():
-            attributes[name], self._replays[name] = tee(self._replays.get(name, iterator))
+        cv = attributes.get("cv")
+        if not isinstance(cv, Iterator):
+            yield
+            return
+        attributes["cv"], self._unread_splits = tee(self._unread_splits or cv)
         try:
             yield
         finally:
-            attributes.update(iterators)
+            attributes["cv"] = cv
 
     @contextmanager
     def auditing(
