@@ -202,7 +202,8 @@ def jobs(client: Client | None = None) -> pd.DataFrame:
     Returns
     -------
     DataFrame
-        One row for the latest job of each name, with these columns:
+        One row for the latest job of each name, and for each earlier one whose model could not be
+        written to its output. These are the columns:
 
         - ``name``: what to pass to `attach`.
         - ``owner``: the user and the machine that have submitted it, as they call themselves.

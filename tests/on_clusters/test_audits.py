@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import ExitStack
+from unittest.mock import patch
 from urllib.request import urlopen
 
 import dask.array as da
@@ -33,6 +34,7 @@ from support.patients import make_patients, open_table, seeded_noise
 import dask_dml as dml
 from dask_dml import privacy
 from dask_dml._distributed.faults.corruption import Corruption
+from dask_dml._engine.audit.auditor import Auditor
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.errors import DataError, FitError
 from dask_dml.linear_model import LogisticRegression, RidgeCV, SGDRegressor
@@ -201,18 +203,19 @@ def test_an_audit_is_not_wasted_on_a_block_without_weight(three, n_rounds):
     def add_up(block):
         return (block.sample_weight @ block.X) * (2 if current_worker() == faulty else 1)
 
+    expected = (weight @ X).compute()
     for _ in range(4):  # The audited block is drawn at random.
         model = OneQuery(function=add_up, max_iter=n_rounds).fit(X, sample_weight=weight)
-        assert list_accused(model) == [faulty]
+        np.testing.assert_allclose(model.total_, expected)
 
 
 @slow
-def test_a_long_fit_of_persisted_data_copies_one_block_of_each_worker(three):
+def test_a_long_fit_copies_persisted_blocks_only_for_its_last_audit(three):
     X = three.persist(da.random.default_rng(0).normal(size=(120_000, 6), chunks=(10_000, 6)))
-    model = OneQuery(function=lambda block: block.X.sum(), max_iter=150).fit(X)
-    assert len(model.history_) >= 150
-    keys = {entry[0] for entry in three.cluster.scheduler.transition_log}
-    assert len([key for key in keys if "dml-copy" in str(key)]) == 3
+    with patch.object(Auditor, "audit", autospec=True, side_effect=Auditor.audit) as audit:
+        model = OneQuery(function=lambda block: block.X.sum(), max_iter=150).fit(X)
+    assert audit.call_count == 1
+    assert list_findings(model) == []  # The copies arrive unaligned, which must not matter.
 
 
 @slow

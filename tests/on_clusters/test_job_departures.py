@@ -84,7 +84,7 @@ def test_a_job_without_a_state_outlives_a_rolling_restart(monkeypatch, tmp_path)
     with start_threaded_cluster(1) as client:
         job = submit_function(make_waiter(tmp_path / "go"))
         for number in (1, 2):
-            wait_until(lambda: job.status == "running", "the job runs")
+            wait_for_line(job, "waiting", n_times=number)
             (worker,) = client.cluster.workers.values()
             client.sync(worker.close)
             wait_for_line(job, "left as planned", n_times=number)
