@@ -49,7 +49,7 @@ from dask_dml._jobs.messages import (
 from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
 from dask_dml._supervision.policy import Restriction
-from dask_dml._utils.job_statuses import CANCELLED, ENDED, FINISHED, QUEUED, RUNNING
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, QUEUED, RUNNING
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError
 
@@ -130,18 +130,15 @@ class _Job:
         return self.status in ENDED
 
     @property
-    def has_unsaved_model(self) -> bool:
-        """Whether its model is only on the cluster, since it could not be written to its output."""
-        return self.status == FINISHED and self.outcome is not None and bool(self.outcome.error)
-
-    @property
     def listed_name(self) -> str:
         """The name by which the job is listed and attached, or "" if it no longer has one."""
         if self.is_forgotten:
             return ""
         if not self.superseded_by:
             return self.name
-        return f"{self.name}-unsaved-{self.settings.token[:6]}" if self.has_unsaved_model else ""
+        if self.outcome is not None and self.outcome.is_unsaved:
+            return f"{self.name}-unsaved-{self.settings.token[:6]}"
+        return ""
 
     @property
     def pseudo_client(self) -> str:

@@ -14,7 +14,7 @@ from dask.typing import Key
 
 from dask_dml._engine.loop import Event
 from dask_dml._supervision.policy import FaultPolicy, Restriction
-from dask_dml._utils.job_statuses import FAILED
+from dask_dml._utils.job_statuses import FAILED, FINISHED
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError
 
@@ -71,6 +71,11 @@ class Outcome(NamedTuple):
     status: str
     content: bytes = b""  # the pickled result or error
     error: str = ""  # in one line; also what went wrong after a job has finished or was cancelled
+
+    @property
+    def is_unsaved(self) -> bool:
+        """Whether the model is only on the cluster, since it could not be written to the output."""
+        return self.status == FINISHED and bool(self.error)
 
     @classmethod
     def of_error(cls, error: BaseException) -> Outcome:

@@ -182,8 +182,7 @@ class Output:
         if stored is None or stored.token != token or stored.status == FINISHED:
             return
         # For those who only read the storage, a job whose model is missing there has failed.
-        is_unsaved = outcome.status == FINISHED and bool(outcome.error)
-        status = FAILED if is_unsaved else outcome.status
+        status = FAILED if outcome.is_unsaved else outcome.status
         self.write_status(replace(stored, status=status, error=outcome.error))
         (line,) = as_log_lines(f"{status}: {outcome.error}" if outcome.error else status)
         _write_file(self.location, LOG_FILE, f"{read_log(self.location)}{self.redact(line)}\n")
