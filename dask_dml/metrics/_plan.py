@@ -34,6 +34,7 @@ from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._data.dtypes import plain_values
 from dask_dml._data.parties.results import is_federated
+from dask_dml._engine.data_summary import aligned_weight
 from dask_dml.errors import DataError
 
 # `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.
@@ -56,11 +57,8 @@ class ScoredSamples(NamedTuple):
     @property
     def weight(self) -> NDArray[np.float64]:
         """The sample weights as floats, which are all 1 if none were given."""
-        given = self.sample_weight
-        if given is None:
-            return np.ones(len(self.y))
-        # Weights from another worker may be unaligned, and NumPy would add them in another order.
-        return np.require(np.asarray(given), np.float64, ["ALIGNED"]).ravel()
+        given = aligned_weight(self.sample_weight)
+        return np.ones(len(self.y)) if given is None else np.asarray(given).ravel()
 
     def take(self, rows: Any) -> ScoredSamples:
         """Return the rows that a mask or an array of indices selects."""
