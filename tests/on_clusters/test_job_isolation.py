@@ -45,6 +45,8 @@ def nothing_stays(client):
 
 
 def test_results_and_errors_are_kept_until_they_are_forgotten(client):
+    # All schedulers of a process share one log, and other tests have jobs of this name.
+    earlier = {line for _, line in client.get_scheduler_logs()}
     failing = submit_function(lambda: {}["price"], name="nightly")
     for job in (failing, failing, dml.attach("nightly")):
         with pytest.raises(KeyError, match="price"):
@@ -54,7 +56,8 @@ def test_results_and_errors_are_kept_until_they_are_forgotten(client):
     assert row.owner.startswith(f"{getpass.getuser()}@")
     assert row.started <= row.progressed <= pd.Timestamp.now("UTC")
     assert "Traceback" in failing.logs()
-    lines = [line for _, line in client.get_scheduler_logs() if "Job 'nightly'" in line]
+    logged = [line for _, line in client.get_scheduler_logs() if line not in earlier]
+    lines = [line for line in logged if "Job 'nightly'" in line]
     assert {line.split(row.owner)[1].split()[0] for line in lines} == {
         "queued",
         "running:",

@@ -187,15 +187,23 @@ def fit_sparse(source):
     return Ridge().fit(source.array().map_blocks(sparse.csr_array), source.array("amount")).coef_
 
 
+def collect(job):
+    """Return a job's result, which the scheduler would otherwise keep until it expires."""
+    try:
+        return job.result()
+    finally:
+        job.forget()
+
+
 @entry("submit")
 def submit(source):
     model = make_pipeline(StandardScaler(), Ridge())
-    return dml.submit(model, source.X, source.frame["amount"]).result().predict(ROWS)
+    return collect(dml.submit(model, source.X, source.frame["amount"])).predict(ROWS)
 
 
 @entry("attach")
 def attach(source):
-    return dml.attach(dml.submit(StandardScaler(), source.X).name).result().mean_
+    return collect(dml.attach(dml.submit(StandardScaler(), source.X).name)).mean_
 
 
 def sum_rows(block):
