@@ -25,6 +25,7 @@ from support.tripwire import FAULTS, Source
 import dask_dml as dml
 from dask_dml._supervision.scope import _current_scope
 from dask_dml.errors import NoWorkersError
+from dask_dml.linear_model import Ridge
 
 ROOT = Path(__file__).parents[2]
 MAX_DELAY_S = 20.0
@@ -155,20 +156,42 @@ def test_an_entry_point_gives_up_if_no_worker_comes(frozen_modules, tmp_path, na
         assert_nothing_is_left(client.cluster.scheduler)
 
 
+def plan_loss_of_all_workers(client, source, read):
+    source.plan("replaced", read, client.run(os.getpid).values())
+    for nanny in client.cluster.workers.values():
+        nanny.instantiate = nanny.close  # instead of starting a new worker
+
+
+# The last read would otherwise be an audit's, which the next test is about.
+@pytest.mark.usefixtures("unaudited")
 @pytest.mark.parametrize(
     ("name", "read"), in_tiers(itertools.product(ROUTES, ["first", "last"]), n_in_ci=1)
 )
 def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, caplog, name, read):
     *_, n_reads = run_undisturbed(name, tmp_path)
     source = Source(tmp_path / "disturbed")
-    number = round(READS[read] * (n_reads - 1))
-    source.plan("replaced", number, own_client.run(os.getpid).values())
-    for nanny in own_client.cluster.workers.values():
-        nanny.instantiate = nanny.close  # instead of starting a new worker
+    plan_loss_of_all_workers(own_client, source, read=round(READS[read] * (n_reads - 1)))
     with (
         dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=1.0)),
         pytest.raises(NoWorkersError, match=r"for 1 s.*wait_for_workers_s"),
     ):
         call_entry_point(name, source)
     assert "waiting for at most 1 s" in caplog.text.lower()
+    assert_nothing_is_left(own_client.cluster.scheduler)
+
+
+@pytest.mark.slow
+def test_a_finished_fit_does_not_wait_for_workers_to_audit_it(own_client, tmp_path):
+    def fit(source):
+        return Ridge().fit(source.X, source.frame["amount"])
+
+    undisturbed = Source(tmp_path / "undisturbed")
+    with dml.supervise(faults=dml.FaultPolicy(audit=0.0)):
+        expected = fit(undisturbed)
+    source = Source(tmp_path / "disturbed")
+    plan_loss_of_all_workers(own_client, source, read=undisturbed.n_reads)
+    model = fit(source)
+    assert source.n_reads > undisturbed.n_reads, "the fault has not happened"
+    assert_same(model.coef_, expected.coef_)
+    assert "no other worker could audit" in model.history_.attrs["audits"]
     assert_nothing_is_left(own_client.cluster.scheduler)
