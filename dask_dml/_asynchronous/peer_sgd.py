@@ -23,7 +23,7 @@ from dask_dml._asynchronous.membership import Peer, Program, Registration, Respo
 from dask_dml._asynchronous.sgd_steps import take_steps
 from dask_dml._asynchronous.topology import count_mixings
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.local_sgd import DescentState, LocalDescent, StepSums
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, StepSums
 from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
 from dask_dml._utils.typing import Array
 
@@ -35,7 +35,7 @@ _DISAGREEMENT = 0.01
 class PeerDescent:
     """Configures SGD among peers; see `Trainer`, `mixing_weights` and `arrange_groups`."""
 
-    descent: LocalDescent[Any]
+    descent: LocalSGD[Any]
     mixing: str | Array | None = None
     groups: str | Sequence[Sequence[str]] | None = None
 
@@ -61,7 +61,7 @@ class _DescendingPeer:
         program = run_gossip(
             self._descend,
             self.exchange,
-            n_blocks=self._descent.n_blocks,
+            n_blocks=len(self._descent.schedule.row_chunks),
             mixing=self._fit.mixing,
             groups=self._fit.groups,
         )
@@ -88,8 +88,8 @@ class _DescendingPeer:
                 mean = yield from exchange.fetch("mean", number, gossip.leader)
             self._tell(query, mean)
         state = self._state
-        values = {"passes": float(state.n_iter), "clock": state.clock, "reason": state.reason}
-        arrays = {"point": state.tables, "objectives": state.progress.objectives}
+        values = {"passes": float(state.n_iter), "clock": state.step, "reason": state.reason}
+        arrays = {"point": state.parameters, "objectives": state.progress.objectives}
         return Message("finished", values, arrays)
 
     def _sum_blocks(self, query: Any, own: Peer) -> Program[Array]:
@@ -102,8 +102,8 @@ class _DescendingPeer:
 
     def _tell(self, query: Any, sums: Array) -> None:
         # The numbers of rows were averaged too, so the ratios are means over the rows.
-        losses, tables = np.split(sums[1:] / sums[0], [len(self._state.losses)])
-        mean = StepSums(1, tables.reshape(self._state.tables.shape), losses)
+        losses, parameters = np.split(sums[1:] / sums[0], [len(self._state.losses)])
+        mean = StepSums(1, parameters.reshape(self._state.parameters.shape), losses)
         self._state = self._descent.advance(self._state, query, mean)
 
     def _unpack(self, packed: Any) -> DescentState:

@@ -39,7 +39,8 @@ from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, Se
 from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.sgd_steps import take_steps
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.local_sgd import LocalDescent
+from dask_dml._engine.sgd.local_sgd import LocalSGD
+from dask_dml._engine.sgd.schedule import Part
 from dask_dml._utils.typing import Array
 
 # How often a block sends updates is estimated from about this many of its most recent ones.
@@ -56,7 +57,7 @@ _STALE_FACTOR = 4.0
 class AsynchronousDescent:
     """The configuration of an asynchronous SGD fit, which every worker receives at the start."""
 
-    descent: LocalDescent[Any]
+    descent: LocalSGD[Any]
     fractions: Array  # fraction of the rows in each block, shape (n_blocks,)
     # How many more updates a block may have sent than the slowest block; None means no limit.
     staleness: int | None = None
@@ -70,31 +71,28 @@ class AsynchronousDescent:
     @cached_property
     def key_ranges(self) -> list[slice]:
         """For each parameter server, the slice of coefficient columns that it holds."""
-        _, n_outputs, n_columns = self.descent.request.state.shape
+        _, n_outputs, n_columns = self.descent.query.state.shape
         width = max(self.max_range_size // n_outputs, 1)
         return [slice(first, first + width) for first in range(0, n_columns, width)]
 
     @cached_property
-    def _schedules(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """The subsets into which a block's rows are divided, for the first and for later epochs.
+    def _parts(self) -> tuple[list[Part], list[Part]]:
+        """The parts of the first epoch and of later ones. A block sends an update for each."""
+        schedule = self.descent.schedule
+        step = self.descent.query.stop
+        return schedule.divide_epoch(0, step), schedule.divide_epoch(1, step + schedule.n_steps)
 
-        Each subset is a (first row, stride) pair from `LocalDescent.divide_epoch`. A block sends
-        the server one update per subset.
-        """
-        descent, clock = self.descent, self.descent.request.stop
-        return descent.divide_epoch(clock), descent.divide_epoch(clock + descent.n_steps)
-
-    def rows_of_report(self, number: int) -> tuple[int, int, int]:
-        """Return (epoch, first row, stride), which select the rows for a block's n-th update."""
-        first, later = self._schedules
+    def get_part(self, number: int) -> Part:
+        """Return the rows of a block's n-th update."""
+        first, later = self._parts
         if number < len(first):
-            return 0, *first[number]
-        epoch, number = divmod(number - len(first), len(later))
-        return 1 + epoch, *later[number]
+            return first[number]
+        n_epochs, number = divmod(number - len(first), len(later))
+        return later[number]._replace(epoch=1 + n_epochs)
 
     def count_steps(self, number: int) -> float:
         """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
-        return self.descent.n_steps / self.rows_of_report(number)[2]
+        return self.descent.schedule.n_steps / self.get_part(number).stride
 
     def is_stale(self, report: Mapping[str, Any], clock: float) -> bool:
         """Whether a report's update is too stale to apply at the global step count `clock`."""
@@ -128,7 +126,7 @@ class AsynchronousDescent:
         link, *others = (ServerClient(registration, n) for n in range(len(self.key_ranges)))
         # `last` maps each block to its latest update, as the pair (exact values, values as sent).
         # The two differ only if updates are quantised.
-        zeros: Array = np.zeros(self.descent.request.state.shape)
+        zeros: Array = np.zeros(self.descent.query.state.shape)
         last = dict.fromkeys(registration.blocks, (zeros, zeros))
         kind, report = "next", dict[str, Any]()
         payload: NDArray[Any] = zeros
@@ -147,9 +145,9 @@ class AsynchronousDescent:
             if answer.kind == "complete":
                 answer = yield from link.call("update", {"block": block}, {"point": state})
                 continue
-            rows = self.rows_of_report(values["number"])
-            request = self.descent.request_part(state, values["clock"], values["eta"], *rows)
-            sums = yield from take_steps(request, block, registration.worker)
+            part = self.get_part(values["number"])
+            query = self.descent.make_query(state, values["clock"], values["eta"], part)
+            sums = yield from take_steps(query, block, registration.worker)
             n_rows = max(sums.n_rows, 1)
             change, sent = last[block]
             # Error feedback: carry over whatever was lost to quantisation or in transit.
@@ -162,14 +160,14 @@ class AsynchronousDescent:
             report = {name: values[name] for name in ("block", "number", "clock", "weight")}
             arrays = {
                 "losses": sums.losses / n_rows,
-                "penalties": request.penalty(state[0]),
+                "penalties": query.penalty(state[0]),
                 "change": payload[:, :, self.key_ranges[0]],
                 "scales": scales,
             }
             # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
             # - in the first epoch, when updates are large and harmful if delayed;
             # - after a lost datagram, because a firewall may be blocking UDP.
-            if self.has_datagrams and request.epoch > 0 and values["has_arrived"]:
+            if self.has_datagrams and part.epoch > 0 and values["has_arrived"]:
                 server = registration.view.hosts_of(0)[0].address
                 yield Call(server, Message("change", report, {"change": arrays.pop("change")}), 0.0)
             sender = {"worker": registration.worker}
@@ -195,7 +193,7 @@ class KeyRangeState(ServerState):
         self, fit: AsynchronousDescent, columns: slice, staleness: int | None = None
     ) -> None:
         super().__init__(len(fit.fractions), staleness)
-        self.state = fit.descent.request.state[:, :, columns]
+        self.state = fit.descent.query.state[:, :, columns]
 
     def log_sweeps(self, log: SweepLog) -> None:
         """Do nothing, since only the first server knows the objective."""
@@ -223,8 +221,8 @@ class LeadingRangeState(KeyRangeState):
         super().__init__(fit, columns, fit.staleness)
         n_blocks, n_outputs = len(fit.fractions), self.state.shape[1]
         self._fit = fit
-        self._clock = fit.descent.request.stop
-        self._epoch_end = self._clock + fit.descent.n_steps
+        self._clock = fit.descent.query.stop
+        self._epoch_end = self._clock + fit.descent.schedule.n_steps
         self._progress = replace(fit.descent.progress)
         # Exponentially decayed count of the updates from each block, which measures its speed.
         self._recent = np.full(n_blocks, _RATE_WINDOW)
@@ -269,8 +267,8 @@ class LeadingRangeState(KeyRangeState):
             self._add_change(message)
         self._clock += values["weight"] * fit.count_steps(values["number"])
         if self._clock >= self._epoch_end and self._numbers.all():
-            self._epoch_end = self._clock + fit.descent.n_steps
-            has_validation = fit.descent.request.has_validation
+            self._epoch_end = self._clock + fit.descent.schedule.n_steps
+            has_validation = fit.descent.query.has_validation
             self._progress.end_epoch(fit.fractions @ self._losses, self._penalties, has_validation)
             if self._progress.reason and len(fit.key_ranges) == 1:
                 self._finish(self.state)

@@ -15,9 +15,9 @@ from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.server_sgd import AsynchronousDescent
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.local_sgd import DescentState, LocalDescent
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.query import Executor, RoundResult
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
 
 # Maximum number of values in an update sent by UDP, as a datagram is limited to 1,400 bytes. A
 # larger update is sent by RPC, together with the block's loss.
@@ -26,7 +26,7 @@ _MAX_DATAGRAM_VALUES = 128
 
 def run_sgd_on_workers(
     plan: TrainingPlan,
-    descent: LocalDescent[Any],
+    descent: LocalSGD[Any],
     executor: Executor,
     run: RunSpec,
     summary: RoundResult[DataSummary],
@@ -40,7 +40,7 @@ def run_sgd_on_workers(
     trainer: Trainer
     if plan.has_server:
         fractions = np.array(executor.source.row_chunks) / run.n_rows
-        has_datagrams = plan.transport == "udp" and start.tables.size <= _MAX_DATAGRAM_VALUES
+        has_datagrams = plan.transport == "udp" and start.parameters.size <= _MAX_DATAGRAM_VALUES
         is_quantised = plan.compression == "int8"
         trainer = AsynchronousDescent(
             descent, fractions, plan.staleness, has_datagrams, is_quantised
@@ -53,8 +53,8 @@ def run_sgd_on_workers(
     emit(FitEnded(run, result.reason, np.nan))
     return replace(
         start,
-        tables=result.point.copy(),
-        clock=result.clock,
+        parameters=result.point.copy(),
+        step=result.clock,
         progress=progress,
         value=result.objectives[-1],
         n_iter=len(result.objectives),

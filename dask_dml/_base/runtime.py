@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
 from os import PathLike
 from typing import Any, Literal, Self
@@ -17,6 +17,7 @@ from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.parties.results import Placement
+from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
@@ -181,11 +182,7 @@ class Runtime:
         """
         client = self._client()
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
-        if is_in_task() and (isinstance(client, Client) or is_on_cluster):
-            # This task will wait for other tasks, so it must leave the worker's thread pool, where
-            # it may be occupying the only thread.
-            with suppress(KeyError, AttributeError):  # raised if the task has already seceded
-                secede()
+        self._secede_if_waiting(source)
         if self.groups is not None:
             cluster = _cluster(client)
             require_synchronous(cluster)
@@ -201,6 +198,22 @@ class Runtime:
             return ClusterExecutor(
                 client, source, run_id, self.faults, expected_rounds, cache, faulty
             )
+
+    def _shuffle(
+        self, source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+    ) -> AbstractContextManager[Source]:
+        """Return a context manager that yields the shuffled rows; see `open_shuffled`."""
+        from dask_dml._distributed.shuffling import open_shuffled
+
+        self._secede_if_waiting(source)
+        return open_shuffled(source, plan, cache, faulty)
+
+    def _secede_if_waiting(self, source: Source) -> None:
+        """Leave the worker's thread pool if this task will wait for others, which need a thread."""
+        is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
+        if is_in_task() and (isinstance(self._client(), Client) or is_on_cluster):
+            with suppress(KeyError, AttributeError):  # raised if the task has already seceded
+                secede()
 
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str

@@ -317,6 +317,8 @@ class DaskSource:
     - ``read_nbytes``, ``state_row_bytes``: see `Source`.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
+    - ``is_shuffled``: whether every chunk has rows from all over another source, so that computing
+      one by itself takes a whole pass over that source.
     """
 
     parts: tuple[da.Array, ...]
@@ -331,6 +333,7 @@ class DaskSource:
     min_parts: int = MIN_PARTS
     offset: da.Array | None = None
     state_row_bytes: int = 0
+    is_shuffled: bool = False
 
     @cached_property
     def columns(self) -> ColumnLayout:
@@ -398,6 +401,12 @@ class DaskSource:
     def arrays(self) -> tuple[da.Array, ...]:
         """All dask arrays: those that make up X, then y, then the weights if there are any."""
         return (*self.parts, *(a for a in (self.y, self.sample_weight) if a is not None))
+
+    def with_arrays(self, arrays: Sequence[da.Array]) -> DaskSource:
+        """Return a source with other `arrays`."""
+        y, *weight = arrays[len(self.parts) :]
+        parts = tuple(arrays[: len(self.parts)])
+        return replace(self, parts=parts, y=y, sample_weight=weight[0] if weight else None)
 
     def chunks(self) -> list[tuple[Delayed, ...]]:
         """Return a tuple of Delayed for each chunk of X, in row-major order.

@@ -545,7 +545,7 @@ class BlockManager:
             self._loaders = dict(enumerate(source.loaders()))
         elif not source.is_on_cluster:
             self._loaders = dict(enumerate(source.chunk_loaders()))
-        else:
+        elif not source.is_shuffled:  # Only Dask can rebuild shuffled chunks in a single pass.
             parts, recipes = source.chunks(), self._executor.monitor.recipe(self._inputs)
             graph = merge_graphs(parts)
             for chunk in unknown:
@@ -635,9 +635,11 @@ class BlockManager:
 
     @cached_property
     def _source_graph(self) -> Mapping[Any, Any]:
-        """The tasks that read all chunks. There are none if the data is in memory."""
-        is_lazy = isinstance(self._source, DaskSource) and not self._source.is_on_cluster
-        return merge_graphs(self._chunks) if is_lazy else {}
+        """The tasks that read all chunks. There are none if the data is in memory or shuffled."""
+        source = self._source
+        if not isinstance(source, DaskSource) or source.is_on_cluster or source.is_shuffled:
+            return {}
+        return merge_graphs(self._chunks)
 
     def submit_copy(self, column_block: int) -> Future[Any]:
         """Return a future of a column block as a `RawBlock`, which the caller must release."""

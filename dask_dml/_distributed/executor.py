@@ -76,10 +76,10 @@ S = TypeVar("S")
 # Fraction of a worker's memory that may be used to keep blocks. Dask spills to disk above 0.6.
 RESIDENT_FRACTION = 0.5
 # Baseline memory of a worker process that has loaded this package and its compiled kernels.
-_PROCESS_BYTES = 450_000_000
+PROCESS_BYTES = 450_000_000
 # Reading a partition of a table needs memory for this many copies of it: the file content, the
 # dataframe and the encoded features.
-_COPIES_READ = 3
+COPIES_READ = 3
 # If a round has more than `_FEW_SHARDS` tasks whose results together exceed `_LARGE_BYTES`, the
 # results are summed on the workers, and only the total is sent to the driver.
 _LARGE_BYTES = 4 * 1024 * 1024
@@ -388,7 +388,7 @@ class ClusterExecutor(Executor):
         """
         # Reserve memory for reading a partition of a table, which is larger before it is encoded.
         read_nbytes = 0.0 if self._is_on_cluster else self.source.read_nbytes
-        in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
+        in_use = PROCESS_BYTES + COPIES_READ * read_nbytes if read_nbytes else 0.0
         return {
             worker: max(min(RESIDENT_FRACTION * limit, limit - in_use), 1.0) if limit else math.inf
             for worker, limit in self.workers.memory_limits().items()
@@ -404,7 +404,7 @@ class ClusterExecutor(Executor):
         # freed memory is not returned to the system immediately.
         in_use = 2 * (READ_AHEAD + 1) * read_nbytes
         return {
-            worker: max(RESIDENT_FRACTION * (limit - _PROCESS_BYTES) - threads * in_use, 0.0)
+            worker: max(RESIDENT_FRACTION * (limit - PROCESS_BYTES) - threads * in_use, 0.0)
             for worker, limit in self.workers.memory_limits().items()
             if (threads := self.workers.threads.get(worker))
         }

@@ -32,10 +32,7 @@ _MAX_CANDIDATES = 32
 # pages from the operating system, which takes longer than the comparison itself.
 _BATCH_ROWS = 8192
 # These fields of `DataSummary` are combined with ``+`` when two summaries are merged.
-_SUMMED = (
-    "n_rows", "feature_moments", "target_moments", "class_runs", "scatter_within_blocks",
-    "row_chunks",
-)  # fmt: skip
+_SUMMED = ("n_rows", "feature_moments", "target_moments", "class_runs", "row_chunks")
 
 
 class FoldAssignment(NamedTuple):
@@ -185,9 +182,6 @@ class DataSummary:
     class_runs: tuple[BlockClasses, ...] = ()
     targets: tuple[Moments, ...] = ()  # the moments of each column of y; empty if y is 1-D
     target: int = 0  # if y is 2-D, the column that `target_moments` describes
-    # The weighted sum of squared deviations of y, where each row's deviation is measured from the
-    # mean of its own block.
-    scatter_within_blocks: float = 0.0
     # The largest number of stored values in a row of sparse or categorical data; 0 for dense data.
     longest_row: int = 0
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
@@ -214,27 +208,6 @@ class DataSummary:
             targets=tuple(map(add, self.targets, other.targets)),
             longest_row=max(self.longest_row, other.longest_row),
         )
-
-    @property
-    def heterogeneity(self) -> float:
-        """How much the distribution of the target differs between blocks, from 0 to 1.
-
-        For regression this is the fraction of the target's variance that lies between blocks. For
-        classification it is the largest difference between a class's frequency in one block and its
-        overall frequency. Small blocks are down-weighted, because they differ by chance.
-        """
-        if not len(self.classes):
-            scatter = float(self.target_moments.scatter)
-            return 1.0 - self.scatter_within_blocks / scatter if scatter > 0.0 else 0.0
-        largest, mean_rows = 0.0, self.n_rows / max(len(self.class_runs), 1)
-        for block in self.class_runs:
-            rows = np.zeros(len(self.classes))
-            rows[np.searchsorted(self.classes, block.classes)] = block.rows
-            differences = rows / rows.sum() - self.class_rows / self.n_rows
-            largest = max(
-                largest, float(np.abs(differences).max()) * min(rows.sum() / mean_rows, 1.0)
-            )
-        return largest
 
     def check_mean_target(self, name: str, power: float) -> None:
         """Raise a `DataError` if y is invalid for a Tweedie distribution with this power.
@@ -488,7 +461,6 @@ def _add_numbers(
         target_moments=targets[0],
         lowest_target=(float(columns[0][row]) if summary.n_rows else math.inf, block, row),
         targets=targets if y.ndim == 2 else (),
-        scatter_within_blocks=targets[0].scatter,
     )
 
 

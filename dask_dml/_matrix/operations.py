@@ -36,6 +36,13 @@ def matrix_nbytes(X: Any) -> int:
     return sum(int(part.nbytes) for part in parts)
 
 
+def is_memory_mapped(X: object) -> bool:
+    """Whether a matrix is a memory map, or a view of one."""
+    while isinstance(X, np.ndarray) and not isinstance(X, np.memmap):
+        X = X.base
+    return isinstance(X, np.memmap)
+
+
 def max_row_nbytes(X: Any) -> int:
     """Return the maximum bytes that the values of one row can take, given X's format and width.
 

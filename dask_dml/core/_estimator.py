@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from copy import copy, deepcopy
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
@@ -38,6 +38,8 @@ from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.shuffle.in_memory import shuffle_in_memory
+from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
@@ -53,9 +55,9 @@ from dask_dml._engine.checkpoint import (
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.local_sgd import DescentState, LocalDescent
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
 from dask_dml._engine.solver import Solver
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.history import Diagnosis, History, diagnose
@@ -87,18 +89,44 @@ class Run:
     plan: TrainingPlan
     max_iter: int
     tol: float
+    # Only if the rows were shuffled: opens an executor for them in their stored order.
+    open_stored: Callable[[], Executor] | None = None
+
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether the rows have been shuffled into equal blocks."""
+        return self.open_stored is not None
+
+    def ask(self, query: Query[A]) -> A:
+        """Return the total of a query that is no part of any round, and record its faults."""
+        result = self.executor.ask(query)
+        self.history.add_faults(result.faults, len(self.history.rows) - 1)
+        return result.total
 
     def summarise(self, query: DataSummaryQuery) -> RoundResult[Any]:
         """Compute summary statistics of the data, such as the mean and variance of each feature.
 
         If there is a checkpoint, they are used to check that it was written for the same data.
         """
-        summary = self.executor.ask(query)
+        try:
+            summary = self.executor.ask(query)
+        except DataError as error:
+            raise self._locate_in_stored_rows(error, query) from error.__cause__
         if summary.total.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         if self.checkpoints is not None:
             self.checkpoints.check_data(summary.total)
         return summary
+
+    def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:
+        """Return an error whose block and row are those that the user knows."""
+        if self.open_stored is not None:
+            with closing(self.open_stored()) as executor:
+                try:
+                    executor.ask(query)
+                except DataError as located:
+                    return located
+        return error
 
     def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
         """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
@@ -113,7 +141,7 @@ class Run:
         return run(solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints)
 
     def descend(
-        self, descent: LocalDescent[Any], spec: RunSpec, summary: RoundResult[Any]
+        self, descent: LocalSGD[Any], spec: RunSpec, summary: RoundResult[Any]
     ) -> DescentState:
         """Run SGD as `plan` asks: synchronously, with a parameter server, or among peers."""
         if self.plan.is_synchronous:
@@ -316,7 +344,8 @@ class Estimator(FitsNearWorkers, Storable):
         needs_rows: str | None = None,
         stays_for: str = "",
         *,
-        may_fetch: bool = True,
+        may_fetch: Callable[[Source], bool] = lambda _: True,
+        plan_shuffle: Callable[[Source], ShufflePlan | None] = lambda _: None,
         is_fit: bool = True,
         cache: FitCache | None = None,
     ) -> Iterator[Run]:
@@ -328,6 +357,7 @@ class Estimator(FitsNearWorkers, Storable):
           partitioned by columns should stay that way; or "". See `Runtime.arrange_columns`.
         - ``may_fetch``: whether a small dataset may be copied from the cluster to this process,
           where it is faster to fit.
+        - ``plan_shuffle``: how to shuffle the rows first, if at all.
         - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
         - ``cache``: the disk cache, if the fit has opened it for an earlier pass.
         """
@@ -347,17 +377,29 @@ class Estimator(FitsNearWorkers, Storable):
                 checkpoints = self._open_checkpoint(self.checkpoint, source, history)
             elif is_fit:
                 checkpoints = self._open_replica(source, history)
-            small = load_into_this_process(source) if self.runtime is None and may_fetch else None
+            is_fetchable = self.runtime is None and may_fetch(source)
+            small = load_into_this_process(source) if is_fetchable else None
+            rollback = get_rollback(self)
+            faulty = None if rollback is None else rollback.faulty
+            if is_fit and cache is None:
+                cache = opened.enter_context(closing(runtime._create_cache(source)))
+            open_stored: Callable[[], Executor] | None = None
+            if (shuffle := plan_shuffle(source)) is not None:
+                assert cache is not None
+                call.begin("shuffling the rows")
+                if small is None:
+                    open_stored = partial(runtime.executor, source, new_run_id(), 1)
+                    shuffled = runtime._shuffle(source, shuffle, cache, faulty or ())
+                    source = opened.enter_context(shuffled)
+                else:
+                    open_stored = partial(LocalExecutor, small)
+                    source = small = shuffle_in_memory(small, shuffle)
             # From here on, the executor reports the faults.
             for fault in scope.list_owners_faults():
                 history.add_fault_if_new(fault.event, fault.round)
-            rollback = get_rollback(self)
             executor: Executor
             if small is None:
                 n_rounds = self._expected_rounds(source) if is_fit else 1
-                if is_fit and cache is None:
-                    cache = opened.enter_context(closing(runtime._create_cache(source)))
-                faulty = None if rollback is None else rollback.faulty
                 executor = runtime.executor(source, run_id, n_rounds, cache, faulty)
             else:
                 executor = LocalExecutor(small)
@@ -388,6 +430,7 @@ class Estimator(FitsNearWorkers, Storable):
                 call.callbacks,
                 runtime.plan,
                 *limits,
+                open_stored=open_stored,
             )
         if not is_fit:
             return

@@ -155,7 +155,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         )
         stays_for = "" if needs_rows or is_auto else f"solver={self.solver!r}"
         rows = open_rows(X, y, sample_weight)
-        with self._open_run(rows, needs_rows, stays_for, may_fetch=is_auto) as run:
+        with self._open_run(rows, needs_rows, stays_for, may_fetch=lambda _: is_auto) as run:
             outcomes = self._minimise(run)
         self._set_solutions(outcomes)
         source = run.source

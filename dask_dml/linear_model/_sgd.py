@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 import warnings
 from dataclasses import field, replace
@@ -14,38 +13,27 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from scipy.special import expit
 from sklearn.exceptions import ConvergenceWarning
-from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
-from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
+from dask_dml._engine.query import RoundResult
+from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
+from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._engine.sgd.shortfall import MAX_EXCESS, Outcome, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
-from dask_dml._monitoring.history import LONG_STEPS
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, Run
+from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor
-from dask_dml.linear_model._objective.local_steps import StepRequest
+from dask_dml.linear_model._objective.local_steps import LinearObjective, LinearSteps
 from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
 
-# If the blocks' target distributions differ by more than this (see `DataSummary.heterogeneity`),
-# the blocks' models are averaged every `_FEW_STEPS` SGD steps. With more steps in between, the
-# models would drift apart, and their average would be worse than any one of them.
-_MAX_HETEROGENEITY = 0.2
-_FEW_STEPS = 20
-# Below this, the blocks are so alike that the large ones may dominate, which converges faster.
-_NEGLIGIBLE_HETEROGENEITY = 0.01
-# The learning rate is reported as too high if the objective exceeds that of an all-zero model by
-# this factor.
-_DIVERGENCE_FACTOR = 2.0
-# With early stopping, the loss is measured on the validation set, and this factor replaces
-# `_DIVERGENCE_FACTOR`. It is larger because overfitting also increases the validation loss.
-_VALIDATION_DIVERGENCE_FACTOR = 100.0
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
     "momentum": [Interval(Real, 0, 1, closed="left")],
@@ -70,7 +58,8 @@ class _StochasticDescent(LinearEstimator):
         Training stops when the objective has not improved on its best value by at least `tol` for
         `n_iter_no_change` consecutive epochs. If None, it runs for `max_iter` epochs.
     shuffle : bool
-        Whether to shuffle the samples within each block.
+        Whether to shuffle the samples into equal blocks before `fit`, and within each block in
+        every epoch. `partial_fit` and federated data are shuffled only within blocks.
     epsilon : float
         Threshold of the "huber", "epsilon_insensitive" and "squared_epsilon_insensitive" losses.
     random_state : int, RandomState or None
@@ -97,9 +86,7 @@ class _StochasticDescent(LinearEstimator):
         updates every coefficient at every step, so use larger batches with sparse data.
     local_steps : int, optional
         Number of steps that each block takes before the blocks' parameters are averaged. The
-        default is a whole epoch, or 20 if the blocks have different target distributions, such as
-        one class per block. Frequent averaging is slower, so it is better to shuffle such data
-        first.
+        default is a whole epoch, or 20 if the blocks differ and are not shuffled.
     checkpoint : Checkpoint, path, URL or None
         See `LogisticRegression`. Checkpoints require the default runtime.
 
@@ -157,28 +144,32 @@ class _StochasticDescent(LinearEstimator):
             Initial coefficients.
         intercept_init : array-like of shape (n_outputs,), optional
             Initial intercepts.
+
+        Warns
+        -----
+        ConvergenceWarning
+            If the objective on all samples is higher than at the start. Unless `tol` is None, also
+            if `max_iter` is reached, or if the objective is found to be 2 % above its minimum.
+        UserWarning
+            If the blocks differ, and their rows are not shuffled.
         """
         self._check_arguments()
         if self._is_warm():
             coef_init = self.coef_ if coef_init is None else coef_init
             intercept_init = self.intercept_ if intercept_init is None else intercept_init
-        reason = self._descend(open_rows(X, y, sample_weight), coef_init, intercept_init)
-        findings = [
-            str(finding)
-            for finding in self.diagnose()
-            if finding.cause == LONG_STEPS and finding.lost_s == math.inf
-        ]
-        # Classifiers do not warn about a high learning rate, because their predictions depend only
-        # on the signs of the raw predictions, which may still be correct.
-        if findings and not isinstance(self, LinearClassifier):
-            warnings.warn(f"{type(self).__name__}: {findings[0]}", ConvergenceWarning, stacklevel=3)
-        elif reason == MAX_ITER and self.tol is not None:
-            warnings.warn(
-                f"{type(self).__name__}(max_iter={self.max_iter}): Maximum number of iteration "
-                "reached before convergence. Consider increasing max_iter to improve the fit.",
-                ConvergenceWarning,
-                stacklevel=3,
-            )
+        rows = open_rows(X, y, sample_weight)
+        seed = draw_seed(self.random_state)
+        with self._open_run(
+            rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if self.shuffle else None
+        ) as run:
+            summary = self._summarise_data(run)
+            descent = self._make_solver(run, summary.total, seed, coef_init, intercept_init)
+            last, progress = self._descend(run, descent, summary)
+            outcome = self._measure_outcome(run, summary.total, descent.query, last)
+        self._set_result(descent, last, progress)
+        self.n_passes_ += 0.0 if outcome is None else 2.0
+        if problem := self._describe_problem(outcome, progress.reason):
+            warnings.warn(problem, ConvergenceWarning, stacklevel=3)
         return self
 
     def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
@@ -186,118 +177,138 @@ class _StochasticDescent(LinearEstimator):
         is_new = not hasattr(self, "coef_")
         rows = (open_rows if is_new else self._open_rows)(X, y, sample_weight)
         coef, intercept = (None, None) if is_new else (self.coef_, self.intercept_)
-        self._descend(rows, coef, intercept, is_partial=True)
+        seed = draw_seed(self.random_state)
+        with self._open_run(rows) as run:
+            if not is_new:
+                self._check_width(len(run.source.feature_names))
+            summary = self._summarise_data(run)
+            descent = self._make_solver(run, summary.total, seed, coef, intercept, is_partial=True)
+            last, progress = self._descend(run, descent, summary)
+        self._set_result(descent, last, progress)
         return self
 
-    def _descend(
-        self, rows: Rows, coef: Any = None, intercept: Any = None, is_partial: bool = False
-    ) -> str:
-        """Run the epochs, set the fitted attributes, and return the reason for stopping."""
-        with self._open_run(rows) as run:
-            n_columns = len(run.source.feature_names)
-            if is_partial and coef is not None:
-                self._check_width(n_columns)
-            summary_result = self._summarise_data(run)
-            summary = summary_result.total
-            class_weight, encoder = self._encode(summary, is_partial)
-            theta = self._initial_parameters((len(class_weight), n_columns), coef, intercept)
-            max_steps, why = self.local_steps or math.inf, ""
-            if self.local_steps is None and _is_heterogeneous(summary):
-                max_steps = _FEW_STEPS
-                why = (
-                    f"blocks have different target distributions, so they take {_FEW_STEPS} steps "
-                    "at a time; shuffle the rows for a faster fit"
-                )
-            spec = run.describe("stochastic gradient descent", self.loss, why)
-            progress = DescentProgress(
-                run.tol,
-                1 if is_partial else self.max_iter,
-                self.n_iter_no_change,
-                self.learning_rate == "adaptive",
-                float(self.eta0),
-            )
-            descent = LocalDescent(
-                self._request(summary, class_weight, theta, is_partial),
-                progress,
-                max_steps,
-                encoder,
-                summary.n_rows,
-                len(run.source.row_chunks),
-            )
-            try:
-                state = run.descend(descent, spec, summary_result)
-            except NotFiniteError as error:
-                raise DataError(str(error)) from None
-            last = replace(descent.request, state=state.tables, stop=state.clock)
-            progress = state.progress
-            self._report_divergence(run, summary, last.rule, progress.objectives)
-        theta = last.rule.average(last.state, last.stop)
-        self.coef_, self.intercept_ = theta[:, :-1].copy(), theta[:, -1].copy()
-        if encoder.classes is None:
-            self.coef_ = self.coef_[0]
-        else:
-            self.classes_ = np.asarray(encoder.classes)
-        self._last, self.t_ = last, last.stop  # `partial_fit` continues from this state
-        n_iter = len(progress.objectives)
-        self.gap_, self.n_iter_, self.n_passes_ = np.nan, n_iter, 1.0 + n_iter
-        return progress.reason
-
-    def _report_divergence(
-        self, run: Run, summary: DataSummary, rule: StepRule, objectives: Array
-    ) -> None:
-        """Record that the learning rate was too high (a `TOO_FAR` fault) if the fit diverged.
-
-        The fit has diverged if its final objective is far worse than that of an all-zero model.
-        """
-        is_class = len(summary.classes) > 0  # classifiers use the targets -1 and 1
-        size = (
-            1.0 if is_class else math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
-        )
-        at_zero = rule.loss_at_zero(size)
-        divergence_factor = (
-            _VALIDATION_DIVERGENCE_FACTOR if self.early_stopping else _DIVERGENCE_FACTOR
-        )
-        if objectives[-1] > divergence_factor * at_zero > 0.0:
-            evidence = (
-                f"the objective is {objectives[-1]:.3g}, and would be {at_zero:.3g} without "
-                "coefficients"
-            )
-            event = FaultEvent(time.time(), TOO_FAR, "", evidence, "none", run=run.run_id)
-            run.executor.publish(event)
-            run.history.add_faults((event,), len(objectives) - 1)
-
-    def _request(
-        self, summary: DataSummary, class_weight: Array, theta: Array, is_partial: bool
-    ) -> StepRequest:
-        """Build the request for the first epoch, holding the initial SGD state."""
-        rule = self._step_rule(summary)
-        clock = self.t_ if is_partial and hasattr(self, "t_") else 1.0
-        state = rule.initial_state(theta, clock)
-        last: StepRequest | None = getattr(self, "_last", None) if is_partial else None
+    def _make_solver(
+        self,
+        run: Run,
+        summary: DataSummary,
+        seed: int,
+        coef: Any,
+        intercept: Any,
+        is_partial: bool = False,
+    ) -> LocalSGD[LinearSteps]:
+        class_weight, encoder = self._encode(summary, is_partial)
+        shape = len(class_weight), len(run.source.feature_names)
+        theta = self._initial_parameters(shape, coef, intercept)
+        schedule = self._make_schedule(run, summary, seed)
+        rule = self._step_rule(summary, schedule)
+        step = self.t_ if is_partial and hasattr(self, "t_") else 1.0
+        state = rule.initial_state(theta, step)
+        last: LinearSteps | None = getattr(self, "_last", None) if is_partial else None
         if last is not None and last.rule.average_from == rule.average_from:
             state = last.state if last.state.shape == state.shape else state
+        query = LinearSteps(
+            schedule=schedule, state=state, stop=step, rule=rule, class_weight=class_weight
+        )
+        progress = DescentProgress(
+            tol=run.tol,
+            max_iter=1 if is_partial else self.max_iter,
+            n_iter_no_change=self.n_iter_no_change,
+            is_adaptive=self.learning_rate == "adaptive",
+            eta=float(self.eta0),
+        )
+        return LocalSGD(query=query, progress=progress, block_steps=(encoder,))
+
+    def _make_schedule(self, run: Run, summary: DataSummary, seed: int) -> BlockSchedule:
         validation_fraction = self.validation_fraction if self.early_stopping else 0.0
         if validation_fraction * summary.n_rows > summary.n_rows - 1:
             raise DataError(
                 f"{type(self).__name__}(validation_fraction={validation_fraction}) leaves none of "
                 f"{summary.n_rows} rows to train on: lower it, or pass more rows"
             )
-        max_full_steps = math.inf
-        if summary.heterogeneity > _NEGLIGIBLE_HETEROGENEITY:
-            max_full_steps = find_max_full_steps(summary.row_chunks, rule.batch_size)
-        return StepRequest(
-            rule=rule,
-            class_weight=class_weight,
-            # The seed defaults to 0, so that fits are deterministic even without a random_state.
-            seed=int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max)),
-            is_shuffled=self.shuffle,
+        schedule = BlockSchedule(
+            row_chunks=summary.row_chunks,
+            batch_size=min(int(self.batch_size), summary.n_rows),
+            seed=seed,
+            visits_randomly=self.shuffle,
             validation_fraction=validation_fraction,
-            state=state,
-            max_full_steps=max_full_steps,
-            stop=clock,
         )
+        return check_blocks(run, summary, schedule, self.local_steps)
 
-    def _step_rule(self, summary: DataSummary) -> StepRule:
+    def _descend(
+        self, run: Run, descent: LocalSGD[LinearSteps], summary: RoundResult[Any]
+    ) -> tuple[LinearSteps, DescentProgress]:
+        """Run the epochs, and return the query that would continue them and their record."""
+        why = explain_schedule(run, descent.schedule)
+        spec = run.describe("stochastic gradient descent", self.loss, why)
+        try:
+            state = run.descend(descent, spec, summary)
+        except NotFiniteError as error:
+            raise DataError(str(error)) from None
+        return replace(descent.query, state=state.parameters, stop=state.step), state.progress
+
+    def _set_result(
+        self, descent: LocalSGD[LinearSteps], last: LinearSteps, progress: DescentProgress
+    ) -> None:
+        self.coef_ = last.theta[:, :-1].copy()
+        self.intercept_ = last.theta[:, -1].copy()
+        (encoder,) = descent.block_steps
+        assert isinstance(encoder, EncodeTarget)
+        if encoder.classes is None:
+            self.coef_ = self.coef_[0]
+        else:
+            self.classes_ = np.asarray(encoder.classes)
+        self._last = last  # `partial_fit` continues from this state
+        self.t_ = last.stop
+        self.gap_ = np.nan
+        self.n_iter_ = len(progress.objectives)
+        self.n_passes_ = 1.0 + self.n_iter_
+
+    def _measure_outcome(
+        self, run: Run, summary: DataSummary, first: LinearSteps, last: LinearSteps
+    ) -> Outcome | None:
+        """Measure the true objective, and record it as a fault if the steps were too long."""
+        if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
+            return None
+        outcome = measure_outcome(
+            LinearObjective(run.ask, summary, last.rule, last.class_weight),
+            start=first.theta,
+            end=last.theta,
+            n_rows=summary.n_rows,
+            tol=self.tol or 0.0,
+        )
+        if outcome.is_worse_than_start:
+            evidence = outcome.compare_with_start()
+            event = FaultEvent(time.time(), TOO_FAR, "", evidence, "none", run=run.run_id)
+            run.executor.publish(event)
+            run.history.add_faults((event,), len(run.history.rows) - 1)
+        return outcome
+
+    def _describe_problem(self, outcome: Outcome | None, reason: str) -> str:
+        """Return the message of a `ConvergenceWarning`, or "" if none is due."""
+        name = type(self).__name__
+        if outcome is not None and outcome.is_worse_than_start:
+            return (
+                f"{name} took steps that are too long: {outcome.compare_with_start()}. Scale the "
+                "features to similar ranges, or use learning_rate='adaptive' with a smaller eta0"
+            )
+        if self.tol is None:
+            return ""
+        if reason == MAX_ITER:
+            return (
+                f"{name}(max_iter={self.max_iter}): Maximum number of iteration reached before "
+                "convergence. Consider increasing max_iter to improve the fit."
+            )
+        seeks_minimum = not self.early_stopping and self.learning_rate not in ("pa1", "pa2")
+        if seeks_minimum and outcome is not None and outcome.is_short_of_minimum:
+            return (
+                f"{name} has stopped making progress, but its objective of {outcome.value:.4g} is "
+                f"more than {MAX_EXCESS:.0%} above the minimum. Standardise the features, use "
+                "learning_rate='adaptive' or a smaller tol, or use an exact model such as "
+                "LogisticRegression, LinearSVC or Ridge"
+            )
+        return ""
+
+    def _step_rule(self, summary: DataSummary, schedule: BlockSchedule) -> StepRule:
         ratio = {"l1": 1.0, "elasticnet": self.l1_ratio}.get(str(self.penalty)) or 0.0
         strength = 0.0 if self.penalty is None else float(self.alpha)
         loss, width = LOSSES[self.loss]
@@ -313,9 +324,8 @@ class _StochasticDescent(LinearEstimator):
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
             # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
-            # If the blocks have different target distributions, a higher rate would make their
-            # models drift apart, so a value of 0 disables this.
-            safe_eta=0.0 if _is_heterogeneous(summary) else 1.0 / (1.0 + float(square.sum())),
+            # That would make blocks that differ drift apart.
+            safe_eta=1.0 / (1.0 + float(square.sum())) if schedule.are_blocks_alike else 0.0,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
             curvature=strength + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
@@ -323,7 +333,7 @@ class _StochasticDescent(LinearEstimator):
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
             average_from=float(self.average),
-            batch_size=min(int(self.batch_size), summary.n_rows),
+            batch_size=schedule.batch_size,
         )
 
     def _initial_parameters(self, shape: tuple[int, int], coef: Any, intercept: Any) -> Array:
@@ -363,13 +373,8 @@ class _StochasticDescent(LinearEstimator):
         plan.check_sgd(type(self).__name__, self.checkpoint is not None)
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
-        """Return the class weights (see `StepRequest.class_weight`) and the target encoder."""
+        """Return the class weights (see `LinearSteps.class_weight`) and the target encoder."""
         return np.ones((1, 2)), EncodeTarget()
-
-
-def _is_heterogeneous(summary: DataSummary) -> bool:
-    """Whether the blocks have different target distributions, such as one class per block."""
-    return summary.heterogeneity > _MAX_HETEROGENEITY
 
 
 def _has_probabilities(model: Any) -> bool:

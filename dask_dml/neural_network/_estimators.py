@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import field, replace
-from functools import cached_property, partial
-from typing import Any, Self
+from functools import cache, cached_property, partial
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy.special import softmax
 from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
-from sklearn.utils import check_random_state
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
-from dask_dml._data.block_source import ArraySource, Source
+from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.shuffle.plan import USUAL_BLOCKS, ShufflePlan
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
+from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._engine.sgd.shortfall import MAX_EXCESS
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -29,29 +35,56 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.serialization import require
-from dask_dml.core._custom import map_rows, open_samples
-from dask_dml.core._estimator import Estimator, RunParameters
+from dask_dml.core._custom import BlockFormat, check_sample_shape, map_rows, open_samples
+from dask_dml.core._estimator import Estimator, Run, RunParameters
+from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._standard import accuracy_score, r2_score
-from dask_dml.neural_network._network import Network, get_weights, import_torch, single_threaded
-from dask_dml.neural_network._solver import LocalSGD, Recipe
+from dask_dml.neural_network._criterion import Criterion
+from dask_dml.neural_network._network import (
+    Module,
+    Network,
+    get_weights,
+    import_torch,
+    single_threaded,
+)
+from dask_dml.neural_network._probe import Probe, probe
+from dask_dml.neural_network._replica import (
+    AddRecipeSlot,
+    MeasureLoss,
+    Recipe,
+    Replica,
+    TrainReplica,
+)
+from dask_dml.neural_network._solver import (
+    NetworkSolver,
+    WithValidationSet,
+    make_divergence_error,
+    replay_scheduler,
+)
 
-# Blocks whose targets differ by more than this (see `DataSummary.heterogeneity`) look sorted.
-_MAX_HETEROGENEITY = 0.25
-# Smaller blocks differ that much by chance.
-_MIN_JUDGED_ROWS = 50
+_ROUNDS_PER_EPOCH = 4  # There are more if there are many blocks, and fewer if the blocks are small.
+_MIN_LOCAL_STEPS = 16  # An epoch is not divided into rounds of fewer steps.
+_OUTER_MOMENTUM = 0.7
+_DECAY_FRACTION = 0.3  # By default, the learning rate falls to zero during this part of the fit.
+# A fit of more floating-point operations than this takes seconds, and is worth several workers.
+_COSTLY_FLOPS = 3e10
+# A step takes as long as this many operations, plus this many for each trainable parameter.
+_STEP_FLOPS = 3e6
+_UPDATE_FLOPS = 50.0
+# Replicas get less far side by side than in turn, which shows if the fit has few steps. By default
+# there are at least two, and more only if each then takes this many steps in all.
+_MIN_REPLICA_STEPS = 500
+# Blocks of unequal size get a warning if they slow the largest one by more than this factor.
+_MAX_SLOWDOWN = 2.0
 
 
-class _ShuffledRows(Rows):
-    """Rows that are shuffled across the blocks if they are in memory."""
+class _Start(NamedTuple):
+    """The module that a fit starts from."""
 
-    def source(self, estimator: Any) -> Source:
-        source = super().source(estimator)
-        if not isinstance(source, ArraySource) or len(source.row_chunks) == 1:
-            return source
-        order = np.random.default_rng(0).permutation(len(source.y))
-        weight = None if source.sample_weight is None else source.sample_weight[order]
-        return replace(source, X=source.X[order], y=source.y[order], sample_weight=weight)
+    network: Network
+    module: Module
+    probe: Probe
 
 
 @with_parameters
@@ -63,28 +96,54 @@ class _TorchEstimator(RunParameters, Estimator):
     make_module : callable
         Returns a new `torch.nn.Module` on the CPU. The module gets batches of samples in their
         original shape, as floats. If X holds integers and the module has an embedding layer, it
-        gets them as int64.
+        gets them as int64. Parameters with ``requires_grad=False`` are sent to each worker only
+        once, and layers that have no others stay in evaluation mode.
     epochs : int
         The number of passes over the data.
     batch_size : int
         The number of samples in each step of a replica.
     learning_rate : float
-        The initial learning rate of AdamW, as you would choose it for a single process. It is
-        multiplied by the square root of the number of replicas, and falls to zero along a cosine.
+        The learning rate of AdamW, as you would choose it for a single process. It is multiplied by
+        the square root of the number of replicas.
+    lr_scheduler : callable, optional
+        Takes an optimizer and returns a PyTorch scheduler, which is stepped after each epoch.
+        ``ReduceLROnPlateau`` gets the validation loss, or else the training loss. By default, the
+        rate is constant and then falls to zero during the last 30 % of the fit, so that its mean
+        is `learning_rate`.
+    criterion : torch.nn.Module, its class, or callable, optional
+        The loss, called as ``criterion(outputs, targets)``. It returns the loss of each sample, or
+        their mean if there is no `sample_weight`. A regressor's outputs and targets have the shape
+        of y. A classifier's targets are int64 class indices, or floats if there is only one logit.
     weight_decay : float
         AdamW's weight decay.
-    max_replicas : int
+    early_stopping : bool
+        Whether to stop when the validation loss no longer falls, and keep the best epoch's weights.
+    validation_fraction : float
+        The fraction of the samples that early stopping sets aside, unless `fit` is given `X_val`.
+    n_iter_no_change : int
+        The number of epochs without a lower validation loss after which early stopping stops.
+    warm_start : bool
+        Whether to start from the weights of the previous fit. The optimizer and the learning rate
+        start afresh, and `make_module` decides which parameters are frozen.
+    shuffle : bool
+        Whether to first shuffle the samples into equal blocks. Turn this off to save the time if
+        they are stored in random order. Federated data is never shuffled. Each block's mini-batches
+        are drawn at random in any case.
+    max_replicas : int, optional
         The maximum number of blocks that train at the same time, each on a replica of the module.
-        More replicas keep more workers busy, but may need more epochs. The result does not depend
-        on the number of workers.
+        More replicas keep more workers busy, but may need more epochs. The default is 2 for a fit
+        of fewer than 2,000 steps, 4 for fewer than 4,000, and otherwise 8. The result does not
+        depend on the number of workers.
     random_state : int, RandomState or None
-        Seed for the initial weights, the mini-batches and dropout. Results are reproducible even if
-        this is None.
+        Seed for the initial weights, shuffling and dropout. Results are reproducible even if this
+        is None.
 
     Attributes
     ----------
     module_ : torch.nn.Module
         The trained module, in evaluation mode.
+    loss_ : float
+        The mean loss of `module_` on the training samples.
     sample_shape_ : tuple of int
     n_iter_ : int
         The number of epochs.
@@ -94,67 +153,278 @@ class _TorchEstimator(RunParameters, Estimator):
     epochs: Count = 10
     batch_size: Count = 32
     learning_rate: Positive = 1e-3
+    lr_scheduler: Callable[[Any], Any] | None = None
+    criterion: Any = None
     weight_decay: NotNegative = 0.0
-    max_replicas: Count = 8
+    early_stopping: bool = False
+    validation_fraction: Positive = 0.1
+    n_iter_no_change: Count = 3
+    warm_start: bool = False
+    shuffle: bool = True
+    max_replicas: Count | None = None
     random_state: Any = None
 
-    _fitted_numbers = ("n_iter", "n_passes")
+    _fitted_numbers = ("n_iter", "n_passes", "loss")
 
-    def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Train a new module.
+    def fit(
+        self,
+        X: Any,
+        y: Any = None,
+        sample_weight: Any = None,
+        *,
+        X_val: Any = None,
+        y_val: Any = None,
+    ) -> Self:
+        """Train the module.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Samples of any shape, such as (n, p) or (n, channels, height, width). Data in memory is
-            shuffled. Lazy data should be in random order, and gets a warning if it looks sorted.
+            Samples of any shape, such as (n, p) or (n, channels, height, width).
         y : array-like, dask array or Series of shape (n,)
             The targets; for a regressor also of shape (n, T). Omit them for a dataset.
         sample_weight : array-like, dask array or Series of shape (n,), optional
+        X_val, y_val : like X and y, optional
+            A validation set, whose loss after each epoch is recorded in `history_`. The process
+            that drives the fit computes it, not the workers.
+
+        Warns
+        -----
+        ConvergenceWarning
+            If the loss is higher than before training.
+        UserWarning
+            If the blocks differ, and their rows are not shuffled.
 
         Raises
         ------
         IncompatibleError
-            If the module does not accept the samples, or its outputs do not match the targets.
+            If the module does not accept the samples, or its outputs do not match the targets or
+            the criterion.
+        DataError
+            If the validation set has other features or classes than the training set.
         FitError
             If training diverges.
         """
         self._check_arguments()
-        rows, form = open_samples(self, X, y, sample_weight)
-        has_integers = _holds_integers(rows.X if rows.dataset is None else rows.dataset.X)
-        if isinstance(rows.X, np.ndarray) and rows.X.dtype.itemsize <= 2 and has_integers:
-            rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
-        seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
-        shuffled = _ShuffledRows(rows.X, rows.y, rows.sample_weight, coordinates=rows.coordinates)
-        with single_threaded(), self._open_run(shuffled) as run:
+        rows, form = self._open_samples(X, y, sample_weight)
+        if X_val is None and y_val is not None:
+            raise IncompatibleError("y_val is given without X_val: pass both, or neither")
+        seed = draw_seed(self.random_state)
+        has_integers = _holds_integers(X if rows.dataset is None else rows.dataset.X)
+        build = cache(partial(self._build_start, has_integers=has_integers, seed=seed))
+
+        def get_start(source: Source) -> _Start:
+            return build(form.shape or (len(source.feature_names),))
+
+        with (
+            single_threaded(),
+            self._open_run(
+                rows,
+                may_fetch=lambda source: not self._is_costly(source, get_start(source)),
+                plan_shuffle=lambda source: self._plan_shuffle(source, get_start(source), seed),
+            ) as run,
+        ):
+            start = get_start(run.source)
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            self._check_rows(summary.total)
-            network = Network(
-                self.make_module, form.shape or summary.total.mean.shape, has_integers
-            )
-            module = network.build(seed=seed)
-            if not any(each.requires_grad for each in module.parameters()):
-                raise IncompatibleError("make_module returned a module with nothing to train")
-            self._check_outputs(
-                network.forward(module, np.zeros((1, *network.shape))).shape[1], summary.total
-            )
-            classes = summary.total.classes if is_classifier(self) else None
-            rates = float(self.learning_rate), float(self.weight_decay)
-            recipe = Recipe(network, classes, int(self.batch_size), *rates, seed)
-            solver = LocalSGD(
-                recipe, module, summary.total, int(self.epochs), int(self.max_replicas)
-            )
-            state, passes = run.train(solver, run.describe("local SGD with AdamW"), summary)
-        self.sample_shape_, self._has_integers = network.shape, has_integers
+            recipe = self._make_recipe(start, summary.total)
+            schedule = self._make_schedule(run, summary.total, seed, has_own_set=X_val is not None)
+            solver = self._make_solver(recipe, schedule, start.module, X_val is not None)
+            with self._adding_validation(run, X_val, y_val, rows, recipe, summary.total) as both:
+                run.executor.derive(AddRecipeSlot())
+                first = solver.descent.query.state.ravel()
+                first_loss = run.ask(MeasureLoss(recipe, first, schedule, "training")).mean
+                spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
+                state, passes = both.train(solver, spec, summary)
+            loss = run.ask(MeasureLoss(recipe, state.vector, schedule, "training")).mean
+            if not math.isfinite(loss):
+                raise make_divergence_error(state.n_iter)
+        Replica(start.module).load(state.vector)
+        self.module_ = start.module
+        self.loss_ = loss
+        self.n_iter_ = state.n_iter
+        self.n_passes_ = passes + 2.0
+        self.sample_shape_ = start.network.shape
+        self._takes_ids = start.network.takes_ids
         self._target_shape = (len(summary.total.targets),) if summary.total.targets else ()
-        self.module_, self.n_iter_, self.n_passes_ = (
-            network.build(state.weights),
-            state.n_iter,
-            passes,
-        )
-        if classes is not None:
-            self.classes_ = classes
+        if recipe.criterion.classes is not None:
+            self.classes_ = recipe.criterion.classes
+        if loss > first_loss + MAX_EXCESS * abs(first_loss):
+            warnings.warn(
+                f"{type(self).__name__}'s loss is {loss:.4g} after training, and was "
+                f"{first_loss:.4g} before: lower learning_rate, or standardise X and y",
+                ConvergenceWarning,
+                stacklevel=3,
+            )
         return self
+
+    @property
+    def _is_warm(self) -> bool:
+        return self.warm_start and hasattr(self, "module_")
+
+    def _open_samples(self, X: Any, y: Any, sample_weight: Any) -> tuple[Rows, BlockFormat]:
+        rows, form = open_samples(self, X, y, sample_weight)
+        if self._is_warm:
+            check_sample_shape(self, form)
+            self._open_rows(rows.X)  # compares the names of the features
+        is_array = isinstance(rows.X, np.ndarray)
+        if is_array and rows.X.dtype.itemsize <= 2 and _holds_integers(rows.X):
+            rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
+        return rows, form
+
+    def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _Start:
+        if self._is_warm:
+            self._check_width(math.prod(shape))
+            has_integers = self._takes_ids
+        network = Network(self.make_module, shape)
+        module = network.build(get_weights(self.module_) if self._is_warm else None, seed)
+        network = network.adapt_to(module, has_integers, seed)
+        return _Start(network, module, probe(network, module))
+
+    def _is_costly(self, source: Source, start: _Start) -> bool:
+        """Whether training takes long. The result depends on this, so it is counted, not timed."""
+        step_flops = _STEP_FLOPS + _UPDATE_FLOPS * start.probe.n_trainable
+        # The backward pass takes twice as long as the forward pass.
+        row_flops = 3.0 * start.probe.sample_flops + step_flops / self.batch_size
+        return self.epochs * sum(source.row_chunks) * row_flops > _COSTLY_FLOPS
+
+    def _plan_shuffle(self, source: Source, start: _Start, seed: int) -> ShufflePlan | None:
+        if not self.shuffle:
+            return None
+        n_rows = sum(source.row_chunks)
+        n_replicas = self._count_replicas(n_rows)
+        # Small data may come as one block, which only one worker could train on.
+        is_split = self._is_costly(source, start) and n_rows >= n_replicas * max(self.batch_size, 2)
+        return plan_shuffle(
+            source,
+            seed,
+            n_usual=max(n_replicas, USUAL_BLOCKS),
+            min_blocks=n_replicas if is_split else 1,
+        )
+
+    def _count_replicas(self, n_rows: int) -> int:
+        if self.max_replicas is not None:
+            return int(self.max_replicas)
+        n_steps = self.epochs * n_rows / self.batch_size
+        return max(n for n in (2, 4, USUAL_BLOCKS) if n == 2 or n_steps >= n * _MIN_REPLICA_STEPS)
+
+    def _make_recipe(self, start: _Start, summary: DataSummary) -> Recipe:
+        if max(summary.row_chunks) < 2:
+            raise DataError("X has only 1 sample in each block: pass more rows, or larger chunks")
+        return Recipe(
+            network=start.network,
+            weights=get_weights(start.module),
+            criterion=self._make_criterion(start.probe, summary),
+            weight_decay=float(self.weight_decay),
+            mean_weight=summary.weight / summary.n_rows,
+        )
+
+    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
+        """Check that the module's outputs suit the targets, and return the loss between them."""
+        raise NotImplementedError
+
+    def _make_schedule(
+        self, run: Run, summary: DataSummary, seed: int, has_own_set: bool
+    ) -> BlockSchedule:
+        holds_out = self.early_stopping and not has_own_set
+        if holds_out and (1.0 - self.validation_fraction) * max(summary.row_chunks) < 2:
+            raise DataError(
+                f"validation_fraction={self.validation_fraction} leaves too few of "
+                f"{summary.n_rows} rows to train on: lower it, or pass more rows"
+            )
+        schedule = BlockSchedule(
+            row_chunks=summary.row_chunks,
+            batch_size=int(self.batch_size),
+            seed=seed,
+            max_replicas=int(self.max_replicas or USUAL_BLOCKS),
+            validation_fraction=float(self.validation_fraction) if holds_out else 0.0,
+        )
+        schedule = check_blocks(run, summary, schedule)
+        if schedule.are_blocks_alike:  # Blocks that differ would undo each other's work in turn.
+            n_replicas = self._count_replicas(summary.n_rows)
+            n_steps = schedule.n_steps / min(n_replicas, np.count_nonzero(summary.row_chunks))
+            local_steps = math.ceil(max(n_steps / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
+            schedule = replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
+        slowdown = max(summary.row_chunks) / max(schedule.max_full_rows, schedule.batch_size)
+        if slowdown > _MAX_SLOWDOWN:
+            warnings.warn(
+                f"{type(self).__name__}: the blocks are so unequal in size that the largest must "
+                f"learn {slowdown:.0f} times more slowly, or its rows would count for too much. "
+                "Use shuffle=True or equal chunks, or raise epochs",
+                UserWarning,
+                stacklevel=2,
+            )
+        return schedule
+
+    def _make_solver(
+        self, recipe: Recipe, schedule: BlockSchedule, module: Module, has_own_set: bool
+    ) -> NetworkSolver:
+        replica = Replica(module)
+        vector = replica.flatten()
+        last_step = 1.0 + self.epochs * schedule.n_steps
+        decay = (1.0 - _DECAY_FRACTION) * last_step, last_step
+        query = TrainReplica(
+            schedule=schedule,
+            state=vector[None, None],
+            recipe=recipe,
+            embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
+            decay=decay if self.lr_scheduler is None else None,
+        )
+        # Buffers, such as running means, are just averaged.
+        momentum = np.zeros_like(vector)
+        if len(schedule.groups[0]) > 1:
+            momentum[: replica.n_parameters] = _OUTER_MOMENTUM
+        eta = float(self.learning_rate)
+        if query.decay is not None:
+            eta /= 1.0 - _DECAY_FRACTION / 2.0
+        progress = DescentProgress(tol=-math.inf, max_iter=int(self.epochs), eta=eta)
+        return NetworkSolver(
+            descent=LocalSGD(query=query, progress=progress, outer_momentum=momentum),
+            lr_scheduler=self.lr_scheduler,
+            has_validation=has_own_set or self.early_stopping,
+            patience=self.n_iter_no_change if self.early_stopping else math.inf,
+        )
+
+    @contextmanager
+    def _adding_validation(
+        self, run: Run, X: Any, y: Any, training: Rows, recipe: Recipe, summary: DataSummary
+    ) -> Iterator[Run]:
+        """Yield a run that can also measure the loss on the validation set X, if there is one."""
+        if X is None:
+            yield run
+            return
+        rows, form = open_samples(self, X, y)
+        rows.require_poolable("X_val")
+        if rows.y is None:
+            raise IncompatibleError("X_val is given without y_val: pass both, or neither")
+        try:
+            source = rows.source(self)
+            if isinstance(source, DaskSource) and source.columns.n_parts > 1:
+                source = merge_column_blocks(source, is_recut=False)
+        except ValueError as error:
+            raise DataError(f"in X_val or y_val: {error}") from error
+        shape = form.shape or (len(source.feature_names),)
+        has_other_names = None not in (rows.names, training.names) and rows.names != training.names
+        if shape != recipe.network.shape or has_other_names:
+            raise DataError(
+                f"the features of X_val are {rows.names or shape}, but those of X are "
+                f"{training.names or recipe.network.shape}: prepare both alike. "
+                "Pipeline(transform_input=['X_val']) does so"
+            )
+        with closing(LocalExecutor(source)) as executor:
+            try:
+                found = executor.ask(
+                    DataSummaryQuery(self._target_kind, source.feature_names)
+                ).total
+            except DataError as error:
+                raise DataError(f"in X_val or y_val: {error}") from error
+            if recipe.criterion.classes is not None:
+                recipe.criterion.check_labels(found.classes, "y_val", known_from="y")
+            elif len(found.split_targets()) != len(summary.split_targets()):
+                raise DataError(
+                    f"y_val has {len(found.split_targets())} columns, but y has "
+                    f"{len(summary.split_targets())}: pass the same targets"
+                )
+            yield replace(run, executor=WithValidationSet(run.executor, executor))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -173,7 +443,7 @@ class _TorchEstimator(RunParameters, Estimator):
 
     @property
     def _network(self) -> Network:
-        return Network(self.make_module, self.sample_shape_, self._has_integers)
+        return Network(self.make_module, self.sample_shape_, self._takes_ids)
 
     @property
     def _max_iter(self) -> int:
@@ -184,22 +454,13 @@ class _TorchEstimator(RunParameters, Estimator):
         if not callable(self.make_module) or isinstance(self.make_module, import_torch().nn.Module):
             expected = "a function that returns a new module, such as lambda: nn.Linear(4, 2)"
             raise wrong_argument(self, "make_module", expected, TypeError)
-
-    def _check_rows(self, summary: DataSummary) -> None:
-        if max(summary.row_chunks) < 2:
-            raise DataError("X has only 1 sample in each block: pass more rows, or larger chunks")
-        is_judged = summary.n_rows >= _MIN_JUDGED_ROWS * len(summary.row_chunks)
-        if is_judged and summary.heterogeneity > _MAX_HETEROGENEITY:
-            warnings.warn(
-                "the rows look sorted by the target: each block sees different values of y, which "
-                "gives a much worse network. Shuffle the rows first, as in order = "
-                "rng.permutation(len(y)) and fit(X[order], y[order])",
-                UserWarning,
-                stacklevel=4,
-            )
-
-    def _check_outputs(self, n_outputs: int, summary: DataSummary) -> None:
-        raise NotImplementedError
+        if not (self.criterion is None or callable(self.criterion)):
+            expected = "a loss such as nn.L1Loss(), a function of (outputs, targets), or None"
+            raise wrong_argument(self, "criterion", expected, TypeError)
+        if self.validation_fraction >= 1.0:
+            raise wrong_argument(self, "validation_fraction", "a number between 0 and 1")
+        if self.lr_scheduler is not None:
+            replay_scheduler(self.lr_scheduler, self.learning_rate, (), self.epochs)
 
     def _state(self) -> dict[str, Any]:
         content = import_torch("safetensors.numpy").save(get_weights(self.module_))
@@ -207,7 +468,7 @@ class _TorchEstimator(RunParameters, Estimator):
             "safetensors": np.frombuffer(content, np.uint8),
             "sample_shape": self.sample_shape_,
             "target_shape": self._target_shape,
-            "has_integers": self._has_integers,
+            "takes_ids": self._takes_ids,
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -216,7 +477,7 @@ class _TorchEstimator(RunParameters, Estimator):
             tuple(state["sample_shape"]),
             tuple(state["target_shape"]),
         )
-        self._has_integers = bool(state["has_integers"])
+        self._takes_ids = bool(state["takes_ids"])
         require(np.prod(self.sample_shape_) == self.n_features_in_, "sample_shape")
         try:
             weights = import_torch("safetensors.numpy").load(state["safetensors"].tobytes())
@@ -245,7 +506,7 @@ class _Predictor:
 
     def __call__(self, X: Any) -> Any:
         network, _, finish = self._parts
-        outputs = network.forward(self._module, X)
+        outputs = network.predict(self._module, X)
         if not np.isfinite(outputs).all():
             raise DataError(
                 "the module's outputs are NaN or infinite for some samples: fill in or drop any "
@@ -256,10 +517,10 @@ class _Predictor:
 
 @with_parameters
 class TorchClassifier(ClassifierMixin, _TorchEstimator):
-    """Trains a PyTorch module as a classifier, by local SGD on the cross-entropy.
+    """Trains a PyTorch module as a classifier, by default on the cross-entropy.
 
     The module returns one logit for each class, in the order of `classes_`. For two classes, it may
-    instead return the logit of the second.
+    instead return the logit of the second. A module that ends in a sigmoid or softmax is refused.
 
     Attributes
     ----------
@@ -295,8 +556,13 @@ class TorchClassifier(ClassifierMixin, _TorchEstimator):
         """Return the class probabilities, float64 of shape (n, n_classes); lazy if X is lazy."""
         return self._map_outputs(_compute_probabilities, X)
 
-    def _check_outputs(self, n_outputs: int, summary: DataSummary) -> None:
-        n_classes = len(summary.classes)
+    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
+        classes = self.classes_ if self._is_warm else summary.classes
+        criterion = Criterion.from_argument(self.criterion, classes)
+        criterion.check_labels(summary.classes, "y", known_from="the fit that warm_start continues")
+        criterion.check_logits(found.ending)
+        n_classes = len(classes)
+        n_outputs = found.n_outputs
         if n_classes < 2:
             raise DataError(f"y has only one class, {summary.classes.tolist()}: pass two or more")
         if n_outputs != n_classes and (n_outputs, n_classes) != (1, 2):
@@ -304,6 +570,7 @@ class TorchClassifier(ClassifierMixin, _TorchEstimator):
                 f"the module returns {n_outputs} outputs for each sample, but y has {n_classes} "
                 f"classes: give its last layer {n_classes} outputs"
             )
+        return criterion
 
 
 def _compute_probabilities(logits: NDArray[Any]) -> NDArray[Any]:
@@ -316,7 +583,7 @@ def _predict_labels(classes: NDArray[Any], logits: NDArray[Any]) -> NDArray[Any]
 
 @with_parameters
 class TorchRegressor(RegressorMixin, _TorchEstimator):
-    """Trains a PyTorch module as a regressor, by local SGD on the squared error.
+    """Trains a PyTorch module as a regressor, by default on the squared error.
 
     The module returns one output for each target. As in plain PyTorch, training works best if X and
     y are standardised. See `TorchClassifier` for the method.
@@ -342,12 +609,14 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
         check_is_fitted(self)
         return self._map_outputs(partial(_reshape_rows, self._target_shape), X)
 
-    def _check_outputs(self, n_outputs: int, summary: DataSummary) -> None:
+    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
+        n_outputs = found.n_outputs
         if n_outputs != (n_targets := len(summary.targets) or 1):
             raise IncompatibleError(
                 f"the module returns {n_outputs} outputs for each sample, but y has {n_targets} "
                 f"columns: give its last layer {n_targets} outputs"
             )
+        return Criterion.from_argument(self.criterion, classes=None)
 
 
 def _reshape_rows(shape: tuple[int, ...], outputs: NDArray[Any]) -> NDArray[Any]:

@@ -1,16 +1,16 @@
-"""Everything that calls PyTorch: building a module, training it on some rows, and predicting.
+"""Building a user's module, turning rows into its inputs, and predicting with it.
 
-Weights travel and are stored as dicts of NumPy arrays. PyTorch is optional, so it is imported by
-the functions that use it.
+Weights travel and are stored as NumPy arrays. PyTorch is optional, so it is imported by the
+functions that use it.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -18,13 +18,17 @@ from numpy.typing import NDArray
 
 from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.lazy_import import import_extra
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 
 Weights: TypeAlias = dict[str, NDArray[Any]]
+# PyTorch's types, which cannot be imported here.
+Module: TypeAlias = Any
+Tensor: TypeAlias = Any
 
 # PyTorch has one random generator for all threads of a process.
 _GENERATOR = threading.RLock()
 _PREDICTED_ROWS = 512  # rows in each forward pass of a prediction
+_INPUT_ERRORS = (RuntimeError, IndexError, TypeError)
 
 
 def import_torch(name: str = "torch") -> Any:
@@ -45,7 +49,7 @@ def single_threaded() -> Iterator[Any]:
 
 
 @contextmanager
-def _seeded(torch: Any, seed: int) -> Iterator[None]:
+def seeded(torch: Any, seed: int) -> Iterator[None]:
     """Make initial weights and dropout deterministic, although replicas run in several threads."""
     with _GENERATOR:
         before = torch.default_generator.get_state()
@@ -56,28 +60,34 @@ def _seeded(torch: Any, seed: int) -> Iterator[None]:
             torch.default_generator.set_state(before)
 
 
-def get_weights(module: Any) -> Weights:
+def get_weights(module: Module) -> Weights:
     """Copy a module's parameters and buffers."""
     return {name: np.array(tensor.numpy()) for name, tensor in module.state_dict().items()}
 
 
-def get_dtype(module: Any) -> np.dtype[Any]:
+def get_dtype(module: Module) -> np.dtype[Any]:
     """Return the float type of a module's parameters."""
     is_double = any(str(each.dtype) == "torch.float64" for each in module.parameters())
     return np.dtype(np.float64 if is_double else np.float32)
+
+
+def list_embeddings(module: Module) -> list[Module]:
+    """Return the layers that look up rows by id."""
+    nn = import_torch().nn
+    return [part for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag)]
 
 
 @dataclass(frozen=True)
 class Network:
     """A recipe for a user's module, and for turning rows into its inputs."""
 
-    make_module: Callable[[], Any]
+    make_module: Callable[[], Module]
     shape: tuple[int, ...]  # the shape of a sample
-    has_integers: bool  # whether the training data had an integer dtype
+    takes_ids: bool = False  # whether the module gets int64 instead of floats
 
-    def build(self, weights: Weights | None = None, seed: int = 0) -> Any:
+    def build(self, weights: Weights | None = None, seed: int = 0) -> Module:
         """Create a module in evaluation mode, with the given weights or with new ones."""
-        with single_threaded() as torch, _seeded(torch, seed):
+        with single_threaded() as torch, seeded(torch, seed):
             module = self.make_module()
             if not isinstance(module, torch.nn.Module):
                 raise IncompatibleError(
@@ -86,99 +96,95 @@ class Network:
             # The function may return existing layers, as for fine-tuning, which must not change.
             with suppress(RuntimeError, TypeError):  # Some modules cannot be copied.
                 module = deepcopy(module)
-            module.eval()
-            if weights is None:
-                self._probe(module)
-                return module
-        try:
-            module.load_state_dict({name: torch.tensor(each) for name, each in weights.items()})
-        except RuntimeError as error:
-            raise IncompatibleError(
-                "make_module builds a module that does not match the trained weights: pass the "
-                f"function that was used in fit. {error}"
-            ) from error
+        if weights is not None:
+            try:
+                module.load_state_dict({name: torch.tensor(each) for name, each in weights.items()})
+            except RuntimeError as error:
+                raise IncompatibleError(
+                    "make_module builds a module that does not match the trained weights: pass the "
+                    f"function that was used in fit. {error}"
+                ) from error
+        module.eval()
         return module
 
-    def _probe(self, module: Any) -> None:
-        """Check that a module accepts the samples. This also initialises any lazy layers."""
-        torch = import_torch()
-        for name, tensor in module.state_dict().items():
-            if tensor.device.type != "cpu" or tensor.dtype in (torch.bfloat16, torch.float16):
+    def adapt_to(self, module: Module, has_integers: bool, seed: int) -> Network:
+        """Check that a module accepts the samples, and return the recipe for the inputs it takes.
+
+        ``has_integers`` is whether X has an integer dtype. This also initialises any lazy layers.
+        """
+        _check_tensors(module)
+        # Ids may come as floats, for example from a table that has other numbers too.
+        options = [has_integers, not has_integers] if list_embeddings(module) else [False]
+        errors = []
+        for takes_ids in options:
+            network = replace(self, takes_ids=takes_ids)
+            try:
+                with single_threaded() as torch, seeded(torch, seed), torch.no_grad():
+                    output = module(network.make_example(module))
+            except _INPUT_ERRORS as error:
+                errors.append(error)
+                continue
+            if not isinstance(output, torch.Tensor) or output.shape[:1] != (2,):
                 raise IncompatibleError(
-                    f"the module's {name} is {tensor.dtype} on {tensor.device}: make_module must "
-                    "return a float32 or float64 module on the CPU"
+                    f"the module returns {getattr(output, 'shape', type(output).__name__)} for 2 "
+                    "samples: return one tensor with a row for each sample"
                 )
-        if any(getattr(part, "sparse", None) is True for part in module.modules()):
-            raise IncompatibleError("AdamW needs dense gradients: give the embeddings sparse=False")
-        try:
-            with torch.no_grad():
-                output = module(self.as_input(module, np.zeros((2, *self.shape))))
-        except (RuntimeError, IndexError, TypeError) as error:
-            raise IncompatibleError(
-                f"the module fails on samples of shape {self.shape} ({error}): reshape X, or adapt "
-                "the module's first layer"
-            ) from error
-        if not isinstance(output, torch.Tensor) or output.shape[:1] != (2,):
-            raise IncompatibleError(
-                f"the module returns {getattr(output, 'shape', type(output).__name__)} for 2 "
-                "samples: return one tensor with a row for each sample"
-            )
+            return network
+        raise IncompatibleError(
+            f"the module fails on samples of shape {self.shape} ({errors[0]}): reshape X, or adapt "
+            "the module's first layer"
+        ) from errors[0]
 
-    def as_input(self, module: Any, X: Any) -> Any:
-        """Convert rows to the module's float type, or to int64 if they are indices to embed."""
-        torch, dtype = import_torch(), get_dtype(module)
-        embeddings = torch.nn.Embedding | torch.nn.EmbeddingBag
-        if self.has_integers and any(isinstance(part, embeddings) for part in module.modules()):
-            dtype = np.dtype(np.int64)
-        return torch.from_numpy(np.array(as_dense(X), dtype).reshape(-1, *self.shape))
+    def make_example(self, module: Module) -> Tensor:
+        """Return an input of two samples."""
+        return self._as_input(module, np.zeros((2, *self.shape)))
 
-    def forward(self, module: Any, X: Any) -> NDArray[np.float64]:
+    def call(self, module: Module, X: Any) -> Tensor:
         """Return the outputs for at least one row, shape (n, n_outputs)."""
+        inputs = self._as_input(module, X)
+        try:
+            return module(inputs).reshape(len(inputs), -1)
+        except IndexError as error:
+            if not (embeddings := list_embeddings(module)):
+                raise
+            sizes = sorted({layer.num_embeddings for layer in embeddings})
+            raise DataError(
+                f"X has values from {inputs.min():g} to {inputs.max():g}, but the module's "
+                f"embeddings have {sizes} rows ({error}): number the ids from 0, and map unknown "
+                "ones to a row of their own"
+            ) from error
+
+    def predict(self, module: Module, X: Any) -> NDArray[np.float64]:
+        """Like `call`, for any number of rows and without gradients."""
         with single_threaded() as torch, torch.no_grad():
-            outputs = []
-            for first in range(0, X.shape[0], _PREDICTED_ROWS):
-                inputs = self.as_input(module, X[first : first + _PREDICTED_ROWS])
-                outputs.append(module(inputs).reshape(len(inputs), -1).numpy())
+            outputs = [
+                self.call(module, X[first : first + _PREDICTED_ROWS]).numpy()
+                for first in range(0, X.shape[0], _PREDICTED_ROWS)
+            ]
         return np.concatenate(outputs, dtype=np.float64)
 
-    def train(
-        self,
-        module: Any,
-        data: tuple[Any, NDArray[Any], NDArray[Any]],
-        steps: Sequence[tuple[NDArray[Any], float, int]],
-        weight_decay: float,
-    ) -> float:
-        """Train a module with AdamW, and return the weighted sum of the losses on the way.
+    def _as_input(self, module: Module, X: Any) -> Tensor:
+        values = np.asarray(as_dense(X))
+        if self.takes_ids and values.dtype.kind == "f":
+            is_fractional = ~np.isfinite(values) | (values != np.trunc(values))
+            if is_fractional.any():
+                raise DataError(
+                    f"X has the value {values[is_fractional][0]:g}, but the module takes integer "
+                    "ids for its embeddings: pass whole numbers, without scaling them"
+                )
+        dtype = np.int64 if self.takes_ids else get_dtype(module)
+        return import_torch().from_numpy(np.array(values, dtype).reshape(-1, *self.shape))
 
-        - ``data``: X, the targets and the weights. Integer targets are class indices.
-        - ``steps``: for each step, the rows of its mini-batch, its learning rate and its seed.
-        """
-        (X, y, weight), total, dtype = data, 0.0, get_dtype(module)
-        with single_threaded() as torch, torch.enable_grad():
-            optimizer = torch.optim.AdamW(
-                module.parameters(), weight_decay=weight_decay, fused=True
+
+def _check_tensors(module: Module) -> None:
+    torch = import_torch()
+    for name, tensor in module.state_dict().items():
+        if tensor.device.type != "cpu" or tensor.dtype in (torch.bfloat16, torch.float16):
+            raise IncompatibleError(
+                f"the module's {name} is {tensor.dtype} on {tensor.device}: make_module must "
+                "return a float32 or float64 module on the CPU"
             )
-            module.train()
-            for rows, learning_rate, seed in steps:
-                inputs = self.as_input(module, X[rows])
-                with _seeded(torch, seed):
-                    outputs = module(inputs).reshape(len(rows), -1)
-                losses = _compute_losses(torch, outputs, torch.from_numpy(y[rows]))
-                loss = losses @ torch.from_numpy(weight[rows].astype(dtype))
-                optimizer.zero_grad()
-                (loss / len(rows)).backward()
-                optimizer.param_groups[0]["lr"] = learning_rate
-                optimizer.step()
-                total += loss.item()
-        return total
-
-
-def _compute_losses(torch: Any, outputs: Any, targets: Any) -> Any:
-    """Return each sample's squared error, or its cross-entropy if the targets are classes."""
-    functions = torch.nn.functional
-    if targets.is_floating_point():
-        return (outputs - targets.reshape(outputs.shape).to(outputs.dtype)).square().mean(dim=1)
-    if outputs.shape[1] > 1:
-        return functions.cross_entropy(outputs, targets, reduction="none")
-    logits, targets = outputs[:, 0], targets.to(outputs.dtype)
-    return functions.binary_cross_entropy_with_logits(logits, targets, reduction="none")
+    if any(getattr(part, "sparse", None) is True for part in module.modules()):
+        raise IncompatibleError("AdamW needs dense gradients: give the embeddings sparse=False")
+    if not any(each.requires_grad for each in module.parameters()):
+        raise IncompatibleError("make_module returned a module with nothing to train")

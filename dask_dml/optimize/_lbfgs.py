@@ -28,11 +28,10 @@ class LBFGSState(State):
 
 @dataclass(frozen=True, eq=False)
 class LBFGS(Solver[LBFGSState]):
-    """Minimises the mean loss. Each trial point of the line search takes one round."""
+    """Minimises the objective. Each trial point of the line search takes one round."""
 
     objective: Objective
     theta: Array
-    n_rows: int
     tol: float
     max_iter: int
 
@@ -40,13 +39,15 @@ class LBFGS(Solver[LBFGSState]):
         return LBFGSState(search=WolfeState.at(self.theta))
 
     def ask(self, state: LBFGSState) -> Evaluate:
-        return Evaluate(self.objective, state.search.trial)
+        return Evaluate(self.objective, [state.search.trial])
 
     def tell(self, state: LBFGSState, query: Any, answer: Array) -> LBFGSState:
-        search, means = state.search, answer / self.n_rows
+        search = state.search
+        value, gradient = self.objective.complete(search.trial, answer[0])
+        means = np.append(gradient, value)
         if not np.isfinite(search.value):
             check_finite(means)
-        trial = Evaluation(means[-1] if np.isfinite(means).all() else np.inf, means[:-1], None)
+        trial = Evaluation(value if np.isfinite(means).all() else np.inf, gradient, None)
         if (retry := continue_line_search(search, trial)) is not None:
             # A loss that is computed in float32 stalls at its rounding error.
             is_noise = -search.slope <= 1e-6 * search.size or search.size <= 1e-10 * abs(

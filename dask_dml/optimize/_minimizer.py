@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import field, replace
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 from sklearn.exceptions import ConvergenceWarning
-from sklearn.utils import check_random_state
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.local_sgd import (
-    DescentProgress,
-    DescentState,
-    LocalDescent,
-    find_max_full_steps,
-)
 from dask_dml._engine.query import RoundResult
+from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
+from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._engine.sgd.shortfall import MAX_EXCESS, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
 from dask_dml._utils.param_validation import (
     Count,
@@ -32,6 +28,7 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import open_samples
 from dask_dml.core._estimator import Estimator, Run, RunParameters
+from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.optimize._lbfgs import LBFGS
 from dask_dml.optimize._objective import (
@@ -40,6 +37,8 @@ from dask_dml.optimize._objective import (
     GradientScales,
     MiniBatchSteps,
     Objective,
+    WholeObjective,
+    check_penalty,
 )
 
 _DEFAULT_TOL = {"lbfgs": 1e-8, "sgd": 1e-5}
@@ -48,12 +47,22 @@ _DEFAULT_TOL = {"lbfgs": 1e-8, "sgd": 1e-5}
 _PATIENCE, _FINAL_FRACTION = 2, 0.01
 # The default step size is half of 1 / curvature. It is capped, since a loss may have no curvature.
 _MAX_LEARNING_RATE = 0.5
-# SGD has diverged if the loss has grown by this factor. It is large because the loss at the start
-# is known only for a few rows.
+# SGD has diverged if the loss has grown by this factor.
 _DIVERGENCE_FACTOR = 1e12
+# A loss has no lower bound if it keeps falling at these multiples of the way that the fit went.
+_FAR_MULTIPLES = (0.0, 1.0, 1e3, 1e6, 1e9)
+_SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
 # If the magnitudes of the features differ by more than this factor, theta is rescaled. Features far
 # from zero remain nearly collinear, and can make L-BFGS stop early, so its tolerance is cut too.
 _MAX_MAGNITUDE_RATIO, _BADLY_SCALED_TOL = 50.0, 1e-4
+
+
+class _Result(NamedTuple):
+    theta: Array
+    value: float
+    n_iter: int
+    passes: float
+    problem: str  # the message of a `ConvergenceWarning`, or "" if none is due
 
 
 @with_parameters
@@ -65,9 +74,13 @@ class Minimizer(RunParameters, Estimator):
     loss : callable
         ``loss(theta, X, y)`` returns the sum of the losses of some rows, and its gradient, which
         has the shape of `start`. X is a read-only float array, or a CSR matrix if the data is
-        sparse or one-hot encoded. y is None if there is no target.
+        sparse or one-hot encoded. y is None if there is no target. If the rows have weights, the
+        function also gets the keyword ``sample_weight``, and returns the weighted sums.
     start : array-like of any shape
         The initial parameters.
+    penalty : callable, optional
+        ``penalty(theta)`` returns a number and its gradient. It is added once to the sum of the
+        losses of all rows.
     solver : {"lbfgs", "sgd"}
         L-BFGS finds the exact minimum, in one round for each trial point. Stochastic gradient
         descent gets close to it, and also runs on a parameter server or among peers; see `Runtime`.
@@ -83,17 +96,20 @@ class Minimizer(RunParameters, Estimator):
         The number of rows in each SGD step.
     local_steps : int
         The maximum number of SGD steps that a block takes before the parameters are averaged.
+    shuffle : bool
+        Whether SGD first shuffles the rows into equal blocks. Turn this off to save the time if
+        they are stored in random order. Federated data is never shuffled.
     check_loss : bool
-        Whether to check on a few rows that the loss adds up over rows, and that the gradient agrees
-        with finite differences. Turn this off for a loss with kinks.
+        Whether to check on a few rows that the loss adds up over rows, and that the gradients agree
+        with finite differences. Turn this off for a loss or penalty with kinks.
     random_state : int, RandomState or None
-        Seed for SGD's mini-batches. Synchronous fits are reproducible even if this is None.
+        Seed for SGD's shuffling. Synchronous fits are reproducible even if this is None.
 
     Attributes
     ----------
     theta_ : ndarray of float64, with the shape of `start`
     loss_ : float
-        The mean loss per row: at `theta_` for L-BFGS, and during the last epoch for SGD.
+        The sum of the losses and the penalty at `theta_`, divided by the total weight of the rows.
 
     Notes
     -----
@@ -112,18 +128,20 @@ class Minimizer(RunParameters, Estimator):
     array([ 2., -1.])
     """
 
-    loss: Callable[[Any, Any, Any], Any] = field(kw_only=False)
+    loss: Callable[..., Any] = field(kw_only=False)
     start: Any = field(kw_only=False)
+    penalty: Callable[[Any], Any] | None = None
     solver: Literal["lbfgs", "sgd"] = "lbfgs"
     tol: NotNegative | None = None
     max_iter: Count = 500
     learning_rate: Positive | None = None
     batch_size: Count = 64
     local_steps: Count = 32
+    shuffle: bool = True
     check_loss: bool = True
     random_state: Any = None
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Find the parameters with the lowest loss.
 
         Parameters
@@ -132,91 +150,154 @@ class Minimizer(RunParameters, Estimator):
             Samples of shape (n, p), or (n, ...).
         y : array-like, dask array, Series or DataFrame of shape (n,) or (n, T), optional
             Numbers that the loss needs for each row.
+        sample_weight : array-like, dask array or Series of shape (n,), optional
+            Weights that are passed on to the loss. A dataset's own weights are used by default.
+
+        Warns
+        -----
+        ConvergenceWarning
+            If `max_iter` is reached, or SGD ends above the start or 2 % above the minimum.
 
         Raises
         ------
         IncompatibleError
-            If the loss function fails a check, or is not finite at `start`.
+            If the loss or penalty fails a check, is not finite at `start`, or has no lower bound.
         FitError
             If SGD diverges.
         """
         self._check_arguments()
         start = np.array(self.start, np.float64)
-        rows, form = open_samples(self, X, y)
-        objective, theta = Objective(self.loss, start.shape, form), start.ravel()
-        with self._open_run(rows) as run:
+        rows, form = open_samples(self, X, y, sample_weight)
+        if sample_weight is not None or getattr(rows.dataset, "sample_weight", None) is not None:
+            self._check_loss_takes_weights()
+        seed = draw_seed(self.random_state)
+        is_shuffled = self.solver == "sgd" and self.shuffle
+        with self._open_run(
+            rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if is_shuffled else None
+        ) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            block, tol = int(np.argmax(run.source.row_chunks)), self._tol
-            check = CheckLoss(objective, theta, block, self.check_loss)
-            start_loss = run.executor.ask(check, 0).total
+            objective = Objective(
+                loss=self.loss,
+                penalty=self.penalty,
+                shape=start.shape,
+                form=form,
+                n_rows=summary.total.n_rows,
+                total_weight=summary.total.weight,
+            )
+            theta = start.ravel()
+            block = _choose_inspected_block(run)
+            tol = self._tol
+            check_penalty(objective, theta, self.check_loss)
+            run.ask(CheckLoss(objective, theta, block, self.check_loss))
             if self.learning_rate is None and _is_badly_scaled(summary.total):
-                scales = run.executor.ask(GradientScales(objective, theta, block), 0).total
-                objective, theta = replace(objective, scales=scales), theta / scales
+                scales = run.ask(GradientScales(objective, theta, block))
+                objective = replace(objective, scales=scales)
+                theta = theta / scales
                 tol *= _BADLY_SCALED_TOL
             if self.solver == "lbfgs":
-                solver = LBFGS(objective, theta, summary.total.n_rows, tol, self.max_iter)
-                state, passes = run.train(solver, run.describe("lbfgs", "custom"), summary)
-                theta = state.search.point
+                result = self._run_lbfgs(run, summary, objective, theta, tol)
             else:
-                state = self._descend(run, summary, objective, theta, block, start_loss)
-                theta, passes = state.tables.ravel(), 1.0 + state.n_iter
-        self.theta_, self.loss_ = (
-            (theta * objective.scales).reshape(start.shape),
-            float(state.value),
-        )
-        self.n_iter_, self.n_passes_ = state.n_iter, passes
-        if state.reason != CONVERGED:
-            advice = "raise max_iter" if state.reason == MAX_ITER else "check the gradient"
-            warnings.warn(
-                f"Minimizer stopped before it converged ({state.reason}): standardise the "
-                f"features, or {advice}",
-                ConvergenceWarning,
-                stacklevel=3,
-            )
+                result = self._run_sgd(run, summary, objective, theta, seed)
+            if result.problem or result.value < _SUSPICIOUS_LOSS:
+                _check_lower_bound(WholeObjective(run.ask, objective), theta, result.theta)
+        self.theta_ = (result.theta * objective.scales).reshape(start.shape)
+        self.loss_ = result.value
+        self.n_iter_ = result.n_iter
+        self.n_passes_ = result.passes
+        if result.problem:
+            warnings.warn(result.problem, ConvergenceWarning, stacklevel=3)
         return self
 
     @property
     def _tol(self) -> float:
         return _DEFAULT_TOL[self.solver] if self.tol is None else self.tol
 
-    def _descend(
-        self,
-        run: Run,
-        summary: RoundResult[Any],
-        objective: Objective,
-        theta: Array,
-        block: int,
-        start_loss: float,
-    ) -> DescentState:
-        n_rows, n_blocks = summary.total.n_rows, len(run.source.row_chunks)
-        seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
-        batch_size = min(int(self.batch_size), max(run.source.row_chunks))
-        if (eta := self.learning_rate) is None:
-            # A short step across a kink would suggest an enormous curvature.
-            query = Curvature(objective, theta, block, batch_size, 1e-4 if self.check_loss else 0.1)
-            curvature = run.executor.ask(query, 0).total
-            eta = float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
-        # A short batch takes a shorter step, so the limit is in rows and not in batches.
-        max_full_rows = find_max_full_steps(run.source.row_chunks, batch_size=1)
-        request = MiniBatchSteps(objective, seed, batch_size, max_full_rows, theta[None, None])
+    def _run_lbfgs(
+        self, run: Run, summary: RoundResult[Any], objective: Objective, start: Array, tol: float
+    ) -> _Result:
+        solver = LBFGS(objective, start, tol, self.max_iter)
+        state, passes = run.train(solver, run.describe("lbfgs", "custom"), summary)
+        problem = _describe_early_stop(state.reason)
+        return _Result(state.search.point, float(state.value), state.n_iter, passes, problem)
+
+    def _run_sgd(
+        self, run: Run, summary: RoundResult[Any], objective: Objective, start: Array, seed: int
+    ) -> _Result:
+        row_chunks = summary.total.row_chunks
+        schedule = BlockSchedule(row_chunks, min(int(self.batch_size), max(row_chunks)), seed)
+        schedule = check_blocks(run, summary.total, schedule, self.local_steps)
+        eta = self.learning_rate or self._choose_eta(run, objective, start, schedule.batch_size)
         progress = DescentProgress(
-            0.0, self.max_iter, _PATIENCE, True, eta, _FINAL_FRACTION * eta, self._tol
+            tol=0.0,
+            relative_tol=self._tol,
+            max_iter=self.max_iter,
+            n_iter_no_change=_PATIENCE,
+            is_adaptive=True,
+            eta=eta,
+            min_eta=_FINAL_FRACTION * eta,
         )
-        descent = LocalDescent(request, progress, self.local_steps, None, n_rows, n_blocks)
-        spec = run.describe("stochastic gradient descent", "custom")
-        with suppress(NotFiniteError):
-            state = run.descend(descent, spec, summary)
-            if state.value < _DIVERGENCE_FACTOR * max(abs(start_loss), 1.0):
-                return state
-        raise FitError(
+        query = MiniBatchSteps(schedule=schedule, state=start[None, None], objective=objective)
+        why = explain_schedule(run, schedule)
+        spec = run.describe("stochastic gradient descent", "custom", why)
+        diverged = FitError(
             f"Minimizer's loss became NaN or enormous during SGD with learning_rate={eta:.3g}: "
-            "pass a smaller one, standardise the features, or look for rows that give log(0)"
+            "pass a smaller one, standardise the features, look for rows that give log(0), and "
+            "make sure that the loss has a lower bound"
         )
+        try:
+            state = run.descend(LocalSGD(query=query, progress=progress), spec, summary)
+        except NotFiniteError:
+            raise diverged from None
+        theta = state.parameters.ravel()
+        outcome = measure_outcome(
+            WholeObjective(run.ask, objective),
+            start=start,
+            end=theta,
+            n_rows=schedule.n_rows,
+            tol=0.0,
+        )
+        if not outcome.value < _DIVERGENCE_FACTOR * max(abs(outcome.start_value), 1.0):
+            raise diverged
+        problem = _describe_early_stop(state.reason)
+        if outcome.is_worse_than_start:
+            problem = (
+                f"Minimizer's steps were too long: {outcome.compare_with_start()}. Pass a "
+                f"learning_rate below {eta:.3g} or a better start, or use solver='lbfgs'"
+            )
+        elif outcome.is_short_of_minimum and not problem:
+            problem = (
+                f"Minimizer's SGD has stopped making progress, but its loss of {outcome.value:.4g} "
+                f"is more than {MAX_EXCESS:.0%} above the minimum. Fit again with start=theta_, "
+                f"try another learning_rate than {eta:.3g}, or use solver='lbfgs'"
+            )
+        return _Result(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
+
+    def _choose_eta(self, run: Run, objective: Objective, start: Array, batch_size: int) -> float:
+        # A short step across a kink would suggest an enormous curvature.
+        step = 1e-4 if self.check_loss else 0.1
+        block = _choose_inspected_block(run)
+        curvature = run.ask(Curvature(objective, start, block, batch_size, step))
+        return float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
+
+    def _check_loss_takes_weights(self) -> None:
+        try:
+            signature = inspect.signature(self.loss)
+        except ValueError:  # A compiled function may have none.
+            return
+        try:
+            signature.bind(None, None, None, sample_weight=None)
+        except TypeError:
+            raise IncompatibleError(
+                f"the rows have a sample_weight, but Minimizer's loss takes only {signature}: "
+                "define it as loss(theta, X, y, sample_weight), and return the weighted sums"
+            ) from None
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         if not callable(self.loss):
             raise wrong_argument(self, "loss", "a function of (theta, X, y)", TypeError)
+        if not (self.penalty is None or callable(self.penalty)):
+            raise wrong_argument(self, "penalty", "a function of theta, or None", TypeError)
         start = np.asarray(self.start)
         if start.dtype.kind not in "biuf" or not start.size or not np.isfinite(start).all():
             raise wrong_argument(self, "start", "an array of finite numbers")
@@ -234,6 +315,35 @@ class Minimizer(RunParameters, Estimator):
                 f"Minimizer(solver='lbfgs') needs synchronous sums, but the runtime asks for "
                 f"{plan.name}: use solver='sgd', or the default runtime"
             )
+
+
+def _choose_inspected_block(run: Run) -> int:
+    return int(np.argmax(run.source.row_chunks))
+
+
+def _describe_early_stop(reason: str) -> str:
+    if reason == CONVERGED:
+        return ""
+    advice = "raise max_iter" if reason == MAX_ITER else "check the gradient"
+    return (
+        f"Minimizer stopped before it converged ({reason}): standardise the features, or {advice}"
+    )
+
+
+def _check_lower_bound(objective: WholeObjective, start: Array, end: Array) -> None:
+    """Raise an `IncompatibleError` if the objective falls without end in the fit's direction."""
+    # A line search that finds no minimum leaves the parameters where they were.
+    direction = end - start if np.any(end != start) else -objective.differentiate(start)[1]
+    with np.errstate(all="ignore"):
+        values = objective.evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
+        falls = -np.diff(values[np.isfinite(values)])
+    levels_off = len(falls) < len(values) - 1 or falls[-1] <= falls[-2] / 2.0
+    if np.all(falls > 0.0) and (np.isneginf(values[-1]) or not levels_off):
+        raise IncompatibleError(
+            f"Minimizer's loss has no lower bound: it falls from {values[0]:.4g} at start to "
+            f"{values[-1]:.4g} far away, and does not level off. Check its sign, since a "
+            "likelihood must be negated, or add a penalty"
+        )
 
 
 def _is_badly_scaled(summary: DataSummary) -> bool:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from functools import partial, update_wrapper
+from typing import Any
 
 import numpy as np
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.local_sgd import StepSums
+from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, ShardResult
+from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, call_guarded, read_only
@@ -18,103 +21,143 @@ from dask_dml.errors import IncompatibleError
 
 # The checks use at most this many rows, and this many coordinates of the gradient.
 _CHECKED_ROWS, _CHECKED_COORDINATES = 256, 64
+_CHECKED_GROUPS = 16  # The more groups, the more often a penalty inside the loss is counted.
 # The best step for a finite difference depends on the scale of the data, so several are tried.
 _DIFFERENCE_STEPS = (1e-5, 1e-3, 1e-7, 1e-2, 1e-9, 1e-11)
 _POWER_ITERATIONS = 8
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, kw_only=True)
 class Objective:
-    """A user's loss function, as a function of a flat vector and of some rows of a block."""
+    """A user's loss and penalty, as functions of a flat vector.
 
-    loss: Callable[[Any, Any, Any], Any]
+    What is minimised is their sum, divided by the total weight of the rows.
+    """
+
+    loss: Callable[..., Any]
+    penalty: Callable[[Any], Any] | None = None
     shape: tuple[int, ...]  # the shape of theta
     form: BlockFormat
+    n_rows: int
+    total_weight: float
     # The solvers work on theta divided by these, which makes up for badly scaled features.
     scales: Array | float = 1.0
 
-    def __call__(self, theta: Array, block: Block, rows: Any = None) -> tuple[float, Array]:
+    def sum_loss(self, theta: Array, block: Block, rows: Any = None) -> tuple[float, Array]:
         """Return the total loss of the given rows, by default all, and its gradient."""
         X, y = (block.X, block.y) if rows is None else (block.X[rows], block.y[rows])
-        X, y = self.form.features(expand_codes(X)), read_only(y) if self.form.has_target else None
+        X = self.form.features(expand_codes(X))
+        y = read_only(y) if self.form.has_target else None
+        loss = self.loss
+        if (weight := block.sample_weight) is not None:
+            weight = aligned_weight(weight if rows is None else weight[rows])
+            loss = update_wrapper(partial(loss, sample_weight=read_only(weight)), loss)
+        return self._call("loss", loss, theta, X, y)
+
+    def compute_penalty(self, theta: Array) -> tuple[float, Array]:
+        """Return the penalty and its gradient, divided by the total weight."""
+        if self.penalty is None:
+            return 0.0, np.zeros(len(theta))
+        value, gradient = self._call("penalty", self.penalty, theta)
+        return value / self.total_weight, gradient / self.total_weight
+
+    def estimate(self, theta: Array, block: Block, rows: Any) -> tuple[float, Array]:
+        """Estimate the mean loss, and the gradient of the whole objective, from some rows."""
+        value, gradient = self.sum_loss(theta, block, rows)
+        expected_weight = len(rows) * self.total_weight / self.n_rows
+        return value / expected_weight, gradient / expected_weight + self.compute_penalty(theta)[1]
+
+    def complete(self, theta: Array, sums: Array) -> tuple[float, Array]:
+        """Return the objective and its gradient, given the total of `Evaluate` at one point."""
+        value, gradient = self.compute_penalty(theta)
+        means = sums / self.total_weight
+        return float(means[-1]) + value, means[:-1] + gradient
+
+    def _call(
+        self, name: str, function: Callable[..., Any], theta: Array, *rows: Any
+    ) -> tuple[float, Array]:
         # A trial step may overflow. The solvers notice that, and take a shorter one.
         with np.errstate(all="ignore"):
-            result = call_guarded(self.loss, (theta * self.scales).reshape(self.shape), X, y)
+            result = call_guarded(function, (theta * self.scales).reshape(self.shape), *rows)
         if not (isinstance(result, tuple | list) and len(result) == 2):
-            raise _invalid(f"returned {type(result).__name__}: return the pair (loss, gradient)")
+            found = type(result).__name__
+            raise _invalid(f"returned {found}: return the pair ({name}, gradient)", name)
         value, gradient = (np.asarray(each, np.float64) for each in result)
         if value.size != 1:
-            raise _invalid(f"returned a loss of shape {value.shape}: return its sum over the rows")
+            remedy = "its sum over the rows" if rows else "one number"
+            raise _invalid(f"returned a {name} of shape {value.shape}: return {remedy}", name)
         if gradient.shape != self.shape and not gradient.size == theta.size == 1:
             raise _invalid(
                 f"returned a gradient of shape {gradient.shape}, but start has shape {self.shape}: "
-                "return one derivative for each entry of theta, summed over the rows"
+                "return one derivative for each entry of theta",
+                name,
             )
         return value.item(), gradient.ravel() * self.scales
 
 
-def _invalid(problem: str) -> IncompatibleError:
-    return IncompatibleError(f"Minimizer's loss function {problem}")
+def _invalid(problem: str, function: str = "loss") -> IncompatibleError:
+    return IncompatibleError(f"Minimizer's {function} function {problem}")
 
 
 @dataclass(frozen=True, eq=False)
 class Evaluate(Query[Any]):
-    """Returns the gradient of a block, with its loss appended."""
+    """Returns a row for each point, with the gradient of a block's loss and then the loss."""
 
     objective: Objective
-    theta: Array
+    points: Sequence[Array]
 
     what, order, is_aggregate = "loss and gradient", 1, True
 
     def __call__(self, block: Block) -> Array:
         if not len(block.y):
-            return np.zeros(len(self.theta) + 1)
+            return np.zeros((len(self.points), len(self.points[0]) + 1))
         with single_threaded_blas():
-            value, gradient = self.objective(self.theta, block)
-        return np.append(gradient, value)
+            results = [self.objective.sum_loss(theta, block) for theta in self.points]
+        return np.array([np.append(gradient, value) for value, gradient in results])
 
 
 @dataclass(frozen=True, eq=False)
-class MiniBatchSteps(Query[StepSums]):
-    """Takes SGD steps on mini-batches of a block; see `LocalSteps`."""
+class WholeObjective:
+    """The objective on all rows; see `TrueObjective`."""
+
+    ask: Callable[[Query[Any]], Any]
+    objective: Objective
+
+    def differentiate(self, point: Array) -> tuple[float, Array]:
+        return self.objective.complete(point, self.ask(Evaluate(self.objective, [point]))[0])
+
+    def evaluate(self, points: Sequence[Array]) -> Array:
+        sums = self.ask(Evaluate(self.objective, points))
+        return np.array([value for value, _ in map(self.objective.complete, points, sums)])
+
+    def precondition(self, gradient: Array) -> Array:
+        return gradient
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class MiniBatchSteps(LocalSteps):
+    """Takes SGD steps on mini-batches of a block. `state` is theta, with the shape (1, 1, d)."""
 
     objective: Objective
-    seed: int
-    batch_size: int
-    max_full_rows: float  # larger blocks take shorter steps; see `find_max_full_steps`
-    state: Array  # theta, shape (1, 1, d)
-    eta: float = 0.0
-    start: float = 1.0
-    stop: float = 1.0
-    epoch: int = 0
-    first: int = 0
-    stride: int = 1
 
-    what, order, is_aggregate, has_validation = "SGD steps", 1, True, False
-
-    @property
-    def share(self) -> float:
-        return 1.0 / self.stride
-
-    def with_eta(self, eta: float) -> Self:
-        return replace(self, eta=eta)
+    what, order, is_aggregate = "SGD steps", 1, True
 
     def penalty(self, parameters: Array) -> Array:
-        return np.zeros(1)
+        return np.array([self.objective.compute_penalty(parameters[0])[0]])
 
     def __call__(self, block: Block) -> StepSums:
-        n_rows, theta, total = len(block.y), self.state[0, 0], 0.0
-        rng = np.random.default_rng([self.seed, block.number, self.epoch, self.first])
-        rows = rng.permutation(np.arange(self.first, n_rows, self.stride))
-        eta = self.eta * min(self.max_full_rows / max(n_rows, 1), 1.0)
+        n_rows = len(block.y)
+        rows = self.schedule.select_rows(block.number, n_rows, self.part)
+        n_batches = math.ceil(len(rows) / self.schedule.batch_size)
+        eta = self.eta * self.schedule.compute_rate_factor(n_rows, self.part)
+        theta = self.state[0, 0]
+        mean_loss = 0.0
         with single_threaded_blas(), np.errstate(all="ignore"):
-            for first in range(0, len(rows), self.batch_size):
-                value, gradient = self.objective(theta, block, rows[first:][: self.batch_size])
-                # The last batch may be short, and its step is then shorter too.
-                theta = theta - eta / self.batch_size * gradient
-                total += value
-            losses = np.array([n_rows * total / max(len(rows), 1)])
-            return StepSums(n_rows, n_rows * theta[None, None], losses)
+            for batch in np.array_split(rows, n_batches) if n_batches else ():
+                value, gradient = self.objective.estimate(theta, block, batch)
+                theta = theta - eta * gradient
+                mean_loss += value * len(batch) / len(rows)
+            return StepSums(n_rows, n_rows * theta[None, None], np.array([n_rows * mean_loss]))
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +173,10 @@ class Inspect(Query[Any]):
 
     def __call__(self, block: Block) -> Any:
         rng = np.random.default_rng(0)
-        rows = rng.choice(len(block.y), min(len(block.y), _CHECKED_ROWS), replace=False)
+        rows = np.arange(len(block.y))
+        if block.sample_weight is not None and block.sample_weight.any():
+            rows = np.flatnonzero(block.sample_weight)
+        rows = rng.choice(rows, min(len(rows), _CHECKED_ROWS), replace=False)
         with single_threaded_blas():
             return self.examine(block, rows, rng)
 
@@ -146,7 +192,7 @@ class GradientScales(Inspect):
 
     def examine(self, block: Block, rows: Any, rng: Any) -> Array:
         groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
-        squares = sum(self.objective(self.theta, block, group)[1] ** 2 for group in groups)
+        squares = sum(self.objective.sum_loss(self.theta, block, each)[1] ** 2 for each in groups)
         sizes = np.sqrt(np.asarray(squares) / len(rows))
         typical = np.median(sizes[sizes > 0.0]) if sizes.any() else 1.0
         return np.asarray(1.0 / np.where(sizes > 0.0, sizes, typical))
@@ -154,7 +200,7 @@ class GradientScales(Inspect):
 
 @dataclass(frozen=True, eq=False)
 class Curvature(Inspect):
-    """Returns the largest eigenvalue of the Hessian of a mini-batch's mean loss."""
+    """Returns the largest eigenvalue of the Hessian of the objective on a mini-batch."""
 
     batch_size: int
     step: float  # of the finite differences in the power iteration
@@ -163,16 +209,16 @@ class Curvature(Inspect):
 
     def examine(self, block: Block, rows: Any, rng: Any) -> float:
         rows, direction = rows[: self.batch_size], rng.normal(size=len(self.theta))
-        gradient = self.objective(self.theta, block, rows)[1]
+        gradient = self.objective.estimate(self.theta, block, rows)[1]
         for _ in range(_POWER_ITERATIONS):
             theta = self.theta + self.step * direction / (np.linalg.norm(direction) or 1.0)
-            direction = (self.objective(theta, block, rows)[1] - gradient) / self.step
-        return float(np.linalg.norm(direction)) / len(rows)
+            direction = (self.objective.estimate(theta, block, rows)[1] - gradient) / self.step
+        return float(np.linalg.norm(direction))
 
 
 @dataclass(frozen=True, eq=False)
 class CheckLoss(Inspect):
-    """Returns the mean loss of a few rows, or raises an error if the loss function is faulty.
+    """Raises an error if the loss function is faulty.
 
     Without ``is_smooth``, the loss and the gradient need only be finite.
     """
@@ -191,46 +237,87 @@ class CheckLoss(Inspect):
             error.add_note(f"The loss was checked on block {self.block}, by worker {worker}.")
             raise
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> float:
+    def examine(self, block: Block, rows: Any, rng: Any) -> int:
         if block.sample_weight is not None:
-            raise _invalid("gets no sample weights, but the dataset has some: pass its X and y")
-        value, gradient = self.objective(self.theta, block, rows)
-        check_finite(np.append(value, gradient))
+            # Equal weights, or zeros, would hide a mistake in their use.
+            block = block._replace(sample_weight=rng.uniform(0.5, 2.0, len(block.y)))
+        loss = partial(self.objective.sum_loss, block=block, rows=rows)
+        check_finite(np.append(*loss(self.theta)))
         if self.is_smooth:
-            self._check_sum(block, rows)
-            # Terms that are missing from a gradient often vanish at a start such as zero.
-            for theta in (self.theta, self.theta * 1.01 + 0.01 * rng.random(len(self.theta))):
-                self._check_gradient(theta, block, rows, rng)
-        return float(value) / len(rows)
+            # A penalty inside the loss usually vanishes at a start such as zero.
+            for distance in (0.0, 0.01, 1.0):
+                self._check_sum(_move_away(self.theta, distance, rng), block, rows)
+            self._check_weights(block, rows)
+            _check_gradient("loss", loss, self.theta, rng)
+        return len(rows)
 
-    def _check_sum(self, block: Block, rows: Any) -> None:
-        if len(rows) < 2:
-            return
-        whole, first, second = (
-            np.append(*self.objective(self.theta, block, part))
-            for part in (rows, *np.array_split(rows, 2))
+    def _check_sum(self, theta: Array, block: Block, rows: Any) -> None:
+        groups = np.array_split(rows, min(max(len(rows) // MIN_GROUP_ROWS, 1), _CHECKED_GROUPS))
+        whole, *parts = (
+            np.append(*self.objective.sum_loss(theta, block, group)) for group in (rows, *groups)
         )
-        size = np.abs(first) + np.abs(second)
-        if np.any(np.abs(first + second - whole) > 1e-4 * size + 1e-6 * size.max()):
+        if np.isfinite([whole, *parts]).all() and not _adds_up(parts, whole):
             raise _invalid(
                 f"does not add up over rows: it is {whole[0]:.6g} for {len(rows)} rows, but "
-                f"{first[0]:.6g} and {second[0]:.6g} for their halves (or its gradients differ in "
-                "this way). Return sums and not means, and multiply any penalty by X.shape[0]"
+                f"{np.sum(parts, axis=0)[0]:.6g} in all for {len(groups)} parts of them (or its "
+                "gradients differ in this way). Return sums and not means, and pass any term that "
+                "does not depend on the rows as Minimizer(penalty=...)"
             )
 
-    def _check_gradient(self, theta: Array, block: Block, rows: Any, rng: Any) -> None:
-        value, gradient = self.objective(theta, block, rows)
-        if not np.isfinite(np.append(gradient, value)).all():
+    def _check_weights(self, block: Block, rows: Any) -> None:
+        if block.sample_weight is None:
             return
+        doubled = block._replace(sample_weight=2.0 * block.sample_weight)
+        once, twice = (
+            np.append(*self.objective.sum_loss(self.theta, each, rows)) for each in (block, doubled)
+        )
+        if not _adds_up([once, once], twice):
+            raise _invalid(
+                f"is {once[0]:.6g}, and {twice[0]:.6g} if sample_weight is doubled: multiply each "
+                "row's loss and gradient by its weight"
+            )
+
+
+def check_penalty(objective: Objective, theta: Array, is_smooth: bool) -> None:
+    """Raise an `IncompatibleError` if the penalty function is faulty; see `CheckLoss`."""
+    if objective.penalty is None:
+        return
+    penalty = replace(objective, total_weight=1.0).compute_penalty
+    if not np.isfinite(np.append(*penalty(theta))).all():
+        raise _invalid("or its gradient is NaN or infinite at start: choose another", "penalty")
+    if is_smooth:
+        _check_gradient("penalty", penalty, theta, np.random.default_rng(0))
+
+
+def _adds_up(parts: Sequence[Array], whole: Array) -> bool:
+    size = np.abs(parts).sum(axis=0)
+    return bool(np.all(np.abs(np.sum(parts, axis=0) - whole) <= 1e-4 * size + 1e-6 * size.max()))
+
+
+def _move_away(theta: Array, distance: float, rng: np.random.Generator) -> Array:
+    return theta * (1.0 + distance) + distance * rng.random(len(theta))
+
+
+def _check_gradient(
+    name: str,
+    function: Callable[[Array], tuple[float, Array]],
+    start: Array,
+    rng: np.random.Generator,
+) -> None:
+    # Terms that are missing from a gradient often vanish at a start such as zero.
+    for theta in (start, _move_away(start, 0.01, rng)):
+        value, gradient = function(theta)
+        if not np.isfinite(np.append(gradient, value)).all():
+            continue
         floor = 1e-5 * np.abs(gradient).max() + 1e-8 * abs(value)
         for j in sorted(rng.permutation(len(theta))[:_CHECKED_COORDINATES]):
             estimates = []
             for step in _DIFFERENCE_STEPS:
                 move = np.zeros(len(theta))
                 move[j] = step * max(abs(theta[j]), 1.0)
-                up, down = (self.objective(theta + sign * move, block, rows)[0] for sign in (1, -1))
+                up, down = (function(theta + sign * move)[0] for sign in (1, -1))
                 estimates.append((up - down) / (2 * move[j]))
-                # The last term matters only where the loss and its gradient are zero.
+                # The last term matters only where the function and its gradient are zero.
                 allowed = (
                     5e-3 * abs(gradient[j]) + floor + 1e-6 * abs(up + down - 2 * value) / move[j]
                 )
@@ -239,8 +326,9 @@ class CheckLoss(Inspect):
             else:
                 raise _invalid(
                     f"returned the derivative {gradient[j]:.6g} for entry {j} of theta, but finite "
-                    f"differences of its loss give {estimates[0]:.6g}: correct the gradient, or "
-                    "pass check_loss=False if the loss has kinks"
+                    f"differences of its {name} give {estimates[0]:.6g}: correct the gradient, or "
+                    f"pass check_loss=False if the {name} has kinks",
+                    name,
                 )
 
 

@@ -13,9 +13,10 @@ from support.simulation.training import SimulatedTraining
 
 from dask_dml._asynchronous.server_sgd import AsynchronousDescent
 from dask_dml._engine.data_summary import EncodeTarget
-from dask_dml._engine.local_sgd import DescentProgress, LocalDescent
+from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
+from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._objective.local_steps import StepRequest
+from dask_dml.linear_model._objective.local_steps import LinearSteps
 from dask_dml.linear_model._objective.step_rule import LOG, OPTIMAL, StepRule
 
 N_ROWS, N_BLOCKS, ALPHA = 16_000, 16, 1e-2
@@ -59,10 +60,11 @@ class Rows:
     def play(self, max_iter=10, seed=0, strikes=0, loss=0.0, latency_s=1e-3, block_s=0.02, **fit):
         """Return the relative gap at the end, and the seconds that it took."""
         state = RULE.initial_state(np.zeros((1, self.X.shape[1] + 1)), 1.0)
-        request = StepRequest(RULE, np.ones((1, 2)), seed, True, 0.0, state)
-        progress = DescentProgress(-math.inf, max_iter, 5, False, RULE.eta)
+        schedule = BlockSchedule((N_ROWS // N_BLOCKS,) * N_BLOCKS, batch_size=1, seed=seed)
+        query = LinearSteps(schedule=schedule, state=state, rule=RULE, class_weight=np.ones((1, 2)))
+        progress = DescentProgress(tol=-math.inf, max_iter=max_iter, eta=RULE.eta)
         shares = np.full(N_BLOCKS, 1.0 / N_BLOCKS)
-        local = LocalDescent(request, progress, math.inf, EncodeTarget(), N_ROWS, N_BLOCKS)
+        local = LocalSGD(query=query, progress=progress, block_steps=(EncodeTarget(),))
         descent = AsynchronousDescent(local, shares)
         assigned = np.split(np.arange(N_BLOCKS), 4)
         run = SimulatedTraining(

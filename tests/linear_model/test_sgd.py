@@ -7,11 +7,16 @@ import numpy as np
 import pytest
 import scipy.sparse
 import sklearn.linear_model as sk
+from sklearn.exceptions import ConvergenceWarning
 from support.models import make_data
+from support.queries import encoded_block
 
 import dask_dml as dml
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarise_block
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier, SGDRegressor
+from dask_dml.linear_model._objective.local_steps import LinearObjective
 
 LOCAL = dml.Runtime(client="local")
 # Rounding errors grow with the first steps, which are large for a small alpha.
@@ -120,12 +125,13 @@ def test_many_blocks_give_an_objective_no_worse_than_scikit_learns(loss, order):
         ours, theirs = (SGDClassifier, sk.SGDClassifier)
     rule = {"loss": loss, "max_iter": 20, "tol": None}
     lazy = da.from_array(X, chunks=(1_000, -1)), da.from_array(y, chunks=1_000)
-    found = ours(**rule, runtime=LOCAL).fit(*lazy)
-    # Theirs depends on the order of the rows.
-    fits = [theirs(**rule, random_state=seed).fit(X, y) for seed in range(4)]
-    assert objective(found, X, y) <= np.mean([objective(fit, X, y) for fit in fits])
-    assert len(found.history_) == found.n_iter_ == 20
-    assert ("different target distributions" in found.history_.attrs["why"]) == (order != "random")
+    # Both depend on the order of the rows, by about 0.5 % for each seed.
+    found = [ours(**rule, random_state=seed, runtime=LOCAL).fit(*lazy) for seed in range(30)]
+    expected = [theirs(**rule, random_state=seed).fit(X, y) for seed in range(30)]
+    means = [np.mean([objective(fit, X, y) for fit in fits]) for fits in (found, expected)]
+    assert means[0] <= 1.003 * means[1]
+    assert len(found[0].history_) == found[0].n_iter_ == 20
+    assert found[0].history_.attrs["why"] == "the rows were shuffled into 8 equal blocks"
 
 
 def test_every_kind_of_input_gives_the_same_model(tmp_path):
@@ -200,17 +206,26 @@ def test_ways_to_train_that_do_not_suit_an_estimator_are_refused(model, plan, ma
 
 def test_a_short_last_block_does_not_make_blocks_unlike():
     X, y = np.random.default_rng(0).normal(size=(1_001, 2)), np.arange(1_001) % 2
-    model = SGDClassifier(max_iter=1, tol=None, runtime=LOCAL)
+    model = SGDClassifier(max_iter=1, tol=None, shuffle=False, runtime=LOCAL)
     model.fit(da.from_array(X, chunks=(250, -1)), da.from_array(y, chunks=250))
     assert model.history_.attrs["why"] == ""
 
 
 @pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (1, 1, 3_998)])
 @pytest.mark.parametrize("batch", [{}, {"batch_size": 4_000, "learning_rate": "constant"}])
-def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch):
+@pytest.mark.parametrize("shuffle", [True, False])
+@pytest.mark.filterwarnings("ignore:.*the blocks differ")
+@pytest.mark.sampled(4)
+def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch, shuffle):
     X = np.random.default_rng(0).normal(size=(4_000, 2))
     y = X @ [1.0, 2.0] + (np.arange(4_000) >= 3_000) * (4.0 + 4.0 * X[:, 0])
-    model = SGDRegressor(max_iter=60, tol=None, eta0=0.3 if batch else 0.01, **batch)
+    # Without shuffling, a block's last rows would count for more than its first.
+    blocks = np.repeat(np.arange(len(chunks)), chunks)
+    order = np.argsort(blocks + np.random.default_rng(1).random(4_000))
+    X, y = X[order], y[order]
+    model = SGDRegressor(
+        max_iter=60, tol=None, eta0=0.3 if batch else 0.01, shuffle=shuffle, **batch
+    )
     model.fit(da.from_array(X, (chunks, -1)), y)
     expected = sk.LinearRegression().fit(X, y)
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=0.1)
@@ -218,13 +233,52 @@ def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch):
 
 
 @pytest.mark.parametrize("small", [0, 1, 2])
-def test_empty_and_tiny_blocks_neither_slow_nor_upset_the_others(small):
+@pytest.mark.parametrize("shuffle", [True, False])
+@pytest.mark.sampled(3)
+def test_empty_and_tiny_blocks_neither_slow_nor_upset_the_others(small, shuffle):
     rng = np.random.default_rng(0)
     X = rng.normal(size=(4_000, 30)) / 2 + rng.normal(size=(4_000, 1))
     y = X[:, 0] + 5.0 + rng.normal(size=4_000)
     lazy = da.from_array(X, ((4_000 - 19 * small, *[small] * 19), -1))
     for loss in ("squared_error", "huber"):
-        whole = SGDRegressor(loss=loss, max_iter=50, tol=None).fit(X, y).score(X, y)
-        assert (
-            SGDRegressor(loss=loss, max_iter=50, tol=None).fit(lazy, y).score(X, y) > whole - 0.02
-        )
+        model = SGDRegressor(loss=loss, max_iter=50, tol=None, shuffle=shuffle)
+        whole = model.fit(X, y).score(X, y)
+        assert model.fit(lazy, y).score(X, y) > whole - 0.02
+
+
+def make_line(n_rows=4_000):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(n_rows, 3))
+    return X, X @ [1.0, 2.0, -1.0] + rng.normal(size=n_rows)
+
+
+@pytest.mark.parametrize(
+    "plan", [{}, {"consistency": "async"}, {"topology": "peer-to-peer"}], ids=str
+)
+@pytest.mark.sampled(1)
+def test_a_fit_whose_steps_have_decayed_too_early_says_so(plan):
+    X, y = make_line()
+    runtime = dml.Runtime("local", **plan)
+    with pytest.warns(ConvergenceWarning, match="2% above the minimum.*learning_rate='adaptive'"):
+        SGDRegressor(power_t=1.0, runtime=runtime).fit(X, y)
+
+
+def test_a_result_that_is_worse_than_the_start_says_so():
+    X, _ = make_line()
+    with pytest.warns(ConvergenceWarning, match="and was 1 at the start. Scale the features"):
+        model = SGDClassifier().fit(1e3 * X, np.arange(len(X)) % 2)
+    assert "too long" in str(model.diagnose())
+
+
+@pytest.mark.parametrize("rule", RULES[:4], ids=lambda rule: rule["loss"])
+def test_the_true_objective_has_the_weights_and_the_penalty(rule):
+    X, y, weight = make_data("three")
+    model = SGDClassifier(**FIXED | rule, class_weight={0: 3.0}).fit(X, y, sample_weight=weight)
+    last, block = model._last, encoded_block(X, y.astype(np.int32), weight)
+    summary = summarise_block(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
+    found = LinearObjective(lambda query: query(block), summary, last.rule, last.class_weight)
+    point, direction = np.random.default_rng(0).normal(size=(2, *last.theta.shape))
+    value, gradient = found.differentiate(point)
+    before, here, after = found.evaluate([point + step * direction for step in (-1e-7, 0, 1e-7)])
+    assert here == pytest.approx(value)
+    assert (after - before) / 2e-7 == pytest.approx(np.sum(gradient * direction), rel=1e-5)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -73,12 +75,14 @@ def test_loading_needs_the_function_that_builds_the_module(model, tmp_path):
         dml.load_model(path, make_module=lambda: nn().Linear(2, 2))
 
 
-def test_sorted_rows_are_mixed_in_memory_and_reported_otherwise(monkeypatch):
+def test_sorted_rows_are_shuffled_or_else_reported(monkeypatch):
     monkeypatch.setattr("dask_dml._data.inputs._GRID_BYTES", 32 * 100_000)
     order = np.argsort(LABELS)
-    assert classifier().fit(IMAGES[order], LABELS[order]).score(IMAGES, LABELS) > 0.9
-    with pytest.warns(UserWarning, match="sorted"):
-        classifier(epochs=1).fit(da.from_array(IMAGES[order], 360), LABELS[order])
+    lazy = da.from_array(IMAGES[order], 360)
+    for X in (IMAGES[order], lazy):
+        assert classifier().fit(X, LABELS[order]).score(IMAGES, LABELS) > 0.9
+    with pytest.warns(UserWarning, match="differ in y.*sorted.*shuffle=True"):
+        classifier(epochs=1, shuffle=False).fit(lazy, LABELS[order])
 
 
 def test_a_pipeline_predicts_a_series_and_is_saved(tmp_path):
@@ -101,10 +105,14 @@ def test_a_regressor_follows_weights_and_the_shape_of_y():
     np.testing.assert_allclose(model.predict(X), y, atol=0.1)
 
 
-def test_every_row_counts_the_same_in_blocks_of_any_size():
+@pytest.mark.parametrize("max_replicas", [None, 8])
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_every_row_counts_the_same_in_blocks_of_any_size(shuffle, max_replicas):
     y, chunks = np.repeat([0.0, 1.0], 1_000) + np.tile([-3.0, 3.0], 1_000), (1_000, *[200] * 5)
     model = TorchRegressor(lambda: nn().Linear(1, 1), epochs=20, learning_rate=0.02)
-    model.fit(da.ones((2_000, 1), chunks=(chunks, 1)), y)
+    model.set_params(shuffle=shuffle, max_replicas=max_replicas)
+    with nullcontext() if shuffle else pytest.warns(UserWarning, match="unequal in size"):
+        model.fit(da.ones((2_000, 1), chunks=(chunks, 1)), y)
     assert model.predict([[1.0]]) == pytest.approx(0.5, abs=0.1)
 
 

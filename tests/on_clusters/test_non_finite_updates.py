@@ -86,7 +86,7 @@ def test_gradients_that_become_nan(client, problem, runtime, faulty):
 
 
 def test_sgd_updates_that_become_nan(client, problem, runtime, faulty):
-    steps = "dask_dml.linear_model._objective.local_steps.StepRequest.evaluate"
+    steps = "dask_dml.linear_model._objective.local_steps.LinearSteps.__call__"
     with spoiling(client, faulty, steps, "state", n_healthy_calls=1):
         assert_named(faulty, SGDClassifier(max_iter=20, tol=None, runtime=runtime), problem)
 

@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 import scipy.optimize
 from sklearn.exceptions import ConvergenceWarning
+from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
 from support.custom import make_survival, weibull
 
@@ -155,9 +156,12 @@ def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_pa
 
 
 @pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (0, 1, 3, 3_996)])
-def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chunks):
+@pytest.mark.parametrize("shuffle", [True, False])
+@pytest.mark.filterwarnings("ignore:.*the blocks differ")
+@pytest.mark.sampled(3)
+def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chunks, shuffle):
     y, ones = np.repeat([0.0, 1.0], [3_000, 1_000]), da.ones((4_000, 1), chunks=(chunks, 1))
-    model = Minimizer(squared, [0.0], solver="sgd").fit(ones, y)
+    model = Minimizer(squared, [0.0], solver="sgd", shuffle=shuffle).fit(ones, y)
     assert model.theta_ == pytest.approx(0.25, abs=0.03)
 
 
@@ -165,3 +169,81 @@ def test_a_loss_that_explodes_but_stays_finite_is_an_error():
     features = np.random.default_rng(0).normal(size=(200, 1))
     with pytest.raises(FitError, match="NaN or enormous"):
         Minimizer(squared, [0.0], solver="sgd", learning_rate=1e3).fit(features, features[:, 0])
+
+
+def weighted(theta, X, y, sample_weight=1.0):
+    errors = X @ theta - y
+    return (sample_weight * errors**2).sum() / 2, X.T @ (sample_weight * errors)
+
+
+def ridge(theta):
+    return 150.0 * theta @ theta, 300.0 * theta
+
+
+@pytest.mark.parametrize(("solver", "tol"), [("lbfgs", 1e-5), ("sgd", 0.02)])
+@pytest.mark.parametrize("n_chunk_rows", [2_000, 100])
+@pytest.mark.sampled(2)
+def test_weights_and_a_penalty_give_ridge_regression_in_any_chunks(solver, tol, n_chunk_rows):
+    target = np.log(Y[:, 0]) * np.linspace(-1.0, 2.0, len(X))
+    weight = np.linspace(-1.0, 3.0, len(X)).clip(0.0)  # The first blocks have none.
+    model = Minimizer(weighted, np.zeros(4), penalty=ridge, solver=solver)
+    model.fit(da.from_array(X, (n_chunk_rows, -1)), target, sample_weight=weight)
+    expected = Ridge(alpha=300.0, fit_intercept=False).fit(X, target, weight).coef_
+    np.testing.assert_allclose(model.theta_, expected, atol=tol)
+    total = weighted(model.theta_, X, target, weight)[0] + ridge(model.theta_)[0]
+    assert model.loss_ == pytest.approx(total / weight.sum())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "match"),
+    [
+        ({"loss": squared}, r"takes only \(theta, X, y\).*sample_weight"),
+        ({"loss": lambda theta, X, y, **_: squared(theta, X, y)}, "if sample_weight is doubled"),
+        ({"penalty": lambda theta: theta @ theta}, "penalty function returned float64"),
+        ({"penalty": lambda theta: (theta**2, 2 * theta)}, "penalty of shape"),
+        ({"penalty": lambda theta: (theta @ theta, theta)}, "differences of its penalty"),
+        ({"penalty": lambda theta: (np.log(theta).sum(), 1 / theta)}, "penalty.*infinite at start"),
+    ],
+)
+def test_faulty_weights_and_penalties_are_named(arguments, match):
+    model = Minimizer(**{"loss": weighted, "start": np.zeros(4)} | arguments)
+    with pytest.raises(IncompatibleError, match=match):
+        model.fit(X, Y[:, 0], sample_weight=np.ones(len(X)))
+
+
+@pytest.mark.parametrize("alpha", [1e3, 0.1])
+def test_a_penalty_inside_the_loss_is_found_although_it_vanishes_at_the_start(alpha):
+    def penalised(theta, X, y):
+        value, gradient = squared(theta, X, y)
+        return value + alpha * theta @ theta / 2, gradient + alpha * theta
+
+    with pytest.raises(IncompatibleError, match=r"does not add up.*penalty="):
+        Minimizer(penalised, np.zeros(4)).fit(X, Y[:, 0])
+
+
+@pytest.mark.parametrize("solver", ["lbfgs", "sgd"])
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda theta, X, y: (np.sum(X @ theta), X.sum(axis=0)),
+        lambda theta, X, y: tuple(-each for each in squared(theta, X, y)),
+        lambda theta, X, y: (
+            -len(X) * np.log1p(theta @ theta),
+            -2 * len(X) * theta / (1 + theta @ theta),
+        ),
+    ],
+    ids=["linear", "negated", "logarithmic"],
+)
+def test_a_loss_without_a_lower_bound_is_an_error(loss, solver):
+    with pytest.raises((IncompatibleError, FitError), match=r"loss.*lower bound"):
+        Minimizer(loss, np.ones(4), solver=solver, max_iter=30).fit(X, Y[:, 0])
+
+
+def test_sgd_that_ends_far_from_the_minimum_says_so():
+    target = X @ np.arange(4.0) + np.log(Y[:, 0])
+    with pytest.warns(ConvergenceWarning, match="2% above the minimum.*start=theta_"):
+        Minimizer(squared, np.zeros(4), solver="sgd", learning_rate=1e-9).fit(X, target)
+    best = Minimizer(squared, np.zeros(4)).fit(X, target).theta_
+    model = Minimizer(squared, best, solver="sgd", learning_rate=0.3, batch_size=2, max_iter=1)
+    with pytest.warns(ConvergenceWarning, match="at the start. Pass a learning_rate below 0.3"):
+        model.fit(X, target)

@@ -8,7 +8,8 @@ from support.custom import make_survival, weibull
 from support.simulation.training import SimulatedTraining
 
 from dask_dml._asynchronous.peer_sgd import PeerDescent
-from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
+from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
+from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml.core import Block
 from dask_dml.core._custom import BlockFormat
 from dask_dml.optimize import Minimizer
@@ -24,11 +25,21 @@ def test_peers_with_unlike_rows_get_close_to_the_optimum(mixing, strikes, seed):
     order = np.argsort(X[:, 1])
     parts = np.split(order, [100, 300, 400, 900, 1_200, 1_700])
     blocks = {number: Block(number, X[rows], y[rows]) for number, rows in enumerate(parts)}
-    objective = Objective(weibull, (5,), BlockFormat((), True))
-    max_full_rows = find_max_full_steps([len(rows) for rows in parts], batch_size=1)
-    request = MiniBatchSteps(objective, seed, 100, max_full_rows, np.zeros((1, 1, 5)))
-    progress = DescentProgress(0.0, 100, 2, True, 0.1, 0.002, 1e-4)
-    fit = PeerDescent(LocalDescent(request, progress, 1, None, len(X), len(blocks)), mixing)
+    objective = Objective(
+        loss=weibull, shape=(5,), form=BlockFormat((), True), n_rows=len(X), total_weight=len(X)
+    )
+    schedule = BlockSchedule(tuple(map(len, parts)), batch_size=100, seed=seed, max_local_steps=1)
+    query = MiniBatchSteps(schedule=schedule, state=np.zeros((1, 1, 5)), objective=objective)
+    progress = DescentProgress(
+        tol=0.0,
+        relative_tol=1e-4,
+        max_iter=100,
+        n_iter_no_change=2,
+        is_adaptive=True,
+        eta=0.1,
+        min_eta=0.002,
+    )
+    fit = PeerDescent(LocalSGD(query=query, progress=progress), mixing)
     run = SimulatedTraining(fit, blocks, [[number] for number in blocks], 0.01, seed=seed)
     run.strike(seed, strikes, 1.0)
     found = weibull(run.play().arrays["point"][0, 0], X, y)[0] / len(X)

@@ -38,7 +38,7 @@ _LEASE_S = 1.0
 # A fit waits at most this many seconds for the workers to remove their files.
 _CLOSE_S = 2.0
 # Fraction of the free memory that a fit without a cluster may use for `BlockStore.hold`.
-_HELD_FRACTION = 0.25
+HELD_FRACTION = 0.25
 
 
 class FitCache:
@@ -93,7 +93,7 @@ def get_problem(get_store: GetStore | None) -> str:
 
 
 def _create_store(settings: CacheSettings) -> BlockStore:
-    memory_bytes = 0 if is_in_task() else int(_HELD_FRACTION * free_memory_bytes())
+    memory_bytes = 0 if is_in_task() else int(HELD_FRACTION * free_memory_bytes())
     if settings.directory is None and is_in_task():
         return BlockStore(settings, Path(get_worker().local_directory), neighbours="../*")
     directory = settings.directory or dask.config.get("temporary-directory", None)

@@ -101,6 +101,7 @@ class BlockStore:
         self._spare_memory_bytes = memory_bytes
         self._pool = BufferPool()
         self._lock = threading.Lock()
+        self._named_locks: dict[str, threading.Lock] = {}
         self._is_disk_failing = False
         self._is_closed = False
 
@@ -144,6 +145,11 @@ class BlockStore:
         values = self._held.pop(name, None) or self.read(name)
         self._discard(name)
         return values
+
+    def get_lock(self, name: str) -> threading.Lock:
+        """Return a lock with which threads can avoid reading the same chunk from its source."""
+        with self._lock:
+            return self._named_locks.setdefault(name, threading.Lock())
 
     def close(self) -> None:
         """Remove everything. Threads that are still running can store nothing more."""

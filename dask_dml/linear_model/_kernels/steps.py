@@ -76,7 +76,7 @@ def stepper(value: Any, index: Any) -> Callable[..., None]:
         target=read_only(1),
     )
     clock = types.float64, types.float64
-    arguments = record(StepRule), rows, writable(2), *clock, writable(3), writable(1)
+    arguments = record(StepRule), rows, writable(2), *clock, writable(3), writable(2)
     run: Callable[..., None] = compiled(_run_steps, types.void(*arguments))
     return run
 
@@ -202,8 +202,9 @@ def _run_steps(
     """Take one step per mini-batch of the rows, updating `state` in place.
 
     `clock` is the global step count at the first step, and determines the learning rate. It
-    advances by `pace` per step, to include the steps that other blocks take in parallel. See
-    `StepRequest` for the other arguments.
+    advances by `pace` per step, to include the steps that other blocks take in parallel. `losses`
+    gets each output's total loss, without weights in its first row and with them in its second. See
+    `LinearSteps` for the other arguments.
     """
     data, indices, indptr = rows.data, rows.indices, rows.indptr
     weight, order, target = rows.weight, rows.order, rows.target
@@ -251,7 +252,7 @@ def _run_steps(
                 loss, slope = _loss(rule.loss, score, y, rule.width)
                 # Adding ``0.0 * score`` makes the total NaN if the prediction is NaN. Some losses
                 # would otherwise hide that by returning 0.
-                losses[k] += loss + 0.0 * score
+                losses[0, k] += loss + 0.0 * score
                 move = -eta * min(max(slope, -_MAX_DERIVATIVE), _MAX_DERIVATIVE)
                 if rule.schedule >= PASSIVE:
                     norm = 0.0
@@ -262,6 +263,7 @@ def _run_steps(
                         size = min(eta, loss / norm) if norm > 0.0 else 0.0
                     move = size if slope < 0.0 else -size
                 factor *= weight[i] if len(weight) else 1.0
+                losses[1, k] += factor * loss
                 moves[at - start, k] = move * factor / (stop - start)
         scale *= max(0.0, 1.0 - rule.strength * eta)
         if scale < _MIN_SCALE:

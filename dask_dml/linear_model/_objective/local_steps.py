@@ -1,115 +1,163 @@
-"""Local SGD: each block starts from the shared parameters and takes steps on its own rows."""
+"""The queries of linear SGD: a block's steps, and its true loss at the end."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
-from typing import Any, Self
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
-from dask_dml._engine.local_sgd import StepSums
+from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, EncodedQuery
+from dask_dml._engine.query import Block, Query
+from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._matrix.operations import as_csr
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
+from dask_dml.linear_model._objective.step_rule import StepRule
+
+_UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class StepRequest(EncodedQuery[StepSums]):
-    """Query that makes every block take SGD steps on some of its rows; see `LocalSteps`."""
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LinearSteps(LocalSteps):
+    """Takes SGD steps for K linear models of p features.
+
+    `state` has the shape (S, K, p + 1). ``state[0]`` holds the parameters, with the intercept last.
+    Up to three more arrays follow, each only if needed:
+
+    - the running sum of the parameters, for averaged SGD;
+    - the cumulative L1 penalty applied so far;
+    - the previous step, for momentum.
+    """
 
     rule: StepRule
     # The class weights of K binary problems, shape (K, 2). Each row holds the weight of the
     # negative class and the weight of the positive class.
     class_weight: Array
-    seed: int
-    is_shuffled: bool
-    # Fraction of the rows that are set aside to compute the validation loss.
-    validation_fraction: float
-    # The SGD state for K outputs and p features, shape (S, K, p + 1). `state[0]` holds the
-    # parameters, with the intercept last. Up to three more arrays follow, each only if needed:
-    # - the running sum of the parameters, for averaged SGD;
-    # - the cumulative L1 penalty applied so far;
-    # - the previous step, for momentum.
-    state: Array
-    max_full_steps: float = math.inf  # see `find_max_full_steps`
-    # This request covers the step numbers from `start` up to but excluding `stop`, counted over all
-    # blocks. The learning rate depends on the step number.
-    start: float = 1.0
-    stop: float = 1.0
-    epoch: int = 0
-    # Each block takes steps on its rows ``first::stride``.
-    first: int = 0
-    stride: int = 1
 
     what = "one step per sample"
+    reads = EncodedQuery.reads
     is_aggregate = True
 
     @property
-    def share(self) -> float:
-        return 1.0 / self.stride
-
-    @property
-    def batch_size(self) -> int:
-        return self.rule.batch_size
-
-    @property
     def has_validation(self) -> bool:
-        return self.validation_fraction > 0.0
+        return self.schedule.validation_fraction > 0.0
 
-    def with_eta(self, eta: float) -> Self:
-        return replace(self, rule=self.rule._replace(eta=eta))
+    @property
+    def theta(self) -> Array:
+        """The model if training ends before this query, shape (K, p + 1)."""
+        return self.rule.average(self.state, self.stop)
 
     def penalty(self, parameters: Array) -> Array:
         return self.rule.penalty(parameters)
 
-    def evaluate(self, block: EncodedBlock) -> StepSums:
-        """Run SGD on one block."""
-        n_rows = len(block.target)
-        order, validation = self._order(n_rows)
+    def __call__(self, block: Block) -> StepSums:
+        rows = EncodedBlock(block.X, *block.kept[TARGET])
+        n_rows = len(rows.target)
+        order = self.schedule.select_rows(block.number, n_rows, self.part)
         state = self.state.copy()
-        n_steps = max(math.ceil(n_rows / self.batch_size), 1)
-        rule = self.rule._replace(eta_factor=min(self.max_full_steps / n_steps, 1.0))
-        losses = self._run(rule, block, order, state)
-        if self.validation_fraction:
-            no_update_rule = self.rule._replace(
-                schedule=CONSTANT, eta=0.0, absolute=0.0, momentum=0.0, average_from=0.0
-            )
-            losses = self._run(no_update_rule, block, validation, state[:1])
-        return StepSums(n_rows, n_rows * state, n_rows * losses)
+        factor = self.schedule.compute_rate_factor(n_rows, self.part)
+        rule = self.rule._replace(eta=self.eta, eta_factor=factor)
+        pace = (self.stop - self.start) / max(math.ceil(len(order) / rule.batch_size), 1)
+        losses = _run_kernel(rule, rows, self.class_weight, order, state, self.start, pace)
+        if self.has_validation:
+            order = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
+            losses = _run_kernel(rule.for_loss_only(), rows, self.class_weight, order, state[:1])
+        # As in scikit-learn, the stopping rule ignores the weights.
+        mean_losses = losses[_UNWEIGHTED] / max(len(order), 1)
+        return StepSums(n_rows, n_rows * state, n_rows * mean_losses)
 
-    def _order(self, n_rows: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the indices of the training and validation rows, in the order SGD visits them."""
-        rows = np.arange(self.first, n_rows, self.stride)
-        validation = rows[:0]
-        if self.validation_fraction:
-            draws = np.random.default_rng(self.seed).permutation(n_rows)
-            is_validation = draws < self.validation_fraction * n_rows
-            validation, rows = np.flatnonzero(is_validation), rows[~is_validation[rows]]
-        if self.is_shuffled:
-            rows = np.random.default_rng((self.seed, self.epoch, self.first)).permutation(rows)
-        return rows, validation
 
-    def _run(
-        self, rule: StepRule, block: EncodedBlock, order: NDArray[np.int64], state: Array
-    ) -> Array:
-        """Run SGD over the rows in `order`, updating `state` in place; return the mean losses."""
-        from dask_dml.linear_model._kernels.steps import StepRows, stepper
+@dataclass(frozen=True, eq=False)
+class SumLosses(EncodedQuery[Any]):
+    """Returns the weighted loss at each of some points, summed over rows and outputs."""
 
-        data, indices, indptr = _to_kernel_arrays(block.X)
-        target = block.target[order].astype(np.float64)
-        weight = np.empty(0) if block.weight is None else block.weight
-        clock = (
-            self.start,
-            (self.stop - self.start) / max(math.ceil(len(order) / rule.batch_size), 1),
-        )
-        losses = np.zeros(state.shape[1])
-        take_steps = stepper(data.dtype, indices.dtype)
-        rows = StepRows(data, indices, indptr, weight, order, target)
-        take_steps(rule, rows, self.class_weight, *clock, state, losses)
-        return losses / max(len(order), 1)
+    rule: StepRule
+    class_weight: Array
+    points: Sequence[Array]
+
+    what = "true loss"
+    is_aggregate = True
+
+    def evaluate(self, block: EncodedBlock) -> Array:
+        rule = self.rule.for_loss_only()
+        order = np.arange(len(block.target))
+        states = [point[None].copy() for point in self.points]
+        losses = [_run_kernel(rule, block, self.class_weight, order, state) for state in states]
+        return np.array([each[_WEIGHTED].sum() for each in losses])
+
+
+@dataclass(frozen=True, eq=False)
+class SumGradients(EncodedQuery[Any]):
+    """Returns the weighted loss and its gradient, summed over rows."""
+
+    rule: StepRule
+    class_weight: Array
+    point: Array
+
+    what = "true loss and gradient"
+    is_aggregate = True
+
+    def evaluate(self, block: EncodedBlock) -> tuple[float, Array]:
+        n_rows = max(len(block.target), 1)
+        # One step on all rows, of this length, subtracts the sum of their gradients.
+        rule = self.rule.for_loss_only()._replace(eta=float(n_rows), batch_size=n_rows)
+        state = self.point[None].copy()
+        losses = _run_kernel(rule, block, self.class_weight, np.arange(len(block.target)), state)
+        return float(losses[_WEIGHTED].sum()), self.point - state[0]
+
+
+@dataclass(frozen=True, eq=False)
+class LinearObjective:
+    """The mean loss plus the penalty, averaged over the outputs; see `TrueObjective`."""
+
+    ask: Callable[[Query[Any]], Any]
+    summary: DataSummary
+    rule: StepRule
+    class_weight: Array
+
+    def differentiate(self, point: Array) -> tuple[float, Array]:
+        loss, gradient = self.ask(SumGradients(self.rule, self.class_weight, point))
+        gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)
+        return self._add_penalty(loss, point), gradient / len(point)
+
+    def evaluate(self, points: Sequence[Array]) -> Array:
+        losses = self.ask(SumLosses(self.rule, self.class_weight, points))
+        return np.array([*map(self._add_penalty, losses, points)])
+
+    def precondition(self, gradient: Array) -> Array:
+        """Return the direction that the gradient would have if the features were standardised."""
+        center = self.summary.mean * self.rule.has_intercept
+        squares = self.summary.variance + (self.summary.mean - center) ** 2 + self.rule.strength
+        slopes = (gradient[:, :-1] - gradient[:, -1:] * center) / np.where(squares, squares, np.inf)
+        return np.column_stack([slopes, gradient[:, -1] - (slopes * center).sum(axis=1)])
+
+    def _add_penalty(self, loss: float, point: Array) -> float:
+        return float(loss / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
+
+
+def _run_kernel(
+    rule: StepRule,
+    block: EncodedBlock,
+    class_weight: Array,
+    order: NDArray[np.int64],
+    state: Array,
+    step: float = 1.0,
+    pace: float = 1.0,
+) -> Array:
+    """Run SGD over the rows in `order`, updating `state` in place, and return the total losses."""
+    from dask_dml.linear_model._kernels.steps import StepRows, stepper
+
+    data, indices, indptr = _to_kernel_arrays(block.X)
+    target = block.target[order].astype(np.float64)
+    weight = np.empty(0) if block.weight is None else block.weight
+    losses = np.zeros((2, state.shape[1]))
+    take_steps = stepper(data.dtype, indices.dtype)
+    rows = StepRows(data, indices, indptr, weight, order, target)
+    take_steps(rule, rows, class_weight, step, pace, state, losses)
+    return losses
 
 
 def _to_kernel_arrays(X: Any) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:

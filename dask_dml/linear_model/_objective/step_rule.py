@@ -58,7 +58,7 @@ class StepRule(NamedTuple):
     has_intercept: bool
     average_from: float  # step number at which averaging starts; 0 disables averaging
     batch_size: int
-    eta_factor: float = 1.0  # multiplies the rate of the schedule; see `find_max_full_steps`
+    eta_factor: float = 1.0  # multiplies the rate; see `BlockSchedule.compute_rate_factor`
 
     def initial_state(self, theta: Array, clock: float) -> Array:
         """Build the SGD state at step `clock`, as if the parameters had always been `theta`."""
@@ -72,21 +72,26 @@ class StepRule(NamedTuple):
         is_averaged = self.average_from > 0.0 and n_averaged > 0.0
         return np.asarray(state[1] / n_averaged if is_averaged else state[0])
 
-    def loss_at_zero(self, size: float) -> float:
-        """Compute the loss of predicting 0 when the target's absolute value is `size`."""
-        excess = max(size - self.width, 0.0)
-        losses = {
-            LOG: math.log(2.0),
-            HINGE: self.width,
-            SQUARED_HINGE: 1.0,
-            HUBER: 0.5 * (size**2 - excess**2),
-            INSENSITIVE: excess,
-            SQUARED_INSENSITIVE: excess**2,
-        }
-        return losses[self.loss]
-
     def penalty(self, theta: Array) -> Array:
         """Compute the penalty of each output, shape (K,)."""
         coef = theta[:, :-1]
         squares = 0.5 * self.strength * np.square(coef).sum(axis=1)
         return np.asarray(squares + self.absolute * np.abs(coef).sum(axis=1))
+
+    def differentiate_penalty(self, theta: Array) -> Array:
+        """Compute a subgradient of each output's penalty, with the shape of `theta`."""
+        gradient = self.strength * theta + self.absolute * np.sign(theta)
+        gradient[:, -1] = 0.0
+        return np.asarray(gradient)
+
+    def for_loss_only(self) -> StepRule:
+        """Return a rule that takes no steps."""
+        return self._replace(
+            schedule=CONSTANT,
+            eta=0.0,
+            safe_eta=0.0,
+            strength=0.0,
+            absolute=0.0,
+            momentum=0.0,
+            average_from=0.0,
+        )

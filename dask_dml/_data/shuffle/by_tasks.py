@@ -1,0 +1,110 @@
+"""Shuffles rows with a task graph, which Dask runs and repairs as it does any other."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import count
+from operator import getitem
+from typing import Any
+from uuid import uuid4
+
+import dask.array as da
+import numpy as np
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import List, Task, TaskRef
+from dask.typing import Key
+
+from dask_dml._data.block_source import DaskSource, RawBlock, merge_graphs
+from dask_dml._data.shuffle.plan import DealtRows, ShufflePlan, group_neighbours, stack_blocks
+
+# A stage cuts its inputs into at most this many pieces. More blocks take several stages, so that
+# the number of tasks does not grow with the square of theirs.
+_MAX_PIECES = 32
+
+
+def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
+    """Return a source whose chunks must be computed together, since each depends on all rows."""
+    chunks = source.chunks()
+    graph = _ShuffleGraph(plan, merge_graphs(chunks))
+    dealt: dict[Key, float] = {}
+    for group in plan.group_chunks(source.parts[0].chunks[0]):
+        inputs = [List(*(TaskRef(part.key) for part in chunks[n])) for n in group.numbers]
+        dealt[graph.add("deal", plan.deal, group, *inputs)] = sum(group.lengths)
+    keys = list(graph.route(dealt, range(plan.n_blocks)))
+    return make_shuffled_source(source, plan, graph.tasks, keys)
+
+
+class _ShuffleGraph:
+    def __init__(self, plan: ShufflePlan, tasks: dict[Key, Any]) -> None:
+        self.tasks = tasks
+        self._plan = plan
+        self._token = uuid4().hex
+        self._serial = count()
+
+    def add(self, name: str, function: Callable[..., object], *arguments: object) -> Key:
+        key = f"shuffle-{name}-{self._token}", next(self._serial)
+        self.tasks[key] = Task(key, function, *arguments)
+        return key
+
+    def route(self, inputs: Mapping[Key, float], blocks: range) -> Iterator[Key]:
+        """Yield the key of each block. ``inputs`` maps the `DealtRows` to their lengths."""
+        if len(blocks) == 1:
+            yield self.add("assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs))
+            return
+        n_stages = math.ceil(math.log(len(blocks), _MAX_PIECES))
+        width = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
+        for first in range(0, len(blocks), width):
+            some = blocks[first : first + width]
+            pieces = {
+                self.add("select", DealtRows.select, TaskRef(key), some): n
+                * len(some)
+                / len(blocks)
+                for key, n in inputs.items()
+            }
+            yield from self.route(pieces if len(some) == 1 else self._merge(pieces), some)
+
+    def _merge(self, pieces: Mapping[Key, float]) -> dict[Key, float]:
+        """Join neighbouring pieces up to the length of a block."""
+        keys = list(pieces)
+        lengths = list(pieces.values())
+        return {
+            self.add("merge", _merge, *map(TaskRef, keys[span])): sum(lengths[span])
+            for span in group_neighbours(lengths, self._plan.row_chunks[0])
+        }
+
+
+def _merge(*pieces: DealtRows) -> DealtRows:
+    rows, blocks = zip(*pieces, strict=True)
+    return DealtRows(stack_blocks(rows), np.concatenate(blocks))
+
+
+def _assemble(plan: ShufflePlan, block: int, *pieces: DealtRows) -> RawBlock:
+    return plan.assemble(block, [piece.rows for piece in pieces])
+
+
+def make_shuffled_source(
+    source: DaskSource, plan: ShufflePlan, tasks: Mapping[Key, Any], keys: Sequence[Key]
+) -> DaskSource:
+    """Return a source like ``source``, whose blocks are the results of the tasks ``keys``."""
+    name = f"shuffled-{uuid4().hex}"
+
+    def select_field(index: int, like: da.Array) -> da.Array:
+        field_name = f"{name}-{index}"
+        items: dict[Key, Any] = {}
+        for number, key in enumerate(keys):
+            item_key: Any = (field_name, number, *(0,) * (like.ndim - 1))
+            items[item_key] = Task(item_key, getitem, TaskRef(key), index)
+        layers = {name: tasks, field_name: items}
+        graph = HighLevelGraph(layers, {name: set(), field_name: {name}})
+        return da.Array(graph, field_name, (plan.row_chunks, *like.chunks[1:]), meta=like._meta)
+
+    arrays = [select_field(index, array) for index, array in enumerate(source.arrays)]
+    row_nbytes = sum(source.block_nbytes) / plan.n_rows
+    return replace(
+        source.with_arrays(arrays),
+        known_nbytes=tuple(n_rows * row_nbytes for n_rows in plan.row_chunks),
+        min_parts=0,
+        is_shuffled=True,
+    )

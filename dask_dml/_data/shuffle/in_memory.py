@@ -1,0 +1,46 @@
+"""Shuffles rows that are in this process."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._data.block_source import ArraySource, BlockLoader, RawBlock, Source
+from dask_dml._data.shuffle.plan import ShufflePlan, check_chunk, stack_blocks, take_block_rows
+from dask_dml._matrix.operations import matrix_nbytes
+
+
+def shuffle_in_memory(source: Source, plan: ShufflePlan) -> ArraySource:
+    """Return a source whose blocks are copied from this one's when they are loaded."""
+    if isinstance(source, ArraySource):
+        whole = RawBlock(source.X, source.y, source.sample_weight)
+        check_chunk(whole, 0, plan.n_rows)
+    else:
+        blocks = [load() for load in source.loaders()]
+        for number, block in enumerate(blocks):
+            check_chunk(block, number, source.row_chunks[number])
+        whole = stack_blocks([block for block in blocks if len(block.y)])
+    return _ShuffledArrays(*whole, source.feature_names, plan.row_chunks, plan=plan)
+
+
+@dataclass(frozen=True, eq=False)
+class _ShuffledArrays(ArraySource):
+    plan: ShufflePlan = field(kw_only=True)
+
+    @property
+    def block_nbytes(self) -> tuple[float, ...]:
+        row_nbytes = matrix_nbytes(self.X) / self.plan.n_rows
+        return tuple(n_rows * row_nbytes for n_rows in self.row_chunks)
+
+    @cached_property
+    def _rows_by_block(self) -> list[NDArray[np.intp]]:
+        order = np.argsort(self.plan.assign(0, self.plan.n_rows), kind="stable")
+        dealt = np.split(order, np.cumsum(self.row_chunks[:-1], dtype=np.intp))
+        return [rows[self.plan.permute(block)] for block, rows in enumerate(dealt)]
+
+    def loaders(self) -> list[BlockLoader]:
+        whole = RawBlock(self.X, self.y, self.sample_weight)
+        return [partial(take_block_rows, whole, rows) for rows in self._rows_by_block]

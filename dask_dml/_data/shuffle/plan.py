@@ -1,0 +1,155 @@
+"""Decides to which block each row goes, and takes chunks apart and puts blocks together.
+
+Rows are dealt like cards: each run of ``n_blocks`` consecutive rows gives one row to every block,
+starting with a random one. Every block is therefore a stratified sample of the stored order, and
+a row's place depends only on its position in the data, not on the chunk that it is in.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._data.block_source import RawBlock, Source, make_raw_block
+from dask_dml._data.chunking import BLOCK_BYTES
+from dask_dml._matrix.operations import describe_defect, stack_rows, take_rows
+from dask_dml.errors import DataError
+
+# Small chunks are merged into this many blocks, since an average of many short runs of SGD gets
+# less far than an average of a few long ones.
+USUAL_BLOCKS = 8
+_SPARE_BLOCK = 0.1  # Rows that would fill less of a block than this do not get one of their own.
+# The random starts are drawn for this many runs of rows at a time.
+_RUNS_PER_DRAW = 4096
+
+
+def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
+    """Return the number of blocks to shuffle a source into.
+
+    A round takes as long as its largest block, so blocks need not get shorter than that one.
+    """
+    n_for_memory = max(math.ceil(sum(source.block_nbytes) / BLOCK_BYTES), 1)
+    n_like_largest = math.ceil(sum(source.row_chunks) / max(source.row_chunks) - _SPARE_BLOCK)
+    return min(math.ceil(n_for_memory / n_usual) * n_usual, n_like_largest)
+
+
+class DealtRows(NamedTuple):
+    """Rows in their stored order, and the number of the block that each goes to."""
+
+    rows: RawBlock
+    blocks: NDArray[np.int32]
+
+    def select(self, blocks: range) -> DealtRows:
+        """Return the rows that go to some blocks."""
+        chosen = np.flatnonzero((self.blocks >= blocks.start) & (self.blocks < blocks.stop))
+        return DealtRows(take_block_rows(self.rows, chosen), self.blocks[chosen])
+
+
+class ChunkGroup(NamedTuple):
+    """Consecutive chunks of the data, which are dealt together."""
+
+    numbers: tuple[int, ...]
+    lengths: tuple[int, ...]
+    first_row: int
+
+
+@dataclass(frozen=True)
+class ShufflePlan:
+    """A permutation of ``n_rows`` rows into blocks whose lengths differ by at most one."""
+
+    n_rows: int
+    n_blocks: int
+    seed: int
+
+    @property
+    def row_chunks(self) -> tuple[int, ...]:
+        """The number of rows in each block."""
+        n_runs, n_extra = divmod(self.n_rows, self.n_blocks)
+        return (n_runs + 1,) * n_extra + (n_runs,) * (self.n_blocks - n_extra)
+
+    def assign(self, start: int, stop: int) -> NDArray[np.int32]:
+        """Return the block that each of the rows from ``start`` up to ``stop`` goes to."""
+        runs, seats = np.divmod(np.arange(start, stop), self.n_blocks)
+        draws = range(runs[0] // _RUNS_PER_DRAW, runs[-1] // _RUNS_PER_DRAW + 1)
+        generators = [np.random.default_rng([self.seed, 0, draw]) for draw in draws]
+        drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
+        shifts = drawn[runs - draws.start * _RUNS_PER_DRAW]
+        shifts[runs == self.n_rows // self.n_blocks] = (
+            0  # An incomplete run goes to the first ones.
+        )
+        return np.asarray((seats + shifts) % self.n_blocks, np.int32)
+
+    def permute(self, block: int) -> NDArray[np.intp]:
+        """Return the order in which a block holds the rows that it is dealt."""
+        return np.random.default_rng([self.seed, 1, block]).permutation(self.row_chunks[block])
+
+    def group_chunks(self, chunk_lengths: Sequence[int]) -> list[ChunkGroup]:
+        """Group the chunks that have rows, so that many small ones are not cut into tiny pieces."""
+        numbers = np.flatnonzero(chunk_lengths).tolist()
+        lengths = [int(chunk_lengths[number]) for number in numbers]
+        starts = np.cumsum([0, *lengths]).tolist()
+        return [
+            ChunkGroup(tuple(numbers[span]), tuple(lengths[span]), starts[span.start])
+            for span in group_neighbours(lengths, self.row_chunks[0])
+        ]
+
+    def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
+        """Deal a group of chunks, each of which is given as for `make_raw_block`."""
+        loaded = [make_raw_block(values) for values in chunks]
+        for number, n_rows, chunk in zip(group.numbers, group.lengths, loaded, strict=True):
+            check_chunk(chunk, number, n_rows)
+        stop = group.first_row + sum(group.lengths)
+        return DealtRows(stack_blocks(loaded), self.assign(group.first_row, stop))
+
+    def assemble(self, block: int, pieces: Sequence[RawBlock]) -> RawBlock:
+        """Return a block, given all its rows in their stored order."""
+        return take_block_rows(stack_blocks(pieces), self.permute(block))
+
+
+def group_neighbours(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
+    """Yield runs of items whose sizes add up to at most ``max_size``, or which have one item."""
+    start = 0
+    total = 0.0
+    for index, size in enumerate(sizes):
+        if index > start and total + size > max_size:
+            yield slice(start, index)
+            start = index
+            total = 0.0
+        total += size
+    yield slice(start, len(sizes))
+
+
+def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> None:
+    """Raise a `DataError` unless rows can safely be selected from a chunk by their positions."""
+    for name, values in zip(RawBlock._fields, chunk, strict=True):
+        if values is not None and values.shape[0] != n_rows:
+            raise DataError(
+                f"{name} has {values.shape[0]} rows in chunk {number}, but its array declares "
+                f"{n_rows}: call compute_chunk_sizes() on the array"
+            )
+    if not isinstance(chunk.X, np.ndarray) and (defect := describe_defect(chunk.X)):
+        raise DataError(f"X has {defect} in chunk {number}: rebuild it from its source")
+
+
+def take_block_rows(block: RawBlock, rows: NDArray[np.intp]) -> RawBlock:
+    """Copy some rows of a block."""
+    return RawBlock._make(None if values is None else take_rows(values, rows) for values in block)
+
+
+def stack_blocks(blocks: Sequence[RawBlock]) -> RawBlock:
+    """Join blocks one below the other."""
+    if len(blocks) == 1:
+        return blocks[0]
+    fields = zip(*blocks, strict=True)
+    try:
+        return RawBlock(*(None if each[0] is None else stack_rows(each) for each in fields))
+    except (TypeError, ValueError, AttributeError) as error:
+        raise DataError(
+            f"the chunks of X or y cannot be joined to shuffle their rows ({error}): give all "
+            "chunks the same columns and format"
+        ) from error

@@ -1,0 +1,95 @@
+"""Shuffles data that may be larger than memory, by way of the disk cache.
+
+The task that loads a block collects one *piece* from each group of chunks. If a piece is not in
+the cache, it reads the group, and leaves the pieces of other blocks in the cache. No task depends
+on another's result, so a lost worker or a damaged file costs only one more pass over the data.
+The price is that each machine reads all of the data once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+from uuid import uuid4
+
+from dask.task_spec import Task, TaskRef
+from dask.typing import Key
+
+from dask_dml._data.block_source import DaskSource, GraphLoader, RawBlock, make_graph_loaders
+from dask_dml._data.cache.fit_cache import GetStore
+from dask_dml._data.cache.store import BlockStore
+from dask_dml._data.shared_tasks import select_shared_tasks
+from dask_dml._data.shuffle.by_tasks import make_shuffled_source
+from dask_dml._data.shuffle.plan import ChunkGroup, ShufflePlan
+
+
+def shuffle_through_cache(
+    source: DaskSource, plan: ShufflePlan, get_store: GetStore, n_machines: int
+) -> DaskSource:
+    """Return a source whose chunks can be computed one by one. It must not be on a cluster."""
+    loaders = make_graph_loaders(source.chunks())
+    shared = select_shared_tasks(loaders)
+    reader = _Reader(
+        plan=plan,
+        groups=plan.group_chunks(source.parts[0].chunks[0]),
+        loaders=[loader.without(shared) for loader in loaders],
+        blocks_per_machine=math.ceil(plan.n_blocks / n_machines),
+    )
+    token = uuid4().hex
+    reader_key = f"shuffle-reader-{token}"
+    tasks: dict[Key, Any] = {**shared.graph, reader_key: Task(reader_key, _identity, reader)}
+    keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
+    for block, key in enumerate(keys):
+        inputs = map(TaskRef, shared.keys)
+        tasks[key] = Task(key, _Reader.load, TaskRef(reader_key), block, get_store, *inputs)
+    row_nbytes = sum(source.block_nbytes) / plan.n_rows
+    largest_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
+    shuffled = make_shuffled_source(source, plan, tasks, keys)
+    return replace(shuffled, read_nbytes=max(source.read_nbytes, largest_nbytes))
+
+
+def _identity(reader: _Reader) -> _Reader:
+    return reader
+
+
+@dataclass(frozen=True, eq=False)
+class _Reader:
+    plan: ShufflePlan
+    groups: Sequence[ChunkGroup]
+    loaders: Sequence[GraphLoader]  # one for each chunk
+    # Neighbouring blocks are placed together, so a machine keeps the pieces of a range of blocks.
+    blocks_per_machine: int
+
+    def load(self, block: int, get_store: GetStore, *inputs: object) -> RawBlock:
+        """Return a shuffled block, given the results of the tasks that all chunks share."""
+        store = get_store()
+        n_groups = len(self.groups)
+        # Workers that share a disk start at different groups, and so share the reading.
+        first = block * n_groups // self.plan.n_blocks
+        pieces: dict[int, RawBlock] = {}
+        for number in (*range(first, n_groups), *range(first)):
+            with store.get_lock(f"group-{number}"):
+                if (values := store.take(_name_piece(number, block))) is not None:
+                    pieces[number] = RawBlock(*values)
+                else:
+                    pieces[number] = self._cut_group(number, block, store, inputs)
+        return self.plan.assemble(block, [pieces[number] for number in range(n_groups)])
+
+    def _cut_group(
+        self, number: int, block: int, store: BlockStore, inputs: Sequence[object]
+    ) -> RawBlock:
+        """Read a group, return a block's piece of it, and cache those of the block's neighbours."""
+        group = self.groups[number]
+        loaders = [replace(self.loaders[chunk], inputs=inputs) for chunk in group.numbers]
+        dealt = self.plan.deal(group, *(loader.run_tasks() for loader in loaders))
+        first = block - block % self.blocks_per_machine
+        for other in range(self.plan.n_blocks)[first : first + self.blocks_per_machine]:
+            if other != block:
+                store.hold(_name_piece(number, other), dealt.select(range(other, other + 1)).rows)
+        return dealt.select(range(block, block + 1)).rows
+
+
+def _name_piece(group: int, block: int) -> str:
+    return f"piece-{group}-{block}"

@@ -1,0 +1,123 @@
+"""Chooses how a fit's rows are shuffled, and runs the shuffle if it takes place on a cluster."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+import dask
+from distributed import Client, futures_of, wait
+from distributed.comm import get_address_host
+
+from dask_dml._data.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._data.cache.fit_cache import HELD_FRACTION, FitCache
+from dask_dml._data.dask_arrays import as_chunked_array
+from dask_dml._data.packing import packed_tasks
+from dask_dml._data.shuffle.by_tasks import shuffle_by_tasks
+from dask_dml._data.shuffle.in_memory import shuffle_in_memory
+from dask_dml._data.shuffle.plan import ShufflePlan
+from dask_dml._data.shuffle.through_cache import shuffle_through_cache
+from dask_dml._distributed.executor import COPIES_READ, PROCESS_BYTES
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._matrix.operations import is_memory_mapped
+from dask_dml._supervision.policy import annotations_of
+from dask_dml._supervision.scope import current_policy, using_cluster
+from dask_dml._utils.resources import free_memory_bytes
+
+# While workers exchange rows, they hold about this many copies of them.
+_COPIES_EXCHANGED = 2
+# Dask spills a worker's data to disk once its process takes this fraction of its memory.
+_SPILL_FRACTION = 0.7
+
+
+@contextmanager
+def open_shuffled(
+    source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+) -> Iterator[Source]:
+    """Yield the shuffled rows for a fit that runs on ``cache.client``, or else in this process.
+
+    The ``faulty`` workers take no part in the shuffle.
+    """
+    client = cache.client
+    is_large = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()
+    if isinstance(source, ArraySource) and is_memory_mapped(source.X) and is_large and not client:
+        source = _as_lazy(source)
+    if not isinstance(source, DaskSource):
+        yield shuffle_in_memory(source, plan)
+        return
+    if source.is_on_cluster:
+        owner = next((future.client for future in futures_of(source.arrays)), client)
+        with _persist(shuffle_by_tasks(source, plan), owner, faulty) as shuffled:
+            yield shuffled
+        return
+    n_machines = 1
+    annotations = {} if client is None else annotations_of(source.arrays)
+    if client is not None:
+        with dask.annotate(**annotations):
+            workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
+        is_large = not _has_room_to_exchange(source, workers)
+        # The executor would not know the annotations of data that is already on the cluster.
+        if not (is_large or annotations):
+            with _persist(shuffle_by_tasks(source, plan), client, faulty) as shuffled:
+                yield shuffled
+            return
+        n_machines = len(set(map(get_address_host, workers.threads)))
+    if is_large and not cache.uses_disk:
+        warnings.warn(
+            f"dml.cache.limit is 0, so shuffling reads all of X for each of {plan.n_blocks} "
+            "blocks: allow the cache some disk space, or store the rows in random order and pass "
+            "shuffle=False",
+            UserWarning,
+            stacklevel=2,
+        )
+    with dask.annotate(**annotations):
+        shuffled = shuffle_through_cache(source, plan, cache.open(), n_machines)
+    yield shuffled
+
+
+def _as_lazy(source: ArraySource) -> DaskSource:
+    weight = source.sample_weight
+    return dask_source(
+        X=as_chunked_array(source.X),
+        y=as_chunked_array(source.y),
+        sample_weight=None if weight is None else as_chunked_array(weight),
+        feature_names=source.feature_names,
+    )
+
+
+def _has_room_to_exchange(source: DaskSource, workers: WorkerRegistry) -> bool:
+    limits_bytes = workers.memory_limits().values()
+    if not all(limits_bytes):  # Some worker has no limit.
+        return True
+    in_use_bytes = PROCESS_BYTES + COPIES_READ * source.read_nbytes
+    room_bytes = sum(max(_SPILL_FRACTION * limit - in_use_bytes, 0.0) for limit in limits_bytes)
+    return _COPIES_EXCHANGED * sum(source.block_nbytes) <= room_bytes
+
+
+@contextmanager
+def _persist(
+    source: DaskSource, client: Client | None, faulty: Collection[str]
+) -> Iterator[DaskSource]:
+    """Compute a source's chunks together, and keep them on the cluster until the context exits."""
+    futures = []
+    try:
+        with using_cluster(client) as cluster:
+            assert cluster is not None
+            annotations = {}
+            if faulty:
+                healthy = WorkerRegistry(
+                    cluster, current_policy().wait_for_workers_s, faulty=faulty
+                )
+                annotations = {"workers": list(healthy.threads), "allow_other_workers": False}
+            with dask.annotate(**annotations):
+                arrays = cluster.persist(packed_tasks(source.arrays), optimize_graph=False)
+            futures = futures_of(arrays)
+            wait(futures)
+            for future in futures:
+                if future.status == "error":
+                    future.result()
+        yield source.with_arrays(arrays)
+    finally:
+        for future in futures:  # A stored traceback would keep them alive.
+            future.release()

@@ -1,0 +1,128 @@
+"""Tells whether blocks differ more than random samples of the rows would.
+
+Each measure is the share of a quantity's variance that lies between the blocks, as in an analysis
+of variance. For classes it is Pearson's chi-squared statistic divided by the number of rows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from dask_dml._engine.data_summary import DataSummary, aligned_weight
+from dask_dml._engine.query import Block, Query, SumRecord
+from dask_dml._matrix.statistics import compute_moments
+from dask_dml._utils.typing import Array
+
+# Blocks differ in a quantity if this share of its variance, beyond chance, lies between them.
+_MAX_SHARE = 0.1
+# The probability that random samples exceed what `_bound_chance` allows for.
+_FALSE_ALARMS = 1e-3
+# That bound does not hold for rare values, so we also allow for this many rows of a block.
+_RARE_ROWS = 4
+
+
+@dataclass(frozen=True)
+class BlockScatter(SumRecord):
+    """Weighted sums of the squared distances of the blocks' means from the overall means."""
+
+    features: Array  # shape (p,)
+    targets: Array  # shape (T,); empty for classes
+    weights: float
+    weight_squares: float  # the sum of the squares of all sample weights
+
+
+@dataclass(frozen=True, eq=False)
+class CompareBlocks(Query[BlockScatter]):
+    """Computes the `BlockScatter`, given the means of all rows."""
+
+    feature_means: Array
+    target_means: Array
+    mean_weight: float
+    mean_block_rows: float
+
+    what = "differences between blocks"
+    reads = frozenset({"X", "y", "sample_weight"})
+    is_aggregate = True
+
+    @classmethod
+    def from_summary(cls, summary: DataSummary) -> CompareBlocks:
+        """Create the query for the data that a summary describes."""
+        targets = [] if len(summary.classes) else summary.split_targets()
+        return cls(
+            feature_means=summary.mean,
+            target_means=np.array([each.target_moments.mean for each in targets], np.float64),
+            mean_weight=summary.weight / summary.n_rows,
+            mean_block_rows=summary.n_rows / np.count_nonzero(summary.row_chunks),
+        )
+
+    def __call__(self, block: Block) -> BlockScatter:
+        n_rows = len(block.y)
+        if not n_rows:
+            return BlockScatter(0.0 * self.feature_means, 0.0 * self.target_means, 0.0, 0.0)
+        weight = aligned_weight(block.sample_weight)
+        features = compute_moments(block.X, weight)
+        target_means = self.target_means
+        if len(target_means):
+            target_means = compute_moments(block.y.reshape(n_rows, -1), weight).mean
+        trust = _trust(n_rows, self.mean_block_rows)
+        return BlockScatter(
+            features=trust * features.weight * (features.mean - self.feature_means) ** 2,
+            targets=trust * features.weight * (target_means - self.target_means) ** 2,
+            weights=trust * n_rows * (features.weight / n_rows - self.mean_weight) ** 2,
+            weight_squares=float(n_rows if weight is None else np.square(weight).sum()),
+        )
+
+
+def list_differences(
+    summary: DataSummary, scatter: BlockScatter, feature_names: Sequence[str]
+) -> list[str]:
+    """Name what the blocks differ in: y, sample_weight and the feature that differs most."""
+    n_free = int(np.count_nonzero(summary.row_chunks)) - 1
+    n_effective = summary.weight**2 / scatter.weight_squares
+
+    def find_unlike(between: Array, total: Array) -> int | None:
+        shares = between / np.where(total > 0.0, total, np.inf)
+        chance = _bound_chance(n_free, len(shares)) + _RARE_ROWS * (n_free + 1)
+        limit = _MAX_SHARE + chance / n_effective
+        return int(shares.argmax()) if shares.max() > limit else None
+
+    if len(summary.classes):
+        chance = _bound_chance(n_free * (len(summary.classes) - 1))
+        is_target_unlike = _compute_chi_squared(summary) > _MAX_SHARE * summary.n_rows + chance
+    else:
+        totals = np.array([each.target_moments.scatter for each in summary.split_targets()])
+        is_target_unlike = find_unlike(scatter.targets, totals) is not None
+    differences = ["y"] if is_target_unlike else []
+    weight_limit = _MAX_SHARE + _bound_chance(n_free) / summary.n_rows
+    if scatter.weights > weight_limit * scatter.weight_squares:
+        differences.append("sample_weight")
+    column = find_unlike(scatter.features, np.asarray(summary.feature_moments.scatter))
+    if column is not None:
+        differences.append(f"the feature {feature_names[column]!r}")
+    return differences
+
+
+def _compute_chi_squared(summary: DataSummary) -> float:
+    frequencies = summary.class_rows / summary.n_rows
+    mean_block_rows = summary.n_rows / len(summary.class_runs)
+    total = 0.0
+    for block in summary.class_runs:
+        n_rows = block.rows.sum()
+        expected = n_rows * frequencies[np.searchsorted(summary.classes, block.classes)]
+        total += _trust(n_rows, mean_block_rows) * (np.sum(block.rows**2 / expected) - n_rows)
+    return total
+
+
+def _trust(n_rows: float, mean_block_rows: float) -> float:
+    """Discount a short block, such as the last, which one rare value would make look different."""
+    return min(n_rows / mean_block_rows, 1.0)
+
+
+def _bound_chance(n_free: int, n_tests: int = 1) -> float:
+    """Bound the largest of some chi-squared variables (Laurent & Massart 2000, lemma 1)."""
+    level = math.log(n_tests / _FALSE_ALARMS)
+    return n_free + 2.0 * math.sqrt(n_free * level) + 2.0 * level

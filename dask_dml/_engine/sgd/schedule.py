@@ -1,0 +1,129 @@
+"""Which blocks train in each round of local SGD, on which rows, and how far they may move."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+_FIRST_STEPS = 16.0  # SGD steps that each block takes before the parameters are first averaged
+# The fraction of the total weight that the smallest blocks may lose; see `max_full_rows`.
+_MAX_LOST_WEIGHT = 0.01
+
+
+class Part(NamedTuple):
+    """The rows ``first::stride`` of some blocks, which one round of an epoch trains on."""
+
+    epoch: int = 0
+    first: int = 0
+    stride: int = 1
+    group: int = 0  # see `BlockSchedule.groups`
+
+
+@dataclass(frozen=True)
+class BlockSchedule:
+    """Divides each epoch into rounds, after each of which the blocks' parameters are averaged."""
+
+    row_chunks: tuple[int, ...]
+    batch_size: int
+    seed: int
+    visits_randomly: bool = True  # if False, a block visits its rows in their order
+    max_local_steps: float = math.inf  # the most steps that a block takes in a round
+    max_replicas: float = math.inf  # the most blocks that train in a round
+    validation_fraction: float = 0.0  # the fraction of each block's rows that take no steps
+    are_blocks_alike: bool = True
+
+    @property
+    def n_rows(self) -> int:
+        """The number of rows in all blocks."""
+        return sum(self.row_chunks)
+
+    @property
+    def n_steps(self) -> int:
+        """The number of steps in an epoch, summed over all blocks."""
+        return math.ceil(self.n_rows / self.batch_size)
+
+    @cached_property
+    def groups(self) -> list[tuple[int, ...]]:
+        """The groups of blocks that take turns. A group's blocks lie far apart, on all workers."""
+        blocks = np.flatnonzero(self.row_chunks).tolist()
+        n_groups = max(math.ceil(len(blocks) / self.max_replicas), 1)
+        return [tuple(blocks[first::n_groups]) for first in range(n_groups)]
+
+    def divide_epoch(self, epoch: int, step: float) -> list[Part]:
+        """Return the rounds of an epoch, whose first step has the index ``step``.
+
+        Early steps are large, so the blocks' parameters drift apart quickly. The first parts are
+        therefore short. Each has about as many steps as all earlier ones together, up to
+        `max_local_steps` for each block.
+        """
+        n_blocks = sum(map(len, self.groups))
+        if n_blocks == 1:
+            return [Part(epoch)]
+        n_steps = self.n_steps / n_blocks
+        stride = 2 ** max(math.ceil(math.log2(n_steps / max(step / n_blocks, _FIRST_STEPS))), 0)
+        doubling = [(0, stride)]
+        while stride > 1:
+            doubling.append((stride // 2, stride))
+            stride //= 2
+        slices = []
+        for first, stride in doubling:
+            n_pieces = math.ceil(n_steps / stride / self.max_local_steps) or 1
+            # Shuffle the pieces, because the rows of a block may be sorted.
+            pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
+            slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
+        turns = np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
+        return [Part(epoch, first, stride, group) for first, stride in slices for group in turns]
+
+    def get_share(self, part: Part) -> float:
+        """Return the fraction of all rows that are in a part."""
+        return self._group_rows[part.group] / self.n_rows / part.stride
+
+    def select_rows(self, block: int, n_rows: int, part: Part) -> NDArray[np.int64]:
+        """Return the training rows of a block in a part, in the order in which to visit them."""
+        rows = np.arange(part.first, n_rows, part.stride, dtype=np.int64)
+        if self.validation_fraction:
+            rows = rows[~self.mark_validation_rows(n_rows)[rows]]
+        if not self.visits_randomly:
+            return rows
+        return np.random.default_rng([self.seed, part.epoch, part.first, block]).permutation(rows)
+
+    def mark_validation_rows(self, n_rows: int) -> NDArray[np.bool_]:
+        """Return whether each row of a block is in the validation set."""
+        draws = np.random.default_rng(self.seed).permutation(n_rows)
+        return np.asarray(draws < self.validation_fraction * n_rows)
+
+    def compute_rate_factor(self, n_rows: int, part: Part) -> float:
+        """Return the factor for the learning rate of a block of ``n_rows`` rows.
+
+        Blocks are averaged by size, so one that also moved further would have a weight that grows
+        with the square of its size, and SGD would converge to the wrong optimum (Wang et al. 2020,
+        "Tackling the objective inconsistency problem"). Large blocks therefore take shorter steps.
+        So does a group with fewer rows than the others, since it has a whole round to itself.
+        """
+        rows_per_step = part.stride * self.batch_size
+        own_steps = max(math.ceil(n_rows / rows_per_step), 1)
+        factor = min(math.ceil(self.max_full_rows / rows_per_step) / own_steps, 1.0)
+        return factor * self._group_rows[part.group] / max(self._group_rows)
+
+    @cached_property
+    def _group_rows(self) -> list[int]:
+        return [sum(self.row_chunks[block] for block in group) for group in self.groups]
+
+    @cached_property
+    def max_full_rows(self) -> float:
+        """The length of the largest block that takes steps at the full learning rate.
+
+        Smaller blocks lose some weight, which we allow so that tiny ones do not slow the rest.
+        """
+        sizes = np.sort(self.row_chunks)
+        fractions = sizes / sizes.sum()
+        # With the limit L, a block loses ``fraction * (1 - size / L)`` if that is positive. The
+        # total loss is the largest such sum over the k smallest blocks, so each k bounds L.
+        excess = fractions.cumsum() - _MAX_LOST_WEIGHT
+        moved = (fractions * sizes).cumsum()
+        return float((moved[excess > 0.0] / excess[excess > 0.0]).min())

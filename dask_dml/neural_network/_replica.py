@@ -1,0 +1,316 @@
+"""The queries of a network, each of which works on a *replica*: its own copy of the module.
+
+Only what training changes travels in each round, as one flat vector. Everything else, such as
+frozen layers, is in the `Recipe`, which the blocks get once and then keep.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
+from typing import Any, Literal, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._engine.data_summary import aligned_weight
+from dask_dml._engine.query import Block, Query, StaleBlockError, Step, SumRecord, count_bytes
+from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
+from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._utils.typing import Array
+from dask_dml.neural_network._criterion import Criterion
+from dask_dml.neural_network._network import (
+    Module,
+    Network,
+    Tensor,
+    Weights,
+    get_dtype,
+    import_torch,
+    list_embeddings,
+    seeded,
+    single_threaded,
+)
+
+# Adam's moments start afresh in each round, so its learning rate rises over this many steps.
+WARM_UP_STEPS = 4
+_LABEL = "network"  # All queries share it, so that only the first one carries the recipe.
+
+
+@dataclass(frozen=True, eq=False)
+class Recipe:
+    """What all rounds of a fit share."""
+
+    network: Network
+    weights: Weights  # all parameters and buffers at the start
+    criterion: Criterion
+    weight_decay: float
+    mean_weight: float  # of the samples
+
+    @property
+    def nbytes(self) -> int:
+        return count_bytes(self.weights)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Recipe, tuple(getattr(self, field.name) for field in fields(self))
+
+    @cached_property
+    def _template(self) -> Module:
+        return self.network.build(self.weights)
+
+    def make_replica(self, vector: NDArray[Any]) -> Replica:
+        """Return a new module with these values. It shares its frozen parameters with others."""
+        shared = {id(each): each for each in self._template.parameters() if not each.requires_grad}
+        try:
+            module = deepcopy(self._template, shared)
+        except (RuntimeError, TypeError):  # Some modules cannot be copied.
+            module = self.network.build(self.weights)
+        replica = Replica(module)
+        replica.load(vector)
+        return replica
+
+
+class Replica:
+    """A module, and the layout of its vector: the trainable parameters, and then the buffers."""
+
+    def __init__(self, module: Module) -> None:
+        self.module = module
+        self.parameters = [each for each in module.parameters() if each.requires_grad]
+        self._frozen_layers = [layer for layer in module.modules() if _is_frozen(layer)]
+        frozen = {id(each) for layer in self._frozen_layers for each in layer.buffers()}
+        # A buffer with infinite values is a constant, such as an attention mask.
+        self._buffers = [
+            each
+            for each in module.buffers()
+            if each.is_floating_point() and id(each) not in frozen and each.isfinite().all()
+        ]
+
+    @property
+    def n_parameters(self) -> int:
+        """The number of values before the buffers."""
+        return sum(each.numel() for each in self.parameters)
+
+    def _locate(self) -> Iterator[tuple[Tensor, slice]]:
+        start = 0
+        for tensor in (*self.parameters, *self._buffers):
+            yield tensor, slice(start, start + tensor.numel())
+            start += tensor.numel()
+
+    def locate_embeddings(self) -> list[tuple[Tensor, slice]]:
+        """Return each trainable embedding table, and its place in the vector."""
+        tables = {id(layer.weight) for layer in list_embeddings(self.module)}
+        return [(tensor, span) for tensor, span in self._locate() if id(tensor) in tables]
+
+    def flatten(self) -> NDArray[Any]:
+        """Return the vector."""
+        parts = [tensor.detach().numpy().ravel() for tensor, _ in self._locate()]
+        return np.concatenate(parts, dtype=get_dtype(self.module))
+
+    def load(self, vector: NDArray[Any]) -> None:
+        """Set the module's values."""
+        for tensor, span in self._locate():
+            tensor.detach().numpy()[...] = vector[span].reshape(tensor.shape)
+
+    def start_training(self) -> None:
+        """Turn on dropout and the updates of running means, except in frozen layers."""
+        self.module.train()
+        for layer in self._frozen_layers:
+            layer.eval()
+
+
+def _is_frozen(layer: Module) -> bool:
+    flags = [each.requires_grad for each in layer.parameters()]
+    return bool(flags) and not any(flags)
+
+
+class _RecipeSlot:
+    """Holds a block's recipe. It arrives empty if the block moves to another worker."""
+
+    recipe: Recipe | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _RecipeSlot, ()
+
+
+@dataclass(frozen=True)
+class AddRecipeSlot(Step):
+    """Gives each block a place to keep the recipe."""
+
+    name = "recipe"
+    reads = frozenset({"y"})
+    is_stateful = True
+
+    def __call__(self, block: Block) -> _RecipeSlot:
+        return _RecipeSlot()
+
+
+def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
+    slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name) or _RecipeSlot()
+    slot.recipe = slot.recipe or sent
+    if slot.recipe is None:
+        raise StaleBlockError
+    return slot.recipe
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class TrainReplica(LocalSteps):
+    """Trains a replica with AdamW. `state` is its vector, with the shape (1, 1, d).
+
+    A block's result is its change of the vector. This is followed by a 1 for each row of an
+    embedding that the block has used, and a 0 for each of the others.
+    """
+
+    recipe: Recipe | None  # None in the `delta`
+    embeddings: tuple[tuple[slice, int], ...]  # each table's place in the vector, and its rows
+    # The learning rate falls linearly from `eta` to zero between these steps.
+    decay: tuple[float, float] | None
+
+    what, order, label, is_bulky, is_aggregate = "local steps", 1, _LABEL, True, True
+
+    @property
+    def delta(self) -> Self:
+        return replace(self, recipe=None)
+
+    def __call__(self, block: Block) -> StepSums:
+        recipe = _recall_recipe(block, self.recipe)
+        n_rows = len(block.y)
+        rows = self.schedule.select_rows(block.number, n_rows, self.part)
+        before = self.state[0, 0]
+        if len(rows) < 2:  # Batch normalisation fails on a single row.
+            size = len(before) + sum(n_ids for _, n_ids in self.embeddings)
+            return StepSums(n_rows, np.zeros(size, before.dtype), np.zeros(1))
+        replica = recipe.make_replica(before)
+        n_batches = min(math.ceil(len(rows) / self.schedule.batch_size), len(rows) // 2)
+        batches = np.array_split(rows, n_batches)
+        with single_threaded() as torch, torch.enable_grad():
+            optimizer = torch.optim.AdamW(
+                replica.parameters, weight_decay=recipe.weight_decay, fused=True
+            )
+            total_loss = self._take_steps(recipe, replica, optimizer, block, batches)
+        with np.errstate(all="ignore"):  # The solver reports a replica that has diverged.
+            change = replica.flatten() - before
+            are_used = []
+            for table, span in replica.locate_embeddings():
+                is_used = _mark_used_rows(optimizer, table)
+                change[span].reshape(len(table), -1)[~is_used] = 0.0
+                are_used.append(is_used)
+            result = n_rows * np.concatenate([change, *are_used], dtype=change.dtype)
+        return StepSums(n_rows, result, np.array([n_rows * total_loss / len(rows)]))
+
+    def _take_steps(
+        self,
+        recipe: Recipe,
+        replica: Replica,
+        optimizer: Any,
+        block: Block,
+        batches: Sequence[NDArray[np.int64]],
+    ) -> float:
+        """Train on each batch, and return the total loss on the way."""
+        torch = import_torch()
+        weight = aligned_weight(block.sample_weight)
+        rates = self._compute_rates(len(batches), len(block.y))
+        rng = np.random.default_rng([self.schedule.seed, *self.part, block.number])
+        seeds = rng.integers(2**62, size=len(batches)).tolist()
+        total = 0.0
+        replica.start_training()
+        for rows, rate, seed in zip(batches, rates.tolist(), seeds, strict=True):
+            targets = recipe.criterion.encode(block.y[rows])
+            weights = None if weight is None else weight[rows] / recipe.mean_weight
+            with seeded(torch, seed):
+                outputs = recipe.network.call(replica.module, block.X[rows])
+                loss = recipe.criterion.sum_losses(outputs, targets, weights)
+            optimizer.zero_grad()
+            (loss / len(rows)).backward()
+            optimizer.param_groups[0]["lr"] = rate
+            optimizer.step()
+            total += loss.item()
+        return total
+
+    def _compute_rates(self, n_steps: int, n_rows: int) -> Array:
+        # Averaging removes noise as a larger batch would, so Adam's square-root scaling applies.
+        peak = self.eta * math.sqrt(len(self.schedule.groups[self.part.group]))
+        peak *= self.schedule.compute_rate_factor(n_rows, self.part)
+        rates = peak * np.minimum(np.arange(1, n_steps + 1) / WARM_UP_STEPS, 1.0)
+        if self.decay is None:
+            return rates
+        steps = np.linspace(self.start, self.stop, n_steps, endpoint=False)
+        return np.asarray(rates * np.interp(steps, self.decay, (1.0, 0.0)))
+
+    def average(self, sums: StepSums) -> Array:
+        """Average the changes: those of an embedding's row over only the blocks that used it."""
+        size = self.state.size
+        change = sums.state[:size] / sums.n_rows
+        counts = sums.state[size:]
+        for span, n_ids in self.embeddings:
+            n_rows_using, counts = np.split(counts, [n_ids])
+            table = sums.state[span].reshape(n_ids, -1)
+            change[span] = (table / np.maximum(n_rows_using, 1)[:, None]).ravel()
+        return np.asarray(self.state + change)
+
+
+def _mark_used_rows(optimizer: Any, table: Tensor) -> NDArray[np.bool_]:
+    squares = optimizer.state[table].get("exp_avg_sq")  # Adam's memory of the gradients
+    return np.zeros(len(table), bool) if squares is None else squares.numpy().any(axis=1)
+
+
+@dataclass(frozen=True)
+class LossSums(SumRecord):
+    """The weighted sum of the losses of some rows, and their total weight."""
+
+    loss: float
+    weight: float
+
+    @property
+    def mean(self) -> float:
+        """The mean loss, or NaN if the rows have no weight."""
+        return self.loss / self.weight if self.weight else math.nan
+
+
+@dataclass(frozen=True, eq=False)
+class MeasureLoss(Query[LossSums]):
+    """Computes the loss of the module in evaluation mode."""
+
+    recipe: Recipe | None  # None in the `delta`
+    vector: NDArray[Any]
+    schedule: BlockSchedule
+    rows: Literal["training", "validation"]
+
+    label, is_aggregate = _LABEL, True
+    # With one shard for each thread, a worker gets the recipe no more often than it must.
+    is_bulky = True
+
+    @property
+    def what(self) -> str:
+        return f"{self.rows} loss"
+
+    @property
+    def share(self) -> float:
+        fraction = self.schedule.validation_fraction
+        return fraction if self.rows == "validation" else 1.0 - fraction
+
+    @property
+    def delta(self) -> Self:
+        return replace(self, recipe=None)
+
+    def __call__(self, block: Block) -> LossSums:
+        recipe = _recall_recipe(block, self.recipe)
+        rows = np.arange(len(block.y))
+        if self.schedule.validation_fraction:
+            is_held_out = self.schedule.mark_validation_rows(len(rows))
+            rows = rows[is_held_out == (self.rows == "validation")]
+        module = recipe.make_replica(self.vector).module
+        weight = aligned_weight(block.sample_weight)
+        total = 0.0
+        with single_threaded() as torch, torch.no_grad():
+            # Larger batches than in training might not fit in memory.
+            n_batch_rows = 4 * self.schedule.batch_size
+            for first in range(0, len(rows), n_batch_rows):
+                batch = rows[first : first + n_batch_rows]
+                targets = recipe.criterion.encode(block.y[batch])
+                weights = None if weight is None else weight[batch]
+                with seeded(torch, self.schedule.seed):
+                    outputs = recipe.network.call(module, block.X[batch])
+                    total += recipe.criterion.sum_losses(outputs, targets, weights).item()
+        return LossSums(total, float(len(rows) if weight is None else weight[rows].sum()))
