@@ -6,7 +6,8 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
-from typing import Any, Self
+from operator import is_not
+from typing import Any, NamedTuple, Self
 
 import dask
 import dask.array as da
@@ -37,6 +38,7 @@ from dask_dml.recommendation._interactions import (
     as_delayed,
     find_positions,
     open_table,
+    select_rows,
 )
 from dask_dml.recommendation._ranking import check_k, find_best
 from dask_dml.recommendation._solver import ALSSolver, FixedSide, Objective, RowMoments
@@ -92,6 +94,9 @@ class ALS(RunParameters, Estimator):
     1 or 0 (Hu, Koren & Volinsky 2008). For ratings, it minimises that of the rated pairs (Koren,
     Bell & Volinsky 2009). The result does not depend on the order or partitioning of the rows.
 
+    The first request after fitting or loading indexes the users. The time of later requests for a
+    few users does not depend on how many the model knows.
+
     Examples
     --------
     >>> import pandas as pd
@@ -146,6 +151,7 @@ class ALS(RunParameters, Estimator):
             k, max_iter = int(self.n_factors), int(self.max_iter)
             solver = ALSSolver(objective, n_users, n_items, k, max_iter, seed)
             state, passes = run.train(solver, run.describe("alternating least squares"), summary)
+        self.__dict__.pop("_user_cache", None)  # It would keep the previous factors in memory.
         self.user_ids_, self.item_ids_ = ids.users, ids.items
         self.user_factors_, self.user_biases_ = _split_biases(state.solved, k)
         self.item_factors_, self.item_biases_ = _split_biases(state.items, k)
@@ -168,10 +174,11 @@ class ALS(RunParameters, Estimator):
         -------
         ndarray of float64 and shape (n,), or a dask Series that is aligned with X
         """
-        scorer, frame = self._make_scorer(), open_table(X, [self.user, self.item])
+        score = partial(self._make_scorer().predict, self._index_users())
+        frame = open_table(X, [self.user, self.item])
         if not is_dask_frame(frame):
-            return scorer.predict(frame).to_numpy()
-        predict = as_partition_argument(sent_once_if_large(scorer.predict))
+            return score(frame).to_numpy()
+        predict = as_partition_argument(sent_once_if_large(score))
         return frame.map_partitions(_call, predict, meta=(None, "f8"))
 
     @supervised
@@ -185,20 +192,27 @@ class ALS(RunParameters, Estimator):
         users : array-like of ids, optional
             By default, all users of the training data. An unknown one counts as the average user.
         exclude : pandas or Dask DataFrame, or the path of table files, optional
-            Pairs that must not be recommended, usually the training data.
+            Pairs that must not be recommended, usually the training data. All rows are read, so
+            for a quick answer pass only those of `users`.
 
         Returns
         -------
         Dask DataFrame
             Has the two id columns, ``rank``, which starts at 1, and ``score``.
         """
-        scorer, k = self._make_scorer(), check_k(k)
-        ids = scorer.users if users is None else _as_ids(users, "users")
-        vectors = scorer.user_vectors[find_positions(scorer.users, ids.to_series(name="users"))]
+        scorer = self._make_scorer()
+        known = self._index_users()
+        k = check_k(k)
+        ids = known.ids if users is None else _as_ids(users, "users")
+        vectors = known.find_vectors(ids.to_series(name="users"))
         schema = replace(self._layout, value=None)
         pairs = pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
-        edges, seen = scorer.shuffle(schema, open_table(pairs, schema.columns, "exclude"), ids, k)
-        shared, rank = as_delayed(scorer.without_users()), delayed(_Scorer.rank, pure=False)
+        pairs = open_table(pairs, schema.columns, "exclude")
+        if users is not None and not is_dask_frame(pairs):
+            pairs = select_rows(pairs, self.user, ids)  # The others need not go to the cluster.
+        edges, seen = scorer.shuffle(schema, pairs, ids, k)
+        shared = as_delayed(scorer)
+        rank = delayed(_Scorer.rank, pure=False)
         parts = [
             rank(shared, as_delayed(ids[start:stop]), as_delayed(vectors[start:stop]), matrix, k)
             for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
@@ -224,7 +238,9 @@ class ALS(RunParameters, Estimator):
         DataFrame
             As from `recommend`, but lazy only if X is.
         """
-        scorer, k, schema = self._make_scorer().without_users(), check_k(k), self._layout
+        scorer = self._make_scorer()
+        k = check_k(k)
+        schema = self._layout
         frame = open_table(X, schema.columns)
         ids = _as_index(schema.find_ids(frame).users)
         if not is_dask_frame(frame):
@@ -271,6 +287,11 @@ class ALS(RunParameters, Estimator):
         best = find_best(units[positions], units, own, check_k(k))
         return _label(best, {self.item: given, "similar_item": known})
 
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()
+        state.pop("_user_cache", None)
+        return state
+
     @property
     def _layout(self) -> Schema:
         return Schema(self.user, self.item, self.value, bool(self.implicit))
@@ -311,17 +332,24 @@ class ALS(RunParameters, Estimator):
 
     def _make_scorer(self) -> _Scorer:
         check_is_fitted(self)
-        users = np.column_stack([self.user_factors_, self.user_biases_])
         return _Scorer(
-            self._layout,
-            Objective(
+            schema=self._layout,
+            objective=Objective(
                 bool(self.implicit), float(self.confidence), self.regularization_, self.mean_
             ),
-            _as_index(self.user_ids_),
-            _as_index(self.item_ids_),
-            np.vstack([users, users.mean(axis=0)]),
-            np.column_stack([self.item_factors_, self.item_biases_]),
+            items=_as_index(self.item_ids_),
+            item_vectors=np.column_stack([self.item_factors_, self.item_biases_]),
+            average_user=self._index_users().average,
         )
+
+    def _index_users(self) -> _Users:
+        """Return the users, which are indexed once, and again if their arrays are replaced."""
+        arrays = (self.user_ids_, self.user_factors_, self.user_biases_)
+        cache: _UserCache | None = vars(self).get("_user_cache")
+        if cache is None or any(map(is_not, cache.arrays, arrays)):
+            cache = _UserCache(arrays, _Users.of(*arrays))
+            self._user_cache = cache
+        return cache.users
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
@@ -349,26 +377,55 @@ class ALS(RunParameters, Estimator):
 
 
 @dataclass(frozen=True, eq=False)
-class _Scorer:
-    """A fitted model, in the form that is sent to the workers.
+class _Users:
+    """The users of a fitted model. Looking some up takes no longer if there are many others.
 
-    The last column of the vectors holds the biases. The last row of `user_vectors`, which the
-    position -1 selects, is the average user.
+    The factors and biases are the model's own arrays, which a refit replaces and never changes.
+    """
+
+    ids: pd.Index
+    factors: NDArray[np.float32]
+    biases: NDArray[np.float32]
+    average: NDArray[np.float32]
+
+    @classmethod
+    def of(cls, ids: NDArray[Any], factors: NDArray[Any], biases: NDArray[Any]) -> Self:
+        index = _as_index(ids)
+        # pandas fills the hash table in the first lookup, which is not safe among threads.
+        index.get_indexer(index[:1])
+        return cls(index, factors, biases, np.column_stack([factors, biases]).mean(axis=0))
+
+    def find_vectors(self, ids: pd.Series[Any]) -> NDArray[np.float32]:
+        """Return a row of factors and bias for each id. An unknown one gets the average."""
+        positions = find_positions(self.ids, ids)
+        vectors = np.column_stack([self.factors[positions], self.biases[positions]])
+        vectors[positions < 0] = self.average
+        return vectors
+
+
+class _UserCache(NamedTuple):
+    """The indexed users, and the fitted attributes from which they were made."""
+
+    arrays: tuple[NDArray[Any], ...]
+    users: _Users
+
+
+@dataclass(frozen=True, eq=False)
+class _Scorer:
+    """A fitted model without its users, in the form that is sent to the workers.
+
+    The last column of the vectors holds the biases.
     """
 
     schema: Schema
     objective: Objective
-    users: pd.Index
     items: pd.Index
-    user_vectors: NDArray[np.float32]
     item_vectors: NDArray[np.float32]
+    average_user: NDArray[np.float32]
 
-    def without_users(self) -> _Scorer:
-        return replace(self, users=self.users[:0], user_vectors=self.user_vectors[-1:].copy())
-
-    def predict(self, pairs: pd.DataFrame) -> pd.Series[float]:
+    def predict(self, known: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
         positions = find_positions(self.items, pairs[self.schema.item])
-        users = self.user_vectors[find_positions(self.users, pairs[self.schema.user])]
+        users = known.find_vectors(pairs[self.schema.user])
         items = self.item_vectors[positions] * (positions >= 0)[:, None]
         products = np.einsum("ij,ij->i", users[:, :-1], items[:, :-1], dtype=np.float64)
         return pd.Series(products + users[:, -1] + items[:, -1] + self.objective.mean, pairs.index)
@@ -400,7 +457,7 @@ class _Scorer:
         with single_threaded_blas():
             fixed = FixedSide.of(self.item_vectors[:, :width], self.objective)
             vectors[:, :width] = fixed.solve(interactions)[0] @ fixed.rotation.T
-        vectors[np.diff(interactions.indptr) == 0] = self.user_vectors[-1]
+        vectors[np.diff(interactions.indptr) == 0] = self.average_user
         return self.rank(users, vectors, interactions, k)
 
     def to_frame(self, parts: list[Any], users: pd.Index) -> Any:

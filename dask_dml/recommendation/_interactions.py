@@ -12,6 +12,7 @@ import pandas as pd
 import pyarrow as pa
 from dask.delayed import delayed
 from numpy.typing import NDArray
+from pandas.api.types import is_integer_dtype, is_numeric_dtype
 from scipy.sparse import csr_array
 
 from dask_dml._data.compute import run_sum
@@ -21,6 +22,9 @@ from dask_dml._data.distinct_values import Values, concatenate_values, pack_valu
 from dask_dml._data.inputs import open_rows
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml.errors import DataError
+
+# Looking up one id by itself takes about as long as converting this many to another dtype.
+_IDS_PER_LOOKUP = 10
 
 
 class Entries(NamedTuple):
@@ -59,19 +63,36 @@ def as_delayed(value: Any) -> Any:
 def find_positions(ids: pd.Index, column: Any) -> NDArray[np.intp]:
     """Return the position in ``ids`` of each value of a Series, or -1 if it is unknown."""
     given = pd.Index(np.asarray(column) if column.dtype == "category" else column)
-    kinds = {pd.api.types.is_numeric_dtype(each.infer_objects()) for each in (ids, given)}
-    positions: NDArray[np.intp] = ids.get_indexer(given)
-    if (
-        len(kinds) > 1
-        and given.notna().any()
-        and not (positions >= 0).any()
-        and ids.dtype != object
-    ):
+    positions = _look_up(ids, given)
+    is_any_known = (positions >= 0).any()
+    if is_any_known or ids.dtype == object or given.isna().all():
+        return positions
+    if is_numeric_dtype(ids) != is_numeric_dtype(given.infer_objects()):
         raise DataError(
             f"the ids in {column.name!r} are {given.dtype}, but the model knows ids of type "
             f"{ids.dtype}: convert them with astype"
         )
     return positions
+
+
+def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
+    # For another dtype, even int32 for int64, `get_indexer` converts and hashes all ids anew.
+    is_converted = given.dtype != ids.dtype
+    are_few = len(given) * _IDS_PER_LOOKUP < len(ids)
+    # Among dates, `get_loc` would also match a text such as "2026-01".
+    is_exact = is_integer_dtype(ids) or isinstance(ids.dtype, pd.StringDtype)
+    if not (is_converted and are_few and is_exact):
+        return ids.get_indexer(given)
+    codes, distinct = given.factorize()
+    positions = [ids.get_loc(each) if each in ids else -1 for each in distinct]
+    return np.array([*positions, -1], np.intp).take(codes)  # A missing value has the code -1.
+
+
+def select_rows(frame: pd.DataFrame, column: str, ids: pd.Index) -> pd.DataFrame:
+    """Return the rows that have one of ``ids`` in a column."""
+    if frame[column].dtype == ids.dtype:  # `isin` makes no Python object for each string.
+        return frame[frame[column].isin(ids)]
+    return frame[find_positions(ids, frame[column]) >= 0]
 
 
 @dataclass(frozen=True)
@@ -142,7 +163,7 @@ class Schema:
     def _read_values(self, part: pd.DataFrame) -> NDArray[np.float64]:
         if self.value is None:
             return np.ones(len(part))
-        if not pd.api.types.is_numeric_dtype(column := part[self.value]):
+        if not is_numeric_dtype(column := part[self.value]):
             raise DataError(f"column {self.value!r} is {column.dtype}: convert it to numbers")
         return column.to_numpy(np.float64)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import subprocess
 import time
+import timeit
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -107,6 +108,45 @@ def bench_large(scale: float, python: str) -> Part:
     return Part(figures)
 
 
+def make_requests(n_users: int) -> dict[str, Callable[[], object]]:
+    """Return a call of each method for one user, among users whose ids are strings."""
+    users = np.arange(n_users).repeat(2).astype(str)
+    items = np.random.default_rng(0).integers(500, size=len(users))
+    table = pd.DataFrame({"user": users, "item": items})
+    als = ALS(max_iter=1).fit(table)
+    visit = table[:2]
+    return {
+        "recommend": lambda: als.recommend(K, users=["0"], exclude=visit).compute(),
+        "recommend_new": lambda: als.recommend_new(visit, K),
+        "predict": lambda: als.predict(visit),
+    }
+
+
+def time_in_turn(*requests: Callable[[], object]) -> list[float]:
+    """Return each request's lowest CPU time. They take turns, to meet the same load."""
+    times_s = [
+        [timeit.timeit(request, timer=time.process_time, number=1) for request in requests]
+        for _ in range(30)
+    ]
+    return np.min(times_s, axis=0).tolist()
+
+
+def bench_request(scale: float) -> Part:
+    """Compare the CPU time of one request between models with few and with many users."""
+    n_few = 5_000
+    n_many = max(int(500_000 * scale), n_few)
+    few = make_requests(n_few)
+    many = make_requests(n_many)
+    figures = []
+    for method in few:
+        few_s, many_s = time_in_turn(few[method], many[method])
+        what = f"ALS.{method}, CPU time of one request with {n_many:,} users over {n_few:,}"
+        detail = f"{1000 * many_s:.3g} ms against {1000 * few_s:.3g} ms"
+        figures.append(Figure(what, many_s / few_s, unit="x", target=2.0, detail=detail))
+    return Part(figures)
+
+
+BENCHES: dict[str, Callable[[float], Part]] = {"als-request": bench_request}
 BESIDE: dict[str, Callable[..., Part]] = {
     "als-movielens": bench_movielens,
     "als-large": bench_large,

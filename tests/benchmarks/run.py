@@ -78,6 +78,7 @@ def main() -> int:
         far_client,
         exports,
         networks,
+        recommenders,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}
