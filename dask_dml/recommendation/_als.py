@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
@@ -182,7 +183,13 @@ class ALS(RunParameters, Estimator):
         return frame.map_partitions(_call, predict, meta=(None, "f8"))
 
     @supervised
-    def recommend(self, k: int = 10, users: Any = None, exclude: Any = None) -> Any:
+    def recommend(
+        self,
+        k: int = 10,
+        users: Any = None,
+        exclude: Any = None,
+        items: Iterable[Hashable] | None = None,
+    ) -> Any:
         """Return the best items of each user, as a lazy frame that is computed on the workers.
 
         Parameters
@@ -194,13 +201,21 @@ class ALS(RunParameters, Estimator):
         exclude : pandas or Dask DataFrame, or the path of table files, optional
             Pairs that must not be recommended, usually the training data. All rows are read, so
             for a quick answer pass only those of `users`.
+        items : array-like or set of ids, optional
+            The only items that may be recommended, such as those in stock. Those that were not in
+            the training data are skipped. By default, all items may be recommended.
 
         Returns
         -------
         Dask DataFrame
             Has the two id columns, ``rank``, which starts at 1, and ``score``.
+
+        Raises
+        ------
+        DataError
+            If `items` has ids of the wrong type, or none that the model knows.
         """
-        scorer = self._make_scorer()
+        scorer = self._make_scorer().restrict_to(items)
         known = self._index_users()
         k = check_k(k)
         ids = known.ids if users is None else _as_ids(users, "users")
@@ -220,7 +235,7 @@ class ALS(RunParameters, Estimator):
         return scorer.to_frame(parts, ids)
 
     @supervised
-    def recommend_new(self, X: Any, k: int = 10) -> Any:
+    def recommend_new(self, X: Any, k: int = 10, items: Iterable[Hashable] | None = None) -> Any:
         """Recommend items to users from their rows in X alone, without refitting.
 
         The users' factors are solved with the items fixed. Items that they have are left out.
@@ -231,14 +246,22 @@ class ALS(RunParameters, Estimator):
         X : pandas or Dask DataFrame
             Interactions, with the same columns as in `fit`.
         k : int
-            The number of items for each user.
+            The number of items for each user. A user gets fewer if there are not enough.
+        items : array-like or set of ids, optional
+            The only items that may be recommended, as in `recommend`. Rows of X with other items
+            still count towards the users' factors.
 
         Returns
         -------
         DataFrame
             As from `recommend`, but lazy only if X is.
+
+        Raises
+        ------
+        DataError
+            If `items` has ids of the wrong type, or none that the model knows.
         """
-        scorer = self._make_scorer()
+        scorer = self._make_scorer().restrict_to(items)
         k = check_k(k)
         schema = self._layout
         frame = open_table(X, schema.columns)
@@ -422,6 +445,24 @@ class _Scorer:
     items: pd.Index
     item_vectors: NDArray[np.float32]
     average_user: NDArray[np.float32]
+    allowed: NDArray[np.intp] | None = None  # the positions of the items to recommend, if not all
+
+    def restrict_to(self, items: Iterable[Hashable] | None) -> Self:
+        """Return a scorer that recommends only these items."""
+        if items is None:
+            return self
+        given = _as_ids(items, "items").dropna()
+        positions = find_positions(self.items, given.to_series(name="items"))
+        if given.dtype == object:
+            # In a list of mixed types, ids of the wrong type would pass for unknown items.
+            for example in {type(each): each for each in given[positions < 0]}.values():
+                find_positions(self.items, pd.Series([example], name="items"))
+        if not (positions >= 0).any():
+            raise DataError(
+                f"items has no id that the model knows: found {given[:5].tolist()}, expected ids "
+                f"such as {self.items[:3].tolist()}. Pass some of item_ids_, or None for all items"
+            )
+        return replace(self, allowed=np.unique(positions[positions >= 0]))
 
     def predict(self, known: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
         positions = find_positions(self.items, pairs[self.schema.item])
@@ -434,18 +475,18 @@ class _Scorer:
         self, schema: Schema, frame: Any, users: pd.Index, k: int
     ) -> tuple[list[int], list[Any]]:
         """Divide users into ranges, and return their edges and each one's Delayed interactions."""
-        n_items = len(self.items)
+        n_items = len(self.items if self.allowed is None else self.allowed)
         work = len(users) * max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
         n_parts = max(min(math.ceil(work), _MAX_PARTS, len(users)), 1)
         edges = [part * len(users) // n_parts for part in range(n_parts + 1)]
         encode = partial(schema.encode, users=users, items=self.items)
-        return edges, schema.shuffle(frame, encode, edges, n_items)
+        return edges, schema.shuffle(frame, encode, edges, len(self.items))
 
     def rank(self, users: pd.Index, vectors: NDArray[Any], excluded: Any, k: int) -> pd.DataFrame:
         """Return the best items of the users that have these vectors."""
         queries = vectors.copy()
         queries[:, -1] = 1.0  # picks up the item's bias
-        best = find_best(queries, self.item_vectors, excluded, k)
+        best = find_best(queries, self.item_vectors, excluded, k, self.allowed)
         offsets = vectors[best["query"], -1] + np.float64(self.objective.mean)
         best = best.assign(score=best["score"].astype(np.float64) + offsets)
         return _label(best, {self.schema.user: users, self.schema.item: self.items})

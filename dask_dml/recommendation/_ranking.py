@@ -28,15 +28,26 @@ def check_k(k: Any) -> int:
     return int(k)
 
 
-def find_best(queries: NDArray[Any], items: NDArray[Any], excluded: Any, k: int) -> pd.DataFrame:
+def find_best(
+    queries: NDArray[Any],
+    items: NDArray[Any],
+    excluded: Any,
+    k: int,
+    allowed: NDArray[np.intp] | None = None,
+) -> pd.DataFrame:
     """Find the k rows of ``items`` that have the largest dot product with each row of ``queries``.
 
     ``excluded`` is a CSR matrix of the pairs to leave out. The result has the columns "query" and
     "item", which are row numbers, and "rank" and "score". Among ties, the first item wins.
+    ``allowed`` has the sorted numbers of the rows of ``items`` to choose from, by default all.
     """
     from dask_dml.recommendation._kernels import keep_best
 
-    shape, numbers = (len(queries), min(k, len(items))), np.arange(len(items), dtype=np.int64)
+    numbers = np.arange(len(items), dtype=np.int64)
+    if allowed is not None:
+        numbers = numbers[allowed]
+        items = items[allowed]
+    shape = (len(queries), min(k, len(items)))
     scores, best = np.full(shape, -np.inf, np.float32), np.zeros(shape, np.int64)
     indptr, indices = excluded.indptr.astype(np.int64), excluded.indices.astype(np.int64)
     with single_threaded_blas():

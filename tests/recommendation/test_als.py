@@ -109,6 +109,68 @@ def test_unknown_ids_and_a_large_k_get_sensible_answers(model):
         model.predict(TABLE.astype({"item": str}))
 
 
+@pytest.mark.parametrize(
+    "recommend",
+    [
+        lambda model, **options: model.recommend(exclude=TABLE, **options).compute(),
+        lambda model, **options: model.recommend(users=["stranger", "u007"], **options).compute(),
+        lambda model, **options: model.recommend_new(TABLE, **options),
+        lambda model, **options: model.recommend_new(dd.from_pandas(TABLE, 2), **options).compute(),
+    ],
+    ids=["unseen", "unknown user", "new", "new and lazy"],
+)
+@pytest.mark.parametrize("stock", [range(89, 0, -2), [50, 4]], ids=["many", "fewer than k"])
+def test_restricting_the_items_equals_filtering_the_full_ranking(
+    model, small_parts, recommend, stock
+):
+    full = recommend(model, k=1_000)
+    expected = full[full["item"].isin(stock)].groupby("user").head(5)
+    expected["rank"] = expected.groupby("user").cumcount() + 1
+    found = recommend(model, k=5, items=stock)
+    pd.testing.assert_frame_equal(
+        found.reset_index(drop=True), expected.reset_index(drop=True), atol=1e-5
+    )
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        list,
+        set,
+        np.array,
+        pd.Series,
+        pd.Index,
+        pd.Categorical,
+        pytest.param(lambda ids: [*ids, None], id="missing"),
+        pytest.param(lambda ids: dd.from_pandas(pd.Series(ids), 2), id="lazy"),
+    ],
+)
+def test_repeated_and_unknown_items_of_any_collection_are_skipped(model, wrap):
+    users = dd.from_pandas(pd.Series(["u007"]), 1)
+    found = model.recommend(users=users, items=wrap([8, 3, 1_000, 8])).compute()
+    assert sorted(found["item"]) == [3, 8]
+
+
+@pytest.mark.parametrize(
+    ("items", "error", "match"),
+    [
+        (["3", "8"], DataError, "'items' are str.*astype"),
+        ([3, "8", 1_000], DataError, "'items' are str.*astype"),
+        ([1_000], DataError, r"items has no id that the model knows: found \[1000\]"),
+        ([True, False], DataError, "items has no id"),
+        ([], DataError, "items has no id"),
+        (3, TypeError, "items must be a list"),
+        (TABLE, TypeError, "items must be a list"),
+    ],
+    ids=["text", "mixed", "unknown", "mask", "empty", "scalar", "table"],
+)
+def test_unusable_items_are_refused_before_anything_is_computed(model, items, error, match):
+    with pytest.raises(error, match=match):
+        model.recommend(items=items)
+    with pytest.raises(error, match=match):
+        model.recommend_new(dd.from_pandas(TABLE, 2), items=items)
+
+
 def test_lazy_predictions_are_aligned(model):
     frame = dd.from_pandas(TABLE, npartitions=3)
     kept = frame[frame["item"] > 40]
