@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from numbers import Integral
 from typing import Any
 
@@ -96,6 +97,11 @@ def ranking_metrics(
     DataError
         If a column is missing, or if ``test`` has no rows.
 
+    Warns
+    -----
+    UserWarning
+        If some users in ``test`` have no recommendations. It says how many.
+
     Examples
     --------
     >>> import pandas as pd
@@ -117,17 +123,27 @@ def ranking_metrics(
         .min()
         .reset_index()
     )
+    served = counts.merge(best[["user"]].drop_duplicates(), on="user")
     parts = [
         hits.merge(counts, on="user").groupby(["rank", "n_relevant"]).size(),
         counts["n_relevant"].size,
+        served["n_relevant"].size,
         best["rank"].min(),
         best["rank"].max(),
     ]
-    by_kind, n_users, first, last = compute(*parts)
+    by_kind, n_users, n_served, first, last = compute(*parts)
     if not n_users:
         raise DataError("test has no rows: pass the interactions that were held out")
     if not pd.isna(first) and first < 1:
         raise DataError(f"recommended has the rank {first}, but the best item must have rank 1")
+    if n_served < n_users:
+        warnings.warn(
+            f"recommended has no rows for {n_users - n_served:,} of the {n_users:,} users in test, "
+            "who score zero: recommend to them too, as with ALS.recommend(users=...), or drop them "
+            "from test",
+            UserWarning,
+            stacklevel=2,
+        )
     k = k or (1 if pd.isna(last) else int(last))
     found = by_kind.sort_index().rename("n").reset_index().query(f"rank <= {k}")
     n_hits, ranks, possible = found["n"], found["rank"], found["n_relevant"].clip(upper=k)

@@ -46,6 +46,7 @@ def bench_movielens(scale: float, python: str) -> Part:
         Figure("ALS on MovieLens ratings, RMSE", math.sqrt((errors**2).mean()), "", 0.885, "")
     ]
     train, test = train[train["rating"] >= 4], test[test["rating"] >= 4]
+    test = test[test["user"].isin(train["user"])]  # `implicit` cannot recommend to the others.
     als = ALS().fit(train)
     ours = ranking_metrics(als.recommend(K, exclude=train), test)["recall"]
     if python:

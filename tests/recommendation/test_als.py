@@ -258,15 +258,26 @@ def test_ranking_metrics_agree_with_their_definitions(wrap):
     best = pd.DataFrame({"u": np.repeat([1, 2, 9], 3), "i": [*"abcabcabc"], "rank": [1, 2, 3] * 3})
     test = pd.DataFrame({"u": [1, 1, 2, 2, 2, 2, 3], "i": [*"bbacdea"]})
     relevance = [[0, 1, 0, 0, 0], [1, 0, 1, 1, 1]]
-    assert ranking_metrics(wrap(best), test, "u", "i") == pytest.approx(
+    with pytest.warns(UserWarning, match="no rows for 1 of the 3 users in test"):
+        metrics = ranking_metrics(wrap(best), test, "u", "i")
+    assert metrics == pytest.approx(
         {
             "recall": (1 + 2 / 3) / 3,
             "precision": (1 / 3 + 2 / 3) / 3,
             "ndcg": ndcg_score(relevance, [[5, 4, 3, 2, 1]] * 2, k=3) * 2 / 3,
         }
     )
-    assert ranking_metrics(best, wrap(test), "u", "i", k=1)["recall"] == pytest.approx(1 / 3)
-    assert ranking_metrics(wrap(best[:0]), test, "u", "i")["ndcg"] == 0.0
+    with pytest.warns(UserWarning, match="1 of the 3 users"):
+        assert ranking_metrics(best, wrap(test), "u", "i", k=1)["recall"] == pytest.approx(1 / 3)
+    with pytest.warns(UserWarning, match="3 of the 3 users"):
+        assert ranking_metrics(wrap(best[:0]), test, "u", "i")["ndcg"] == 0.0
+
+
+@pytest.mark.parametrize("wrap", [pd.DataFrame, lambda table: dd.from_pandas(table, npartitions=2)])
+def test_ranking_metrics_do_not_warn_of_users_who_only_have_no_hits(wrap):
+    best = pd.DataFrame({"user": [1, 2, 9], "item": "a", "rank": 1})
+    test = pd.DataFrame({"user": [1, 2], "item": ["a", "b"]})
+    assert ranking_metrics(wrap(best), test)["recall"] == 0.5
 
 
 @pytest.mark.slow
