@@ -52,7 +52,7 @@ class Dataset(BaseDataset):
     X : dask array of shape (n_rows, n_columns)
         The features, with one chunk and one task per block of the grid. Chunks are NumPy arrays,
         or CSR if the features are sparse. Categorical columns appear one-hot encoded, but are
-        stored as integer codes until they are computed.
+        stored as integer codes until they are computed. Integer features keep their dtype.
     y : dask array of shape (n_rows,) or None
         The target as it was written, with the same row chunks as X. None if the target is in the
         store of another party (federated learning).
@@ -72,7 +72,7 @@ class Dataset(BaseDataset):
     categories : dict of str to list
         For each column that is stored as integer codes, its categories in code order; see `ingest`.
     block_nbytes : tuple of int
-        In-memory size of the features of each row chunk, in bytes.
+        In-memory size of the features of each row chunk, in bytes. Integers count as float64.
     url : str
     owner : str or None
         The party whose workers alone may read the arrays and the sample. It is set only in the

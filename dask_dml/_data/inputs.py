@@ -37,6 +37,7 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import EncodedRows, estimate_read_bytes, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
+from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.access import access_error
 from dask_dml._data.parties.federated_dataset import (
     OwnedDataset,
@@ -184,15 +185,15 @@ class Rows:
     def collections(self, operation: str) -> Rows:
         """Replace a dataset with its dask arrays, which any worker may compute.
 
-        Its target and weights are used unless others were given. See `require_poolable` for
-        ``operation``.
+        Its integer features become floats. Its target and weights are used unless others were
+        given. See `require_poolable` for ``operation``.
         """
         self.require_poolable(operation)
         # The output of a transformer remembers the dataset that it was computed from.
         origin = self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
         if origin is None:
             return self
-        X = self.X if self.dataset is None else origin.X
+        X = self.X if self.dataset is None else widen_integers(origin.X)
         y = origin.y if self.y is None else self.y
         weight = origin.sample_weight if self.sample_weight is None else self.sample_weight
         return replace(self, X=X, y=y, sample_weight=weight)

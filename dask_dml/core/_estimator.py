@@ -37,6 +37,7 @@ from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
+from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.shuffle.in_memory import shuffle_in_memory
 from dask_dml._data.shuffle.plan import ShufflePlan
@@ -585,7 +586,7 @@ class Estimator(FitsNearWorkers, Storable):
 
         if rows.parties is not None and isinstance(self, RowTransformer) and widths:
             placement = self._runtime().place(rows.parties)
-            return rows.dataset.with_features(apply(rows.dataset.X), placement)
+            return rows.dataset.with_features(apply(widen_integers(rows.dataset.X)), placement)
         return self._apply(apply, rows)
 
     def _map_partitions(
@@ -601,7 +602,7 @@ class Estimator(FitsNearWorkers, Storable):
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
-        features = rows.dataset.X if rows.is_pinned else rows.features(self)
+        features = widen_integers(rows.dataset.X) if rows.is_pinned else rows.features(self)
         if features.ndim < 2:
             raise DataError(
                 f"X must have 2 dimensions, found shape {features.shape}: select a single sample "

@@ -43,6 +43,7 @@ from dask_dml._data.dtypes import (
     read_times,
 )
 from dask_dml._data.inputs import Rows, open_rows, open_with_target
+from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._matrix.categorical import CategoricalBlock
@@ -280,7 +281,7 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
 
 
 def _test_lazy(plan: GraphPlan, test: Any, rows: Rows, y: Any, weight: Any) -> list[Any]:
-    X = rows.X if rows.dataset is None else rows.dataset.X
+    X = rows.X if rows.dataset is None else widen_integers(rows.dataset.X)
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])

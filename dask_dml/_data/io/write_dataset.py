@@ -26,6 +26,7 @@ from dask_dml._data.dask_arrays import (
     refuse_extra_dimensions,
     with_known_chunks,
 )
+from dask_dml._data.dask_frames import is_dask_frame, open_blocks
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import (
     check_numeric,
@@ -35,6 +36,7 @@ from dask_dml._data.dtypes import (
     is_sparse,
     object_block,
 )
+from dask_dml._data.integer_features import choose_integer_type, integer_block
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
     CategoricalFeatures,
@@ -42,6 +44,7 @@ from dask_dml._data.zarr.feature_formats import (
     NoFeatures,
     SparseFeatures,
     sparse_nbytes,
+    working_type,
 )
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local, resolve_location
 from dask_dml._data.zarr.overwrite import check_free
@@ -94,11 +97,12 @@ def write_dataset(
         A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. The dataset cannot
         be opened until it has been written completely.
     X : array-like, sparse matrix, dask array, pandas, dask or polars DataFrame
-        Features of shape (n, p). float32 and float64 are kept, float16 becomes float32, and other
-        numbers and booleans become float64. NaN is allowed. Sparse matrices and Dask arrays of
-        sparse blocks are stored as CSR. Dask collections are computed twice if their lengths are
-        unknown or their blocks are sparse. In federated learning, a party that holds only the
-        target passes an array of shape (n, 0).
+        Features of shape (n, p). float32, float64 and dense integers are kept, as are the integers
+        of a DataFrame that has no other columns and no missing values. float16 becomes float32,
+        and other numbers and booleans become float64. NaN is allowed. Sparse matrices and Dask
+        arrays of sparse blocks are stored as CSR. Dask collections are computed twice if their
+        lengths are unknown or their blocks are sparse, and a DataFrame of integers once more. In
+        federated learning, a party that holds only the target passes an array of shape (n, 0).
     y : array-like, dask array, Series or None
         Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
         In federated learning, pass None if another party holds the target for these rows. The two
@@ -106,7 +110,8 @@ def write_dataset(
     layout : {"horizontal", "vertical", "hybrid"}
         Whether to partition the data by rows, by columns, or both.
     chunks : "auto", (int, int), dict or int
-        Number of rows and columns per block. "auto" makes blocks of at most 32 MB.
+        Number of rows and columns per block. "auto" makes blocks of at most 32 MB, where integers
+        count as the float64 that models compute with.
     feature_names : sequence of str, optional
         Defaults to the column names of a DataFrame, or else to x0, x1, ...
     sample_weight : array-like, dask array or Series, optional
@@ -176,7 +181,7 @@ def write_dataset(
             "np.empty((n_rows, 0))"
         )
     columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
-    rows = read_rows(X, "X", feature_names, chunks, layout, **columns)
+    rows = read_rows(X, "X", feature_names, chunks, layout, keeps_integers=True, **columns)
     return write_rows(
         rows if target is None else replace(rows, target_name=target),
         None if y is None else describe_target(rows.columns["y"], rows.is_local),
@@ -193,7 +198,7 @@ def write_dataset(
 class InputRows:
     """The data to be written to a dataset, as Dask arrays with known chunk sizes.
 
-    - ``X``: the features, of shape (n, p). Its blocks hold floats, or are `CategoricalBlock`
+    - ``X``: the features, of shape (n, p). Its blocks hold numbers, or are `CategoricalBlock`
       objects if ``categories`` is not empty.
     - ``columns``: whichever of y, sample_weight and ids were given, by name.
     - ``target_name``: the name of y, if it has one.
@@ -214,13 +219,15 @@ def read_rows(
     feature_names: Sequence[str] | None = None,
     chunks: Any = "auto",
     layout: Layout = "horizontal",
+    *,
+    keeps_integers: bool = False,
     **columns: Any,
 ) -> InputRows:
     """Convert X and its accompanying ``columns`` (y, sample_weight, ids) to Dask arrays.
 
     In-memory features are split according to ``chunks`` and ``layout``, without copying them all at
     once. A Dask collection of unknown length is computed once to count its rows. ``argument`` is
-    the name used for X in error messages.
+    the name used for X in error messages. Integers become floats unless ``keeps_integers`` is set.
 
     Raises `DataError` if X is not 2-D, is empty or contains anything but real numbers, or if one of
     the ``columns`` is not 1-D or differs from X in length. Given ids, X may have a width of 0.
@@ -230,7 +237,12 @@ def read_rows(
     X = unwrap_array(X, argument)
     given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
     is_local = not any(map(is_dask_collection, (X, *given.values())))
+    if not (is_dask_collection(X) or is_frame(X) or issparse(X)):
+        X = np.asarray(X)
+    integer_type = choose_integer_type(X) if keeps_integers else None
     blocks = X if is_dask_collection(X) else _cut_local(X, argument, chunks, layout)
+    if integer_type is not None and is_dask_frame(X):
+        blocks = open_blocks(X)  # `lazy_arrays` would convert the frame itself to floats
     arrays = lazy_arrays(X=blocks, **given)
     arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
     blocks = arrays.pop("X")
@@ -252,6 +264,10 @@ def read_rows(
     meta: Any = np.empty((0, 0), dtype)
     if issparse(blocks._meta):
         form, meta = partial(as_csr, dtype=dtype), empty_csr(blocks.shape[1], dtype)
+    elif integer_type is not None:
+        dtype = integer_type
+        form = partial(integer_block, dtype=dtype)
+        meta = np.empty((0, 0), dtype)
     y = given.get("y")  # the target is named after a Series or a single-column DataFrame
     name = getattr(y, "columns", [getattr(y, "name", None)])[0]
     return InputRows(
@@ -270,7 +286,6 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
         dtype = float_type(X.dtypes)
         X = frame_block(X, dtype, is_sparse=True) if is_sparse(X.dtypes) else X
     else:
-        X = X if issparse(X) else np.asarray(X)
         X = object_block(X) if X.dtype == object and X.ndim == 2 else X
         dtype = block_dtype(X.dtype, argument)
     _check_shape(X, argument)
@@ -293,7 +308,7 @@ def _check_shape(X: Any, argument: str) -> None:
 
 
 def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
-    """Return the float dtype in which values of ``dtype`` are stored.
+    """Return the float dtype to which values of ``dtype`` are converted.
 
     float32 and float64 are kept, float16 becomes float32, and all other real numbers become
     float64. Any other dtype raises a `DataError`.
@@ -509,7 +524,7 @@ def _plan_features(
     if n_columns == 0:
         return NoFeatures(dtype), make_grid(n_rows, 0, 0.0, chunks, layout), 0.0
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    nbytes = n_rows * coded_row_nbytes(dtype, n_numbers, len(rows.categories))
+    nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
     is_sparse = issparse(rows.X._meta)
     if is_sparse:
         if layout != "horizontal":

@@ -63,7 +63,7 @@ class OwnedDataset(JoinedDataset):
     parts : tuple of dask array of shape (n_rows, n_columns of the party)
         The matched rows of each party, with the row chunks of the grid and a single column chunk.
         Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
-        The array of a party without columns has a width of 0.
+        Integers become float64. The array of a party without columns has a width of 0.
     X : dask array of shape (n_rows, n_columns)
         The columns of all parties. If the dataset was opened with ``owners=`` on a cluster,
         computing ``X``, ``parts``, ``y`` or ``sample_weight`` raises `IncompatibleError`.

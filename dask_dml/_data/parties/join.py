@@ -27,6 +27,7 @@ from dask_dml._data.dask_arrays import concatenate_columns
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import choose_row_chunks, select_rows
+from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
     JoinedDataset,
@@ -35,6 +36,7 @@ from dask_dml._data.parties.federated_dataset import (
     require_features,
 )
 from dask_dml._data.parties.results import PartyArray, Placement, TransformedRows
+from dask_dml._data.zarr.feature_formats import working_type
 from dask_dml._data.zarr.locations import options_of, resolve_location
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -181,7 +183,7 @@ def join_stores(
     target_rows = selected[[*datasets].index(first)]
     widths = [dataset.n_columns for dataset in datasets.values()]
     edges = np.cumsum([0, *widths]).tolist()
-    parts = tuple(each.X for each in selected)
+    parts = tuple(widen_integers(each.X) for each in selected)
     row_nbytes = sum(sum(each.block_nbytes) / each.n_rows for each in datasets.values())
     matched_ids = target_rows.ids if secret is None else None
     if matched_ids is not None and reader.is_pinned:
@@ -530,7 +532,7 @@ def _describe(dataset: Dataset) -> dict[str, str]:
         kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"
         target = f"{dataset.target or 'y'!r} with {kind}"
     return {
-        "features": f"{dataset.storage} {dataset.X.dtype}",
+        "features": f"{dataset.storage} {working_type(dataset.X.dtype)}",
         "targets": target,
         "weights": "none" if dataset.sample_weight is None else "sample_weight",
     }

@@ -129,7 +129,8 @@ class Features:
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         """Return the in-memory size in bytes of each block of rows, including all its columns."""
-        return tuple(n * grid.n_columns * self.dtype.itemsize for n in grid.row_chunks)
+        row_nbytes = grid.n_columns * working_type(self.dtype).itemsize
+        return tuple(n * row_nbytes for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:
         """Return the metadata that `features_of` needs to restore this object from a store."""
@@ -306,6 +307,11 @@ def features_of(manifest: dict[str, Any]) -> Features:
     if "values" in entries:
         return SparseFeatures(dtype, tuple(entries["values"]))
     return Features(dtype)
+
+
+def working_type(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the dtype in which models compute with stored values, which sets a block's size."""
+    return np.dtype(np.float64) if dtype.kind in "iu" else dtype
 
 
 def sparse_nbytes(n_values: int, n_rows: int, dtype: np.dtype[Any]) -> int:
