@@ -104,7 +104,8 @@ def open_dataset(
     DataError
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
         column with the same name or disagree on the target, or if no party has columns. With
-        ``join="rows"``, if the stores differ in their columns, dtypes, type of target or weights.
+        ``join="rows"``, if the stores differ in their columns, float types, sample shapes, type of
+        target or weights.
 
     Notes
     -----

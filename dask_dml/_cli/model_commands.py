@@ -240,9 +240,10 @@ def split_command(
 
 
 def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
+    is_flattened = len(rows.sample_shape) > 1
     write_dataset(
         location,
-        rows.X,
+        rows.X.reshape(-1, *rows.sample_shape) if is_flattened else rows.X,
         rows.y,
         feature_names=rows.feature_names,
         sample_weight=rows.sample_weight,

@@ -21,6 +21,7 @@ class BaseDataset:
 
     url: str
     feature_names: list[str]
+    sample_shape: tuple[int, ...]  # see `Dataset`
     owner: str | None = None  # see `Dataset`
 
     @property

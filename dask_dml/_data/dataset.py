@@ -7,6 +7,7 @@ the rows.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -65,6 +66,9 @@ class Dataset(BaseDataset):
     classes : ndarray or None
         Sorted unique values of y, if y holds labels or at most 1,000 distinct integers.
     n_rows, n_columns : int
+    sample_shape : tuple of int
+        The shape in which each row was written, such as (c, h, w) for images, or (n_columns,).
+        ``X.reshape(-1, *sample_shape)`` restores it.
     storage : {"dense", "sparse", "categorical"}
         Storage format of the features.
     n_values : int or None
@@ -115,6 +119,7 @@ class Dataset(BaseDataset):
         self.feature_names: list[str] = list(manifest["feature_names"])
         self.target: str | None = manifest["target"]
         self.n_rows, self.n_columns = self.shape = grid.n_rows, grid.n_columns
+        self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
         values = manifest["features"].get("values")
         self.n_values: int | None = None if values is None else sum(values)
@@ -341,6 +346,20 @@ def lock_dataset(dataset: Dataset, party: str) -> Dataset:
     """Return the same dataset, with chunks that only the workers of ``party`` can read."""
     arrays = {name: lock_array(array, party) for name, array in dataset._arrays.items()}
     return Dataset(dataset._location, dataset._manifest, dataset.grid, arrays, owner=party)
+
+
+def _read_sample_shape(manifest: dict[str, Any], url: str) -> tuple[int, ...]:
+    """Return the shape of a sample. Only stores of flattened samples record it."""
+    n_columns = manifest["n_columns"]
+    shape = manifest.get("sample_shape", [n_columns])
+    are_sizes = isinstance(shape, list) and all(type(size) is int and size >= 0 for size in shape)
+    if not (are_sizes and shape and math.prod(shape) == n_columns):
+        raise StoreFormatError(
+            f"the manifest of {url} is damaged: sample_shape is {shape!r}, expected sizes whose "
+            f"product is {n_columns}, the number of columns. Restore it from a copy, or write it "
+            "again"
+        )
+    return tuple(shape)
 
 
 def _open_arrays(

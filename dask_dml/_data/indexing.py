@@ -37,6 +37,7 @@ class DatasetView(BaseDataset):
     # The in-memory size of the features of each row chunk, in bytes.
     block_nbytes: tuple[int, ...]
     feature_names: list[str]
+    sample_shape: tuple[int, ...]
     target: str | None  # the name of the target column
     # The sorted distinct values of y. It is None unless y holds labels or few distinct integers.
     classes: NDArray[Any] | None
@@ -91,6 +92,7 @@ def select_rows(
         grid=BlockGrid(row_chunks, (dataset.n_columns,)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
         feature_names=dataset.feature_names,
+        sample_shape=dataset.sample_shape,
         target=dataset.target,
         classes=dataset.classes,
         url=dataset.url,

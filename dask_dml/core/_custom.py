@@ -230,7 +230,9 @@ def open_samples(
             # An unsupervised model may be fitted on a dataset with text labels.
             is_usable = stored.dtype.kind in "biuf" or estimator._target_kind is not TargetKind.NONE
             y = stored if is_usable else None
-        return replace(rows, y=y), BlockFormat((), y is not None)
+        stored_shape = rows.dataset.sample_shape
+        shape = stored_shape if len(stored_shape) > 1 else ()
+        return replace(rows, y=y), BlockFormat(shape, y is not None)
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     if isinstance(X, np.ndarray) and X.dtype == np.float16:
         X = X.astype(np.float32)  # as for a frame; scikit-learn would choose float64
@@ -249,7 +251,7 @@ def check_sample_shape(estimator: Estimator, form: BlockFormat) -> None:
         found = f"samples of shape {form.shape}" if form.shape else "flat samples"
         raise DataError(
             f"X has {found}, but {type(estimator).__name__} was fitted on samples of shape "
-            f"{fitted}: use X.reshape{(-1, *fitted)}"
+            f"{fitted}: use X.reshape{(-1, *fitted)}, where the X of a dataset is dataset.X"
         )
 
 

@@ -95,6 +95,14 @@ def test_a_dataset_is_split_into_datasets(tmp_path):
     assert "--overwrite" in call("split", tmp_path / "all.zarr", *places, status=1).stderr
 
 
+def test_split_keeps_the_shape_and_dtype_of_images(tmp_path):
+    images = np.zeros((20, 1, 2, 3), np.uint8)
+    dml.write_dataset(tmp_path / "all.zarr", images, np.arange(20) % 2)
+    call("split", tmp_path / "all.zarr", "--train", tmp_path / "train", "--test", tmp_path / "test")
+    test = dml.open_dataset(tmp_path / "test")
+    assert (test.sample_shape, test.X.dtype) == ((1, 2, 3), np.uint8)
+
+
 def test_columns_that_are_not_there_are_bad_usage(files):
     train = files / "parquet"
     model = ["--model", files / "m.zarr"]

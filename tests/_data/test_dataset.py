@@ -251,6 +251,10 @@ def change_manifest(store, **changes) -> None:
         ({"feature_names": ["a"]}, r"1 names for 2 columns"),
         ({"layout": "diagonal"}, r"damaged"),
         ({"sample": 3}, r"damaged"),
+        ({"sample_shape": [3, 1]}, r"damaged: sample_shape is \[3, 1\], expected .* product is 2"),
+        ({"sample_shape": [-1, -2]}, r"damaged: sample_shape"),
+        ({"sample_shape": [2.0, 1]}, r"damaged: sample_shape"),
+        ({"sample_shape": None}, r"damaged: sample_shape"),
         ({"arrays": {"ids": 1}}, r"'ids' is missing"),
     ],
 )

@@ -23,6 +23,7 @@ from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import (
     Sliced,
     delayed_chunks,
+    flatten_samples,
     refuse_extra_dimensions,
     with_known_chunks,
 )
@@ -103,6 +104,10 @@ def write_dataset(
         arrays of sparse blocks are stored as CSR. Dask collections are computed twice if their
         lengths are unknown or their blocks are sparse, and a DataFrame of integers once more. In
         federated learning, a party that holds only the target passes an array of shape (n, 0).
+
+        Samples of several dimensions, such as images of shape (n, c, h, w), are stored flat, with
+        their shape in ``Dataset.sample_shape``. Networks, `Minimizer` and custom models get them
+        in that shape. For all other estimators, each value of a sample is a column.
     y : array-like, dask array, Series or None
         Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
         In federated learning, pass None if another party holds the target for these rows. The two
@@ -181,7 +186,11 @@ def write_dataset(
             "np.empty((n_rows, 0))"
         )
     columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
-    rows = read_rows(X, "X", feature_names, chunks, layout, keeps_integers=True, **columns)
+    if feature_names is None:
+        feature_names = read_coordinates(X)
+    matrix, sample_shape = _as_matrix(X)
+    rows = read_rows(matrix, "X", feature_names, chunks, layout, keeps_integers=True, **columns)
+    rows = replace(rows, sample_shape=sample_shape)
     return write_rows(
         rows if target is None else replace(rows, target_name=target),
         None if y is None else describe_target(rows.columns["y"], rows.is_local),
@@ -194,6 +203,16 @@ def write_dataset(
     )
 
 
+def _as_matrix(X: Any) -> tuple[Any, tuple[int, ...] | None]:
+    """Return X with flat samples, and their former shape if they had several dimensions."""
+    X = unwrap_array(X, "X")
+    if isinstance(X, list | tuple):
+        X = np.asarray(X)
+    if getattr(X, "ndim", 0) <= 2:
+        return X, None
+    return flatten_samples(X), tuple(map(int, X.shape[1:]))
+
+
 @dataclass(frozen=True)
 class InputRows:
     """The data to be written to a dataset, as Dask arrays with known chunk sizes.
@@ -203,6 +222,7 @@ class InputRows:
     - ``columns``: whichever of y, sample_weight and ids were given, by name.
     - ``target_name``: the name of y, if it has one.
     - ``is_local``: whether the arrays are computed by threads in this process.
+    - ``sample_shape``: the shape that a row of X had, if it was flattened.
     """
 
     X: da.Array
@@ -211,6 +231,7 @@ class InputRows:
     target_name: str | None
     is_local: bool
     categories: Mapping[str, list[Any]] = field(default_factory=dict)
+    sample_shape: tuple[int, ...] | None = None
 
 
 def read_rows(
@@ -512,6 +533,8 @@ def write_rows(
             "classes": classes,
             "sample": {"rows": n_sample, "seed": seed},
         }
+        if rows.sample_shape is not None:
+            manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(group, "dataset", [*arrays, *samples], manifest)
     return open_dataset(location)
 

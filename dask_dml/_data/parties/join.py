@@ -202,6 +202,7 @@ def join_stores(
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
         feature_names=names,
+        sample_shape=(len(names),),
         target=target_rows.target,
         classes=target_rows.classes,
         url=url,
@@ -392,7 +393,7 @@ class JoinedRows(JoinedDataset):
     ----------
     owners : tuple of Party
         The parties, in the order of their rows.
-    X, y, sample_weight, ids, layout, grid, feature_names, target, classes
+    X, y, sample_weight, ids, layout, grid, feature_names, sample_shape, target, classes
         See `Dataset`. An optional attribute is None if any store lacks it.
 
     Examples
@@ -436,6 +437,7 @@ class JoinedRows(JoinedDataset):
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
             feature_names=default_names(n_columns),
+            sample_shape=(n_columns,),
         )
         return marked
 
@@ -485,6 +487,7 @@ def join_rows(
         grid=BlockGrid(tuple(row_chunks), (len(names),)),
         block_nbytes=tuple(chain.from_iterable(dataset.block_nbytes for dataset in datasets)),
         feature_names=names,
+        sample_shape=datasets[0].sample_shape,
         target=datasets[0].target,
         classes=np.unique(np.concatenate(classes)) if len(classes) == len(datasets) else None,
         url=", ".join(dataset.url for dataset in datasets),
@@ -533,6 +536,7 @@ def _describe(dataset: Dataset) -> dict[str, str]:
         target = f"{dataset.target or 'y'!r} with {kind}"
     return {
         "features": f"{dataset.storage} {working_type(dataset.X.dtype)}",
+        "sample shapes": str(dataset.sample_shape),
         "targets": target,
         "weights": "none" if dataset.sample_weight is None else "sample_weight",
     }
