@@ -55,6 +55,10 @@ $(VENV)/.stamp-torch: | $(VENV)/.stamp-dev
 	$(PIP) install --quiet 'torch==$(TORCH)' safetensors
 	@touch $@
 
+$(VENV)/.stamp-fine-tuning: | $(VENV)/.stamp-torch
+	$(BIN)/uv pip install -q -p $(BIN)/python --group fine-tuning
+	@touch $@
+
 # The tests of the message queue need a broker. Debian's program runs from here, without rights.
 $(BIN)/nats-server: | $(BIN)/python
 	@if ! PATH="$$PATH:/usr/sbin" command -v nats-server >/dev/null; then \
@@ -177,7 +181,7 @@ dist: $(VENV)/.stamp-dev
 	$(TRIAL)/bin/python tests/installed.py
 	rm -rf $(TRIAL)
 
-bench: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(PEERS)/.stamp
+bench: $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:

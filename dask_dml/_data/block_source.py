@@ -317,8 +317,8 @@ class DaskSource:
     - ``read_nbytes``, ``state_row_bytes``: see `Source`.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
-    - ``is_shuffled``: whether every chunk has rows from all over another source, so that computing
-      one by itself takes a whole pass over that source.
+    - ``mixes_all_chunks``: whether every chunk has rows from all over another source, so that
+      computing one by itself takes a whole pass over that source.
     """
 
     parts: tuple[da.Array, ...]
@@ -333,7 +333,7 @@ class DaskSource:
     min_parts: int = MIN_PARTS
     offset: da.Array | None = None
     state_row_bytes: int = 0
-    is_shuffled: bool = False
+    mixes_all_chunks: bool = False
 
     @cached_property
     def columns(self) -> ColumnLayout:

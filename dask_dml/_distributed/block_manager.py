@@ -545,7 +545,7 @@ class BlockManager:
             self._loaders = dict(enumerate(source.loaders()))
         elif not source.is_on_cluster:
             self._loaders = dict(enumerate(source.chunk_loaders()))
-        elif not source.is_shuffled:  # Only Dask can rebuild shuffled chunks in a single pass.
+        elif not source.mixes_all_chunks:  # Only Dask can rebuild such chunks in a single pass.
             parts, recipes = source.chunks(), self._executor.monitor.recipe(self._inputs)
             graph = merge_graphs(parts)
             for chunk in unknown:
@@ -637,7 +637,7 @@ class BlockManager:
     def _source_graph(self) -> Mapping[Any, Any]:
         """The tasks that read all chunks. There are none if the data is in memory or shuffled."""
         source = self._source
-        if not isinstance(source, DaskSource) or source.is_on_cluster or source.is_shuffled:
+        if not isinstance(source, DaskSource) or source.is_on_cluster or source.mixes_all_chunks:
             return {}
         return merge_graphs(self._chunks)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import dask
 from distributed import Client, futures_of, wait
@@ -31,39 +31,40 @@ _COPIES_EXCHANGED = 2
 _SPILL_FRACTION = 0.7
 
 
-@contextmanager
 def open_shuffled(
     source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
-) -> Iterator[Source]:
-    """Yield the shuffled rows for a fit that runs on ``cache.client``, or else in this process.
+) -> AbstractContextManager[Source]:
+    """Shuffle the rows for a fit that runs on ``cache.client``, or else in this process.
 
     The ``faulty`` workers take no part in the shuffle.
     """
     client = cache.client
-    is_large = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()
-    if isinstance(source, ArraySource) and is_memory_mapped(source.X) and is_large and not client:
+    exceeds_local_memory = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()
+    may_stream = exceeds_local_memory and client is None
+    if may_stream and isinstance(source, ArraySource) and is_memory_mapped(source.X):
         source = _as_lazy(source)
     if not isinstance(source, DaskSource):
-        yield shuffle_in_memory(source, plan)
-        return
+        return nullcontext(shuffle_in_memory(source, plan))
     if source.is_on_cluster:
         owner = next((future.client for future in futures_of(source.arrays)), client)
-        with _persist(shuffle_by_tasks(source, plan), owner, faulty) as shuffled:
-            yield shuffled
-        return
-    n_machines = 1
-    annotations = {} if client is None else annotations_of(source.arrays)
-    if client is not None:
-        with dask.annotate(**annotations):
-            workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
-        is_large = not _has_room_to_exchange(source, workers)
+        return _persist(shuffle_by_tasks(source, plan), owner, faulty)
+    if client is None:
+        if exceeds_local_memory:
+            _warn_if_no_disk(cache, plan)
+        return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines=1))
+    annotations = annotations_of(source.arrays)
+    with dask.annotate(**annotations):
+        workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
         # The executor would not know the annotations of data that is already on the cluster.
-        if not (is_large or annotations):
-            with _persist(shuffle_by_tasks(source, plan), client, faulty) as shuffled:
-                yield shuffled
-            return
+        if not annotations and _has_room_to_exchange(source, workers):
+            return _persist(shuffle_by_tasks(source, plan), client, faulty)
+        _warn_if_no_disk(cache, plan)
         n_machines = len(set(map(get_address_host, workers.threads)))
-    if is_large and not cache.uses_disk:
+        return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines))
+
+
+def _warn_if_no_disk(cache: FitCache, plan: ShufflePlan) -> None:
+    if not cache.uses_disk:
         warnings.warn(
             f"dml.cache.limit is 0, so shuffling reads all of X for each of {plan.n_blocks} "
             "blocks: allow the cache some disk space, or store the rows in random order and pass "
@@ -71,9 +72,6 @@ def open_shuffled(
             UserWarning,
             stacklevel=2,
         )
-    with dask.annotate(**annotations):
-        shuffled = shuffle_through_cache(source, plan, cache.open(), n_machines)
-    yield shuffled
 
 
 def _as_lazy(source: ArraySource) -> DaskSource:

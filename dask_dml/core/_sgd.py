@@ -2,12 +2,11 @@
 
 The average of the blocks' results is only good if each block is a fair sample of the rows. So the
 rows are shuffled into equal blocks. Where that is not allowed, the blocks are compared, and if they
-differ, the fit warns and averages more often.
+differ, the fit warns and by default averages more often.
 """
 
 from __future__ import annotations
 
-import math
 import warnings
 from dataclasses import replace
 from typing import Any
@@ -42,7 +41,7 @@ def plan_shuffle(
     return ShufflePlan(sum(source.row_chunks), n_blocks, seed)
 
 
-def check_blocks(
+def adapt_to_blocks(
     run: Run, summary: DataSummary, schedule: BlockSchedule, local_steps: int | None = None
 ) -> BlockSchedule:
     """Warn if the blocks differ, and return a schedule that suits them.
@@ -71,8 +70,7 @@ def check_blocks(
         UserWarning,
         stacklevel=2,
     )
-    max_local_steps = min(schedule.max_local_steps, math.inf if local_steps else _FEW_STEPS)
-    return replace(schedule, max_local_steps=max_local_steps, are_blocks_alike=False)
+    return replace(schedule, max_local_steps=local_steps or _FEW_STEPS, are_blocks_alike=False)
 
 
 def explain_schedule(run: Run, schedule: BlockSchedule) -> str:

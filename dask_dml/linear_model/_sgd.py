@@ -22,13 +22,13 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import MAX_EXCESS, Outcome, measure_outcome
+from dask_dml._engine.sgd.shortfall import Outcome, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, Run
-from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
+from dask_dml.core._sgd import adapt_to_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor
 from dask_dml.linear_model._objective.local_steps import LinearObjective, LinearSteps
@@ -232,7 +232,7 @@ class _StochasticDescent(LinearEstimator):
             visits_randomly=self.shuffle,
             validation_fraction=validation_fraction,
         )
-        return check_blocks(run, summary, schedule, self.local_steps)
+        return adapt_to_blocks(run, summary, schedule, self.local_steps)
 
     def _descend(
         self, run: Run, descent: LocalSGD[LinearSteps], summary: RoundResult[Any]
@@ -302,7 +302,7 @@ class _StochasticDescent(LinearEstimator):
         if seeks_minimum and outcome is not None and outcome.is_short_of_minimum:
             return (
                 f"{name} has stopped making progress, but its objective of {outcome.value:.4g} is "
-                f"more than {MAX_EXCESS:.0%} above the minimum. Standardise the features, use "
+                "clearly above the minimum. Standardise the features, use "
                 "learning_rate='adaptive' or a smaller tol, or use an exact model such as "
                 "LogisticRegression, LinearSVC or Ridge"
             )

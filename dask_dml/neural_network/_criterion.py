@@ -23,7 +23,7 @@ from dask_dml.neural_network._network import Tensor, import_torch
 class Criterion:
     """Computes the weighted loss of a batch."""
 
-    # Returns the loss of each sample, or of each of its outputs, or else the mean over the batch.
+    # Returns the loss of each sample, or of each of its outputs, or else their sum or mean.
     function: Callable[[Tensor, Tensor], Tensor] | None
     classes: NDArray[Any] | None  # None for regression
 
@@ -67,11 +67,18 @@ class Criterion:
                     "criterion returns one number for a batch, so sample_weight cannot be applied: "
                     "return the loss of each sample"
                 )
-            return losses * len(y)
+            return losses if self._returns_sum(outputs.detach(), targets) else losses * len(y)
         losses = losses.reshape(len(y), -1).mean(dim=1)
         if weight is None:
             return losses.sum()
         return (losses * torch.from_numpy(weight).to(losses.dtype)).sum()
+
+    def _returns_sum(self, outputs: Tensor, targets: Tensor) -> bool:
+        """Whether a loss that is one number is a sum, which doubles if the batch is repeated."""
+        torch = import_torch()
+        once = self._compute(outputs, targets)
+        twice = self._compute(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
+        return bool(once != 0.0 and abs(twice - 2.0 * once) < abs(twice - once))
 
     def _compute(self, outputs: Tensor, targets: Tensor) -> Tensor:
         torch = import_torch()

@@ -26,7 +26,12 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import MAX_EXCESS
+from dask_dml._engine.sgd.shortfall import (
+    MAX_EXCESS,
+    extrapolate,
+    falls_without_end,
+    has_barely_begun,
+)
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -35,9 +40,10 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.serialization import require
+from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, check_sample_shape, map_rows, open_samples
 from dask_dml.core._estimator import Estimator, Run, RunParameters
-from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
+from dask_dml.core._sgd import adapt_to_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._standard import accuracy_score, r2_score
 from dask_dml.neural_network._criterion import Criterion
@@ -58,6 +64,7 @@ from dask_dml.neural_network._replica import (
 )
 from dask_dml.neural_network._solver import (
     NetworkSolver,
+    NetworkState,
     WithValidationSet,
     make_divergence_error,
     replay_scheduler,
@@ -67,6 +74,7 @@ _ROUNDS_PER_EPOCH = 4  # There are more if there are many blocks, and fewer if t
 _MIN_LOCAL_STEPS = 16  # An epoch is not divided into rounds of fewer steps.
 _OUTER_MOMENTUM = 0.7
 _DECAY_FRACTION = 0.3  # By default, the learning rate falls to zero during this part of the fit.
+_DECAYED_FRACTION = 0.1  # A schedule that ends below this is checked for having ended too soon.
 # A fit of more floating-point operations than this takes seconds, and is worth several workers.
 _COSTLY_FLOPS = 3e10
 # A step takes as long as this many operations, plus this many for each trainable parameter.
@@ -97,7 +105,7 @@ class _TorchEstimator(RunParameters, Estimator):
         Returns a new `torch.nn.Module` on the CPU. The module gets batches of samples in their
         original shape, as floats. If X holds integers and the module has an embedding layer, it
         gets them as int64. Parameters with ``requires_grad=False`` are sent to each worker only
-        once, and layers that have no others stay in evaluation mode.
+        once. Layers with only such parameters stay in evaluation mode, with all their parts.
     epochs : int
         The number of passes over the data.
     batch_size : int
@@ -112,8 +120,8 @@ class _TorchEstimator(RunParameters, Estimator):
         is `learning_rate`.
     criterion : torch.nn.Module, its class, or callable, optional
         The loss, called as ``criterion(outputs, targets)``. It returns the loss of each sample, or
-        their mean if there is no `sample_weight`. A regressor's outputs and targets have the shape
-        of y. A classifier's targets are int64 class indices, or floats if there is only one logit.
+        their mean or sum if there is no `sample_weight`. A regressor's outputs and targets have the
+        shape of y. A classifier's targets are int64 class indices, or floats for a single logit.
     weight_decay : float
         AdamW's weight decay.
     early_stopping : bool
@@ -191,7 +199,7 @@ class _TorchEstimator(RunParameters, Estimator):
         Warns
         -----
         ConvergenceWarning
-            If the loss is higher than before training.
+            If the loss is higher than before training, or `lr_scheduler` has ended training early.
         UserWarning
             If the blocks differ, and their rows are not shuffled.
 
@@ -229,15 +237,17 @@ class _TorchEstimator(RunParameters, Estimator):
             recipe = self._make_recipe(start, summary.total)
             schedule = self._make_schedule(run, summary.total, seed, has_own_set=X_val is not None)
             solver = self._make_solver(recipe, schedule, start.module, X_val is not None)
-            with self._adding_validation(run, X_val, y_val, rows, recipe, summary.total) as both:
+            with self._adding_validation(
+                run, X_val, y_val, rows, recipe, summary.total
+            ) as validating_run:
                 run.executor.derive(AddRecipeSlot())
-                first = solver.descent.query.state.ravel()
-                first_loss = run.ask(MeasureLoss(recipe, first, schedule, "training")).mean
+                measure = partial(_measure_training_loss, run, recipe, schedule)
+                # This also sends the recipe to the workers, so that no round has to.
+                first_loss = measure(solver.descent.query.state.ravel())
                 spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
-                state, passes = both.train(solver, spec, summary)
-            loss = run.ask(MeasureLoss(recipe, state.vector, schedule, "training")).mean
-            if not math.isfinite(loss):
-                raise make_divergence_error(state.n_iter)
+                state, passes = validating_run.train(solver, spec, summary)
+            loss = measure(state.vector)
+            problem = self._judge(solver, state, measure, first_loss, loss)
         Replica(start.module).load(state.vector)
         self.module_ = start.module
         self.loss_ = loss
@@ -248,14 +258,41 @@ class _TorchEstimator(RunParameters, Estimator):
         self._target_shape = (len(summary.total.targets),) if summary.total.targets else ()
         if recipe.criterion.classes is not None:
             self.classes_ = recipe.criterion.classes
-        if loss > first_loss + MAX_EXCESS * abs(first_loss):
-            warnings.warn(
-                f"{type(self).__name__}'s loss is {loss:.4g} after training, and was "
-                f"{first_loss:.4g} before: lower learning_rate, or standardise X and y",
-                ConvergenceWarning,
-                stacklevel=3,
-            )
+        if problem:
+            warnings.warn(problem, ConvergenceWarning, stacklevel=3)
         return self
+
+    def _judge(
+        self,
+        solver: NetworkSolver,
+        state: NetworkState,
+        measure: Callable[[Array], float],
+        first_loss: float,
+        loss: float,
+    ) -> str:
+        """Return the message of a `ConvergenceWarning` or "", unless an error is due."""
+        if not math.isfinite(loss):
+            raise make_divergence_error(state.n_iter)
+        first = solver.descent.query.state.ravel()
+        if loss < 0.0 and falls_without_end(
+            lambda points: np.array([*map(measure, points)]), first, state.vector - first
+        ):
+            raise IncompatibleError(
+                f"criterion has no lower bound: it is {loss:.4g}, and keeps falling in the "
+                "direction that training took. Check its sign"
+            )
+        change = f"{type(self).__name__}'s loss went from {first_loss:.4g} to {loss:.4g}"
+        if loss > first_loss + MAX_EXCESS * abs(first_loss):
+            return f"{change}: lower learning_rate, or standardise X and y"
+        last_rate = solver.get_learning_rate(state)
+        if last_rate < _DECAYED_FRACTION * self.learning_rate:
+            further_loss = measure(extrapolate(first, state.vector))
+            if has_barely_begun(first_loss, loss, further_loss, tol=MAX_EXCESS * abs(loss)):
+                return (
+                    f"{change} and is still falling steeply, but lr_scheduler has reduced the rate "
+                    f"to {last_rate:.2g}: let it decay more slowly, or raise learning_rate"
+                )
+        return ""
 
     @property
     def _is_warm(self) -> bool:
@@ -305,7 +342,8 @@ class _TorchEstimator(RunParameters, Estimator):
         if self.max_replicas is not None:
             return int(self.max_replicas)
         n_steps = self.epochs * n_rows / self.batch_size
-        return max(n for n in (2, 4, USUAL_BLOCKS) if n == 2 or n_steps >= n * _MIN_REPLICA_STEPS)
+        affordable = [n for n in (4, USUAL_BLOCKS) if n * _MIN_REPLICA_STEPS <= n_steps]
+        return max(affordable, default=2)
 
     def _make_recipe(self, start: _Start, summary: DataSummary) -> Recipe:
         if max(summary.row_chunks) < 2:
@@ -338,8 +376,9 @@ class _TorchEstimator(RunParameters, Estimator):
             max_replicas=int(self.max_replicas or USUAL_BLOCKS),
             validation_fraction=float(self.validation_fraction) if holds_out else 0.0,
         )
-        schedule = check_blocks(run, summary, schedule)
-        if schedule.are_blocks_alike:  # Blocks that differ would undo each other's work in turn.
+        schedule = adapt_to_blocks(run, summary, schedule)
+        # Blocks that differ keep all replicas, since in turn they would undo each other's work.
+        if schedule.are_blocks_alike:
             n_replicas = self._count_replicas(summary.n_rows)
             n_steps = schedule.n_steps / min(n_replicas, np.count_nonzero(summary.row_chunks))
             local_steps = math.ceil(max(n_steps / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
@@ -484,6 +523,12 @@ class _TorchEstimator(RunParameters, Estimator):
         except import_torch("safetensors").SafetensorError as error:
             raise ValueError(str(error)) from error
         self.module_ = self._network.build(weights)
+
+
+def _measure_training_loss(
+    run: Run, recipe: Recipe, schedule: BlockSchedule, vector: Array
+) -> float:
+    return run.ask(MeasureLoss(recipe, vector, schedule, "training")).mean
 
 
 def _holds_integers(X: Any) -> bool:

@@ -169,8 +169,8 @@ class Network:
             is_fractional = ~np.isfinite(values) | (values != np.trunc(values))
             if is_fractional.any():
                 raise DataError(
-                    f"X has the value {values[is_fractional][0]:g}, but the module takes integer "
-                    "ids for its embeddings: pass whole numbers, without scaling them"
+                    f"X has the value {values[is_fractional][0]:g}, but the module has embeddings "
+                    "and takes integers: pass whole numbers, without scaling them"
                 )
         dtype = np.int64 if self.takes_ids else get_dtype(module)
         return import_torch().from_numpy(np.array(values, dtype).reshape(-1, *self.shape))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,9 +15,11 @@ from dask_dml.neural_network._network import (
     single_threaded,
 )
 
-# Operations that only rearrange their input, as PyTorch's autograd names them.
-_RESHAPING = ("View", "Reshape", "Squeeze", "Unsqueeze", "Select", "Slice", "Clone", "Clamp")
-_ENDINGS = {"Sigmoid": "sigmoid", "Softmax": "softmax", "LogSoftmax": "log-softmax"}
+# Operations that may follow a module's last layer, as PyTorch's autograd names them.
+_FINISHING = (
+    "View", "ReshapeAlias", "UnsafeView", "Squeeze", "Unsqueeze", "Select", "Slice", "Clone",
+    "ToCopy", "Clamp", "Mul", "Div", "Add", "Rsub", "Mean",
+)  # fmt: skip
 
 
 class Probe(NamedTuple):
@@ -67,12 +69,21 @@ def probe(network: Network, module: Module) -> Probe:
 
 def _find_ending(output: Tensor) -> str:
     operation = output.grad_fn
-    while operation is not None and operation.name().startswith(_RESHAPING):
-        operation = operation.next_functions[0][0]
-    name = "" if operation is None else operation.name().partition("Backward")[0]
-    if name in _ENDINGS:
-        return _ENDINGS[name]
-    # A mean of several softmax layers, for example, shows only in the values.
+    while _name_operation(operation) in _FINISHING:
+        inputs = [each for each, _ in operation.next_functions if each is not None]
+        operation = inputs[0] if len(inputs) == 1 else None
+    name = _name_operation(operation)
+    if name == "LogSoftmax":
+        return "log-softmax"
     values = output.detach().numpy().reshape(2, -1)
-    is_distribution = values.shape[1] > 1 and values.min() > 0.0
-    return "softmax" if is_distribution and np.allclose(values.sum(axis=1), 1.0, 1e-6) else ""
+    if not np.all((values >= 0.0) & (values <= 1.0)):
+        return ""
+    if name == "Sigmoid":
+        return "sigmoid"
+    # A mean of several softmax layers, for example, shows only in the values.
+    is_distribution = values.shape[1] > 1 and np.allclose(values.sum(axis=1), 1.0, rtol=1e-6)
+    return "softmax" if name == "Softmax" or is_distribution else ""
+
+
+def _name_operation(operation: Any) -> str:
+    return "" if operation is None else str(operation.name()).partition("Backward")[0]

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -78,13 +79,13 @@ class Replica:
     def __init__(self, module: Module) -> None:
         self.module = module
         self.parameters = [each for each in module.parameters() if each.requires_grad]
-        self._frozen_layers = [layer for layer in module.modules() if _is_frozen(layer)]
+        self._frozen_layers = _list_frozen_layers(module)
         frozen = {id(each) for layer in self._frozen_layers for each in layer.buffers()}
-        # A buffer with infinite values is a constant, such as an attention mask.
-        self._buffers = [
-            each
-            for each in module.buffers()
-            if each.is_floating_point() and id(each) not in frozen and each.isfinite().all()
+        # Buffers are kept by name, since training may replace the tensors.
+        self._buffer_names = [
+            name
+            for name, each in module.named_buffers()
+            if id(each) not in frozen and _may_change(each)
         ]
 
     @property
@@ -94,7 +95,7 @@ class Replica:
 
     def _locate(self) -> Iterator[tuple[Tensor, slice]]:
         start = 0
-        for tensor in (*self.parameters, *self._buffers):
+        for tensor in (*self.parameters, *map(self.module.get_buffer, self._buffer_names)):
             yield tensor, slice(start, start + tensor.numel())
             start += tensor.numel()
 
@@ -111,13 +112,35 @@ class Replica:
     def load(self, vector: NDArray[Any]) -> None:
         """Set the module's values."""
         for tensor, span in self._locate():
-            tensor.detach().numpy()[...] = vector[span].reshape(tensor.shape)
+            values = vector[span].reshape(tensor.shape)
+            tensor.detach().numpy()[...] = values if tensor.is_floating_point() else np.rint(values)
 
     def start_training(self) -> None:
         """Turn on dropout and the updates of running means, except in frozen layers."""
         self.module.train()
         for layer in self._frozen_layers:
             layer.eval()
+
+
+def _may_change(buffer: Tensor) -> bool:
+    """Whether a buffer may be a running statistic or a counter, unlike a mask or an index."""
+    if buffer.is_floating_point():
+        return bool(buffer.isfinite().all())
+    return bool(buffer.ndim == 0 and buffer.dtype == import_torch().int64)
+
+
+def _list_frozen_layers(module: Module) -> list[Module]:
+    """Return the layers with only frozen parameters, and those in a sequence between two such."""
+    layers = [layer for layer in module.modules() if _is_frozen(layer)]
+    for sequence in module.modules():
+        if not isinstance(sequence, import_torch().nn.Sequential):
+            continue
+        children = list(sequence)
+        with_parameters = [at for at, child in enumerate(children) if [*child.parameters()]]
+        for before, after in pairwise(with_parameters):
+            if _is_frozen(children[before]) and _is_frozen(children[after]):
+                layers += children[before + 1 : after]
+    return layers
 
 
 def _is_frozen(layer: Module) -> bool:

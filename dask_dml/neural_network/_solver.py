@@ -53,12 +53,16 @@ class NetworkSolver(Solver[NetworkState]):
         if self._awaits_validation(state):
             vector = state.descent.parameters.ravel()
             return MeasureLoss(query.recipe, vector, query.schedule, "validation")
-        query = self.descent.ask(state.descent)
+        return replace(self.descent.ask(state.descent), eta=self.get_learning_rate(state))
+
+    def get_learning_rate(self, state: NetworkState) -> float:
+        """Return the rate of the current epoch, before any `TrainReplica.decay`."""
+        first_rate = self.descent.progress.eta
         if self.lr_scheduler is None:
-            return query
+            return first_rate
         losses = state.validation_losses or state.descent.progress.objectives.tolist()
-        return replace(
-            query, eta=replay_scheduler(self.lr_scheduler, query.eta, losses, self._epochs)
+        return replay_scheduler(
+            self.lr_scheduler, first_rate, losses[: self._epochs - 1], self._epochs
         )
 
     def tell(self, state: NetworkState, query: Any, answer: StepSums | LossSums) -> NetworkState:

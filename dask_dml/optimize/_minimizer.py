@@ -16,7 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import MAX_EXCESS, measure_outcome
+from dask_dml._engine.sgd.shortfall import falls_without_end, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
 from dask_dml._utils.param_validation import (
     Count,
@@ -28,7 +28,7 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import open_samples
 from dask_dml.core._estimator import Estimator, Run, RunParameters
-from dask_dml.core._sgd import check_blocks, draw_seed, explain_schedule, plan_shuffle
+from dask_dml.core._sgd import adapt_to_blocks, draw_seed, explain_schedule, plan_shuffle
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.optimize._lbfgs import LBFGS
 from dask_dml.optimize._objective import (
@@ -49,8 +49,6 @@ _PATIENCE, _FINAL_FRACTION = 2, 0.01
 _MAX_LEARNING_RATE = 0.5
 # SGD has diverged if the loss has grown by this factor.
 _DIVERGENCE_FACTOR = 1e12
-# A loss has no lower bound if it keeps falling at these multiples of the way that the fit went.
-_FAR_MULTIPLES = (0.0, 1.0, 1e3, 1e6, 1e9)
 _SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
 # If the magnitudes of the features differ by more than this factor, theta is rescaled. Features far
 # from zero remain nearly collinear, and can make L-BFGS stop early, so its tolerance is cut too.
@@ -225,7 +223,7 @@ class Minimizer(RunParameters, Estimator):
     ) -> _Result:
         row_chunks = summary.total.row_chunks
         schedule = BlockSchedule(row_chunks, min(int(self.batch_size), max(row_chunks)), seed)
-        schedule = check_blocks(run, summary.total, schedule, self.local_steps)
+        schedule = adapt_to_blocks(run, summary.total, schedule, self.local_steps)
         eta = self.learning_rate or self._choose_eta(run, objective, start, schedule.batch_size)
         progress = DescentProgress(
             tol=0.0,
@@ -267,7 +265,7 @@ class Minimizer(RunParameters, Estimator):
         elif outcome.is_short_of_minimum and not problem:
             problem = (
                 f"Minimizer's SGD has stopped making progress, but its loss of {outcome.value:.4g} "
-                f"is more than {MAX_EXCESS:.0%} above the minimum. Fit again with start=theta_, "
+                "is clearly above the minimum. Fit again with start=theta_, "
                 f"try another learning_rate than {eta:.3g}, or use solver='lbfgs'"
             )
         return _Result(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
@@ -334,15 +332,10 @@ def _check_lower_bound(objective: WholeObjective, start: Array, end: Array) -> N
     """Raise an `IncompatibleError` if the objective falls without end in the fit's direction."""
     # A line search that finds no minimum leaves the parameters where they were.
     direction = end - start if np.any(end != start) else -objective.differentiate(start)[1]
-    with np.errstate(all="ignore"):
-        values = objective.evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
-        falls = -np.diff(values[np.isfinite(values)])
-    levels_off = len(falls) < len(values) - 1 or falls[-1] <= falls[-2] / 2.0
-    if np.all(falls > 0.0) and (np.isneginf(values[-1]) or not levels_off):
+    if falls_without_end(objective.evaluate, start, direction):
         raise IncompatibleError(
-            f"Minimizer's loss has no lower bound: it falls from {values[0]:.4g} at start to "
-            f"{values[-1]:.4g} far away, and does not level off. Check its sign, since a "
-            "likelihood must be negated, or add a penalty"
+            "Minimizer's loss has no lower bound: it keeps falling in the direction that the fit "
+            "took. Check its sign, since a likelihood must be negated, or add a penalty"
         )
 
 

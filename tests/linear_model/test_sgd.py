@@ -259,7 +259,9 @@ def make_line(n_rows=4_000):
 def test_a_fit_whose_steps_have_decayed_too_early_says_so(plan):
     X, y = make_line()
     runtime = dml.Runtime("local", **plan)
-    with pytest.warns(ConvergenceWarning, match="2% above the minimum.*learning_rate='adaptive'"):
+    with pytest.warns(
+        ConvergenceWarning, match="clearly above the minimum.*learning_rate='adaptive'"
+    ):
         SGDRegressor(power_t=1.0, runtime=runtime).fit(X, y)
 
 
@@ -282,3 +284,9 @@ def test_the_true_objective_has_the_weights_and_the_penalty(rule):
     before, here, after = found.evaluate([point + step * direction for step in (-1e-7, 0, 1e-7)])
     assert here == pytest.approx(value)
     assert (after - before) / 2e-7 == pytest.approx(np.sum(gradient * direction), rel=1e-5)
+
+
+def test_many_features_do_not_hide_steps_that_have_decayed():
+    X = np.random.default_rng(0).normal(size=(400, 100))
+    with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
+        SGDRegressor(power_t=2.0, eta0=0.001).fit(X, X.sum(axis=1))

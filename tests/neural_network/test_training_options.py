@@ -90,13 +90,14 @@ def test_a_bad_validation_set_is_named(validation, match):
         TorchClassifier(make_line).fit(X, LABELS, **validation)
 
 
-@pytest.mark.parametrize("form", ["module", "class", "function", "mean"])
+@pytest.mark.parametrize("form", ["module", "class", "function", "mean", "sum"])
 def test_a_criterion_of_absolute_errors_finds_the_median(form, torch):
     criterion = {
         "module": nn().L1Loss(reduction="sum"),
         "class": nn().L1Loss,
         "function": torch.nn.functional.l1_loss,
         "mean": lambda outputs, targets: (outputs - targets).abs().mean(),
+        "sum": lambda outputs, targets: (outputs - targets).abs().sum(),
     }[form]
     y = np.where(np.arange(600) % 5, 1.0, 50.0)
     model = TorchRegressor(make_line, criterion=criterion, learning_rate=0.03).fit(LAZY, y)
@@ -108,10 +109,9 @@ def test_a_schedule_is_stepped_after_each_epoch(torch):
     def stop_after_one(optimizer):
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: float(epoch == 0))
 
-    one, three = (
-        TorchRegressor(make_line, epochs=n, lr_scheduler=stop_after_one).fit(X, X[:, 0])
-        for n in (1, 3)
-    )
+    one = TorchRegressor(make_line, epochs=1, lr_scheduler=stop_after_one).fit(X, X[:, 0])
+    with pytest.warns(ConvergenceWarning, match="still falling steeply, but lr_scheduler"):
+        three = TorchRegressor(make_line, epochs=3, lr_scheduler=stop_after_one).fit(X, X[:, 0])
     np.testing.assert_array_equal(one.predict(X), three.predict(X))
 
 
@@ -123,6 +123,7 @@ def test_bad_criteria_and_schedules_are_named(torch):
         ({"criterion": lambda outputs, targets: 1.0}, "criterion returns float"),
         ({"criterion": lambda outputs, targets: outputs.sum()}, "criterion.*sample_weight"),
         ({"criterion": lambda outputs: outputs}, "criterion fails on outputs of shape"),
+        ({"criterion": lambda outputs, targets: -((outputs - targets) ** 2)}, "criterion.*bound"),
         ({"criterion": nn().BCELoss()}, "criterion expects probabilities"),
         ({"lr_scheduler": lambda epoch: 0.9**epoch}, "lr_scheduler fails"),
         ({"lr_scheduler": one_cycle}, "lr_scheduler expects 500 steps"),
@@ -145,12 +146,29 @@ def test_a_warm_start_continues_also_after_loading(tmp_path):
 def test_frozen_layers_stay_in_evaluation_mode(torch):
     def make_module():
         body = nn().Sequential(nn().Linear(4, 8), nn().BatchNorm1d(8), nn().Dropout(1.0))
-        return nn().Sequential(body.requires_grad_(False), nn().BatchNorm1d(8), nn().Linear(8, 1))
+        frozen = nn().Sequential(body, nn().Dropout(1.0), nn().Linear(8, 8)).requires_grad_(False)
+        return nn().Sequential(*frozen, nn().BatchNorm1d(8), nn().Linear(8, 1))
 
     model = TorchClassifier(make_module, learning_rate=0.05).fit(LAZY + 3.0, LABELS)
     assert model.score(X + 3.0, LABELS) > 0.95  # Dropout would leave nothing to learn from.
     assert not model.module_[0][1].running_mean.any()
-    assert model.module_[1].running_mean.all()
+    assert model.module_[3].running_mean.all()
+    assert model.module_[3].num_batches_tracked > 0
+
+
+def test_a_buffer_that_the_module_replaces_is_trained_too(torch):
+    class Centring(nn().Linear):
+        def __init__(self):
+            super().__init__(4, 1)
+            self.register_buffer("mean", torch.zeros(4))
+
+        def forward(self, X):
+            if self.training:
+                self.mean = 0.9 * self.mean + 0.1 * X.mean(dim=0)
+            return super().forward(X - self.mean)
+
+    model = TorchRegressor(Centring, learning_rate=0.05).fit(LAZY + 5.0, X[:, 0])
+    np.testing.assert_allclose(model.module_.mean, 5.0, atol=0.2)
 
 
 @pytest.mark.parametrize("dtype", [np.int32, np.float64])
@@ -165,7 +183,7 @@ def test_rare_ids_are_learned_in_many_blocks_and_must_be_whole_numbers(dtype):
     y = rng.normal(size=2_000)[ids[:, 0]]
     model = TorchRegressor(make_module, max_replicas=8)
     assert model.fit(da.from_array(ids.astype(dtype), 1_000), y).score(ids, y) > 0.9
-    with pytest.raises(DataError, match=r"X has the value 1\.5.*integer ids"):
+    with pytest.raises(DataError, match=r"X has the value 1\.5.*takes integers"):
         model.predict([[1.5]])
     with pytest.raises(DataError, match=r"X has values from 2000 .*\[2000\] rows"):
         model.predict([[2_000]])
@@ -182,6 +200,7 @@ def test_a_classifier_must_end_in_logits(torch):
 
     for n_outputs, function in [
         (1, lambda logits: logits.sigmoid().squeeze()),
+        (1, lambda logits: 0.01 + 0.98 * logits.sigmoid()),
         (2, nn().Softmax(dim=1)),
         (2, lambda logits: (logits.softmax(1) + (2 * logits).softmax(1)) / 2),
     ]:

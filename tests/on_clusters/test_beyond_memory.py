@@ -18,7 +18,7 @@ from support.bits import same_bits
 
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
-from dask_dml.linear_model import LogisticRegression
+from dask_dml.linear_model import LogisticRegression, SGDRegressor
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.naive_bayes import GaussianNB, MultinomialNB
 from dask_dml.preprocessing import QuantileTransformer
@@ -38,6 +38,7 @@ MODELS = {
     "QuantileTransformer": (QuantileTransformer(n_quantiles=50), "quantiles_"),
     "Incremental": (Incremental(SGDClassifier(random_state=0), random_state=0), "coef_ t_"),
     "LogisticRegression": (LogisticRegression(), "coef_ intercept_"),
+    "SGDRegressor": (SGDRegressor(max_iter=2, tol=None), "coef_ intercept_"),
     "GridSearchCV": (
         GridSearchCV(LogisticRegression(tol=1e-2), {"C": [1e-6, 1.0]}, cv=2),
         "best_score_ best_index_",

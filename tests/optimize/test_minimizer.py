@@ -241,9 +241,18 @@ def test_a_loss_without_a_lower_bound_is_an_error(loss, solver):
 
 def test_sgd_that_ends_far_from_the_minimum_says_so():
     target = X @ np.arange(4.0) + np.log(Y[:, 0])
-    with pytest.warns(ConvergenceWarning, match="2% above the minimum.*start=theta_"):
+    with pytest.warns(ConvergenceWarning, match="clearly above the minimum.*start=theta_"):
         Minimizer(squared, np.zeros(4), solver="sgd", learning_rate=1e-9).fit(X, target)
     best = Minimizer(squared, np.zeros(4)).fit(X, target).theta_
     model = Minimizer(squared, best, solver="sgd", learning_rate=0.3, batch_size=2, max_iter=1)
     with pytest.warns(ConvergenceWarning, match="at the start. Pass a learning_rate below 0.3"):
         model.fit(X, target)
+
+
+def test_a_constant_in_the_loss_does_not_hide_that_sgd_has_barely_begun():
+    def shifted(theta, X, y):
+        value, gradient = squared(theta, X, y)
+        return value + 1e3 * len(X), gradient
+
+    with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
+        Minimizer(shifted, np.zeros(4), solver="sgd", learning_rate=2e-5).fit(X, X @ np.arange(4.0))

@@ -106,5 +106,5 @@ def make_shuffled_source(
         source.with_arrays(arrays),
         known_nbytes=tuple(n_rows * row_nbytes for n_rows in plan.row_chunks),
         min_parts=0,
-        is_shuffled=True,
+        mixes_all_chunks=True,
     )

@@ -34,8 +34,8 @@ def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
     A round takes as long as its largest block, so blocks need not get shorter than that one.
     """
     n_for_memory = max(math.ceil(sum(source.block_nbytes) / BLOCK_BYTES), 1)
-    n_like_largest = math.ceil(sum(source.row_chunks) / max(source.row_chunks) - _SPARE_BLOCK)
-    return min(math.ceil(n_for_memory / n_usual) * n_usual, n_like_largest)
+    n_at_largest_length = math.ceil(sum(source.row_chunks) / max(source.row_chunks) - _SPARE_BLOCK)
+    return min(math.ceil(n_for_memory / n_usual) * n_usual, n_at_largest_length)
 
 
 class DealtRows(NamedTuple):
@@ -79,9 +79,8 @@ class ShufflePlan:
         generators = [np.random.default_rng([self.seed, 0, draw]) for draw in draws]
         drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
         shifts = drawn[runs - draws.start * _RUNS_PER_DRAW]
-        shifts[runs == self.n_rows // self.n_blocks] = (
-            0  # An incomplete run goes to the first ones.
-        )
+        # The last run may be incomplete, and then goes to the first blocks.
+        shifts[runs == self.n_rows // self.n_blocks] = 0
         return np.asarray((seats + shifts) % self.n_blocks, np.int32)
 
     def permute(self, block: int) -> NDArray[np.intp]:

@@ -154,8 +154,8 @@ class DescentState(State):
 class LocalSGD(Solver[DescentState], Generic[Q]):
     """Runs SGD on blocks in parallel, and averages their parameters after each round."""
 
-    # Each round's query is a modified copy of this one, whose `state` holds the initial parameters
-    # and whose `stop` is the index of the first step.
+    # Each round's query is a modified copy of this one, which stands for the latest round so far:
+    # training continues from its `state`, at the step where it would `stop`.
     query: Q
     progress: DescentProgress
     block_steps: tuple[Step, ...] = ()  # what the query needs to have cached with each block

@@ -65,15 +65,10 @@ class BlockSchedule:
         if n_blocks == 1:
             return [Part(epoch)]
         n_steps = self.n_steps / n_blocks
-        stride = 2 ** max(math.ceil(math.log2(n_steps / max(step / n_blocks, _FIRST_STEPS))), 0)
-        doubling = [(0, stride)]
-        while stride > 1:
-            doubling.append((stride // 2, stride))
-            stride //= 2
         slices = []
-        for first, stride in doubling:
+        for first, stride in _list_doubling_slices(n_steps, n_steps_before=step / n_blocks):
             n_pieces = math.ceil(n_steps / stride / self.max_local_steps) or 1
-            # Shuffle the pieces, because the rows of a block may be sorted.
+            # Any fixed order will do that is not that of the rows, which may be sorted.
             pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
             slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
         turns = np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
@@ -123,7 +118,15 @@ class BlockSchedule:
         sizes = np.sort(self.row_chunks)
         fractions = sizes / sizes.sum()
         # With the limit L, a block loses ``fraction * (1 - size / L)`` if that is positive. The
-        # total loss is the largest such sum over the k smallest blocks, so each k bounds L.
+        # total loss is the largest such sum over the k smallest blocks, so each k bounds L:
+        # sum(fraction) - sum(fraction * size) / L <= _MAX_LOST_WEIGHT.
         excess = fractions.cumsum() - _MAX_LOST_WEIGHT
         moved = (fractions * sizes).cumsum()
         return float((moved[excess > 0.0] / excess[excess > 0.0]).min())
+
+
+def _list_doubling_slices(n_steps: float, n_steps_before: float) -> list[tuple[int, int]]:
+    """Return pairs (first, stride) that cover all rows, as in 0::4, 2::4 and 1::2."""
+    n_halvings = max(math.ceil(math.log2(n_steps / max(n_steps_before, _FIRST_STEPS))), 0)
+    strides = [2**power for power in range(n_halvings, 0, -1)]
+    return [(0, 2**n_halvings), *((stride // 2, stride) for stride in strides)]

@@ -1,14 +1,14 @@
 """Measures whether SGD has stopped close to a minimum, which its stopping rule cannot tell.
 
 A stalled objective may only mean that the steps have become too short, or are still too long. So
-we look for a point with a clearly lower objective: the start, and a step along each of two
-directions. A fit is said to fall short only if such a point is found, which also suits losses with
-kinks, whose gradient does not vanish at the minimum.
+we look for a point with a clearly lower objective: the start, a step along the gradient, and steps
+further along the fit's own way. A fit is said to fall short only if such a point is found, which
+also suits losses with kinks, whose gradient does not vanish at the minimum.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -18,10 +18,14 @@ from dask_dml._utils.typing import Array
 # A fit falls short if its objective can be lowered by this fraction.
 MAX_EXCESS = 0.02
 # Fitting d parameters to the noise in n rows lowers an objective by a fraction of about d / n, so
-# up to a multiple of that is not worth having.
+# a multiple of that is not worth having, up to a limit.
 _NOISE_FACTOR = 5.0
-# An objective below this fraction of that at the start is as good as zero.
+_MAX_NOISE = 0.25
+# An objective below this fraction of that at the start is as good as zero, and so is a change
+# below this fraction of the objective.
 _NEGLIGIBLE_FRACTION = 1e-4
+# A loss has no lower bound if it keeps falling at these multiples of the way that the fit went.
+_FAR_MULTIPLES = (0.0, 1.0, 1e3, 1e6, 1e9)
 
 
 class TrueObjective(Protocol):
@@ -55,21 +59,46 @@ def measure_outcome(
 ) -> Outcome:
     """Judge the parameters ``end``, in two passes. Differences up to ``tol`` do not count."""
     value, gradient = objective.differentiate(end)
-    allowed = max(MAX_EXCESS * abs(value), tol)
-    worthwhile = max(allowed, _NOISE_FACTOR * end.size / n_rows * abs(value))
-    points = [start]
+    tolerated_rise = max(MAX_EXCESS * abs(value), tol)
+    noise = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
+    required_fall = max(tolerated_rise, noise * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
+        points = [start, extrapolate(start, end)]
         for direction in (objective.precondition(gradient), end - start):
             slope = float(np.sum(gradient * direction))
             if np.isfinite(slope) and slope != 0.0:
-                # A parabola falls by `worthwhile` at this point, if it does so anywhere.
-                points.append(end - 2.0 * worthwhile / slope * direction)
-        start_value, *others = objective.evaluate(points).tolist()
-    is_negligible = abs(value) < _NEGLIGIBLE_FRACTION * abs(start_value)
-    has_lower = any(other < value - worthwhile for other in others)
+                # If a parabola with this slope falls by `required_fall` anywhere, it does so here.
+                points.append(end - 2.0 * required_fall / slope * direction)
+        start_value, further_value, *others = objective.evaluate(points).tolist()
+    has_lower = any(other < value - required_fall for other in others)
+    has_lower |= has_barely_begun(start_value, value, further_value, tol)
+    is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * abs(start_value)
     return Outcome(
         value=value,
         start_value=start_value,
-        is_worse_than_start=not value <= start_value + allowed,
-        is_short_of_minimum=has_lower and not is_negligible,
+        is_worse_than_start=not value <= start_value + tolerated_rise,
+        is_short_of_minimum=has_lower and not is_as_good_as_zero,
     )
+
+
+def extrapolate(start: Array, end: Array) -> Array:
+    """Return the point that is three times as far from the start as the fit has got."""
+    return start + 3.0 * (end - start)
+
+
+def has_barely_begun(start_value: float, value: float, further_value: float, tol: float) -> bool:
+    """Whether `extrapolate` gains more than the whole fit has, whatever constant the loss holds."""
+    gain = start_value - value
+    return gain > 0.0 and value - further_value > max(gain, tol, _NEGLIGIBLE_FRACTION * abs(value))
+
+
+def falls_without_end(
+    evaluate: Callable[[Sequence[Array]], Array], start: Array, direction: Array
+) -> bool:
+    """Whether an objective has no lower bound in a direction; see `TrueObjective.evaluate`."""
+    with np.errstate(all="ignore"):
+        values = evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
+    falls = -np.diff(values[np.isfinite(values)])
+    if not (np.all(falls > 0.0) and values[-1] < -abs(values[0])):
+        return False
+    return bool(np.isneginf(values[-1]) or falls[-1] > falls[-2] / 2.0)
