@@ -574,7 +574,7 @@ class ClusterRound(Generic[A]):
     def _make_error(self, what: str, blocks: Sequence[int], worker: str = "") -> FitError:
         name = f"round {self._number}"
         if self._number < 0:
-            name = "the data summary" if self._serial == 0 else "the pass after the last round"
+            name = "the data summary" if self._serial == 0 else "a pass before or after the rounds"
         run_id = self._executor.run_id
         message = f"{name} of run {run_id} could not be finished: {what}"
         return FitError(message, run_id, self._number, tuple(blocks), worker or None)

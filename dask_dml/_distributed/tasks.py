@@ -14,12 +14,13 @@ import itertools
 import math
 import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 import dask
 from dask.delayed import Delayed
 from dask.typing import Key as DaskKey
+from dask.utils import parse_bytes
 from distributed import Client, Future, futures_of
 
 from dask_dml._data.packing import CALL_PACKED, pack_call, packed_tasks
@@ -114,7 +115,7 @@ class TaskSubmitter:
         which must not leave the workers of its party. The task's result may leave them.
         """
         call = pack_call(function, arguments, Future, CALL_AND_REVEAL if is_owned else CALL_PACKED)
-        with self._restrict(worker, is_owned):
+        with self._restrict(worker, is_owned), _allow_large_task(len(call[2])):
             future: Future[T] = self._client.submit(*call, key=key, pure=False)
         return future
 
@@ -178,3 +179,11 @@ class TaskSubmitter:
             allow_other_workers=not (is_owned or self.is_restricted),
             resources=self._resources,
         )
+
+
+def _allow_large_task(nbytes: int) -> AbstractContextManager[object]:
+    """Silence Dask's advice on large graphs, since blocks and weights are sent on purpose."""
+    setting = "distributed.admin.large-graph-warning-threshold"
+    if 2 * nbytes < parse_bytes(dask.config.get(setting)):
+        return nullcontext()
+    return dask.config.set({setting: 2 * nbytes})

@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
 
+import cloudpickle
 from dask.typing import Key
 from dask.utils import parse_bytes, parse_timedelta
 from distributed import Client
@@ -123,9 +124,10 @@ def _pickle(call: Call) -> PickledCall:
     except IncompatibleError:
         raise
     except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
+        culprit = _find_unpicklable_parameter(call.args[0] if call.args else None)
         raise CannotDriveError(
-            f"the estimator or its data cannot be pickled ({error}): remove locks, open files and "
-            "connections from its parameters, and turn generators into lists"
+            f"{culprit or 'the estimator or its data'} cannot be pickled ({error}): remove locks, "
+            "open files and connections from it, and turn generators into lists"
         ) from error
     if len(pickled.content) > _MAX_CALL_BYTES:
         raise CannotDriveError(
@@ -177,3 +179,14 @@ def refuse_parties(data: Sequence[Any], what: str) -> None:
             f"{what} puts the driver on a worker, where it would see the sums of all parties: "
             "call fit with the default driver, which stays in the client for such data"
         )
+
+
+def _find_unpicklable_parameter(estimator: Any) -> str:
+    """Name the innermost parameter that cannot be pickled, or return "" if there is none."""
+    parameters = estimator.get_params(deep=True) if hasattr(estimator, "get_params") else {}
+    for name in sorted(parameters, key=lambda name: -name.count("__")):
+        try:
+            cloudpickle.dumps(parameters[name])
+        except Exception:  # noqa: BLE001 - objects that cannot be pickled raise all kinds of errors
+            return f"the estimator's {name}"
+    return ""

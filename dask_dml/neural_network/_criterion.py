@@ -32,8 +32,13 @@ class Criterion:
         """Wrap an estimator's ``criterion``: a loss module, its class, a function or None."""
         if isinstance(criterion, SavedFunction):
             criterion()  # Raises an error that says how to load the model.
-        function = criterion() if isinstance(criterion, type) else criterion
-        if hasattr(function, "reduction"):
+        try:
+            function = criterion() if isinstance(criterion, type) else criterion
+        except TypeError as error:
+            raise IncompatibleError(
+                f"criterion is a class that needs arguments ({error}): pass an instance"
+            ) from error
+        if "reduction" in getattr(function, "__dict__", ()):
             function = copy(function)
             function.reduction = "none"
         elif function is not None and _takes_reduction(function):
@@ -67,18 +72,30 @@ class Criterion:
                     "criterion returns one number for a batch, so sample_weight cannot be applied: "
                     "return the loss of each sample"
                 )
-            return losses if self._returns_sum(outputs.detach(), targets) else losses * len(y)
+            return self._as_sum(losses, outputs, targets)
         losses = losses.reshape(len(y), -1).mean(dim=1)
         if weight is None:
             return losses.sum()
         return (losses * torch.from_numpy(weight).to(losses.dtype)).sum()
 
-    def _returns_sum(self, outputs: Tensor, targets: Tensor) -> bool:
-        """Whether a loss that is one number is a sum, which doubles if the batch is repeated."""
-        torch = import_torch()
-        once = self._compute(outputs, targets)
-        twice = self._compute(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
-        return bool(once != 0.0 and abs(twice - 2.0 * once) < abs(twice - once))
+    def _as_sum(self, loss: Tensor, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the sum of a batch's losses, given a number that is their sum or their mean."""
+        values = outputs.detach()
+        last = len(targets) - 1
+        first_loss, last_loss, repeated, joint = (
+            float(self._compute(values[rows], targets[rows]))
+            for rows in ([0], [last], [0, last] * 2, [0, last])
+        )
+        is_sum = abs(repeated - 2.0 * joint) < abs(repeated - joint)
+        mean = joint / 2.0 if is_sum else joint
+        margin = 1e-3 * (abs(first_loss) + abs(last_loss)) + 1e-6
+        if abs(mean - (first_loss + last_loss) / 2.0) > abs(first_loss - last_loss) / 2.0 + margin:
+            raise IncompatibleError(
+                f"criterion gives {first_loss:.4g} and {last_loss:.4g} for two samples, but "
+                f"{joint:.4g} for both: return their mean. It gets {_describe(outputs, targets)}, "
+                "so do not reshape only one of them"
+            )
+        return loss if is_sum else loss * len(targets)
 
     def _compute(self, outputs: Tensor, targets: Tensor) -> Tensor:
         torch = import_torch()
@@ -89,21 +106,24 @@ class Criterion:
             if outputs.ndim == 2:
                 return functions.cross_entropy(outputs, targets, reduction="none")
             return functions.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
-        given = (
-            f"outputs of shape {tuple(outputs.shape)} and targets of shape {tuple(targets.shape)} "
-            f"({targets.dtype})"
-        )
         try:
             losses = self.function(outputs, targets)
         except (RuntimeError, TypeError, ValueError, IndexError) as error:
             raise IncompatibleError(
-                f"criterion fails on {given}: {error}. Choose one that takes these"
+                f"criterion fails on {_describe(outputs, targets)}: {error}. Choose one that "
+                "takes these"
             ) from error
-        if not isinstance(losses, torch.Tensor) or losses.shape[:1] not in ((), (len(targets),)):
+        shapes = (), (len(targets),), (len(targets), 1), outputs.shape
+        if not isinstance(losses, torch.Tensor) or losses.shape not in shapes:
             found = getattr(losses, "shape", type(losses).__name__)
             raise IncompatibleError(
-                f"criterion returns {found} for {given}: return a tensor with the loss of each "
-                "sample, or with their mean"
+                f"criterion returns {found} for {_describe(outputs, targets)}: return a tensor "
+                "with the loss of each sample, or with their mean"
+            )
+        if outputs.requires_grad and not losses.requires_grad:
+            raise IncompatibleError(
+                "criterion returns a tensor without a gradient: use only differentiable operations "
+                "of PyTorch on the outputs"
             )
         return losses
 
@@ -137,6 +157,13 @@ class Criterion:
                 f"{argument} has the classes {unknown[:10]}, but {known_from} has only "
                 f"{self.classes.tolist()[:10]}: remove these rows, or train on all classes"
             )
+
+
+def _describe(outputs: Tensor, targets: Tensor) -> str:
+    return (
+        f"outputs of shape {tuple(outputs.shape)} and targets of shape {tuple(targets.shape)} "
+        f"({targets.dtype})"
+    )
 
 
 def _takes_reduction(function: Callable[..., Any]) -> bool:

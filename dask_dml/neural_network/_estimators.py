@@ -72,7 +72,7 @@ from dask_dml.neural_network._solver import (
 
 _ROUNDS_PER_EPOCH = 4  # There are more if there are many blocks, and fewer if the blocks are small.
 _MIN_LOCAL_STEPS = 16  # An epoch is not divided into rounds of fewer steps.
-_OUTER_MOMENTUM = 0.7
+_MAX_OUTER_MOMENTUM = 0.7
 _DECAY_FRACTION = 0.3  # By default, the learning rate falls to zero during this part of the fit.
 _DECAYED_FRACTION = 0.1  # A schedule that ends below this is checked for having ended too soon.
 # A fit of more floating-point operations than this takes seconds, and is worth several workers.
@@ -82,7 +82,7 @@ _STEP_FLOPS = 3e6
 _UPDATE_FLOPS = 50.0
 # Replicas get less far side by side than in turn, which shows if the fit has few steps. By default
 # there are at least two, and more only if each then takes this many steps in all.
-_MIN_REPLICA_STEPS = 500
+_MIN_REPLICA_STEPS = 1_000
 # Blocks of unequal size get a warning if they slow the largest one by more than this factor.
 _MAX_SLOWDOWN = 2.0
 
@@ -140,7 +140,7 @@ class _TorchEstimator(RunParameters, Estimator):
     max_replicas : int, optional
         The maximum number of blocks that train at the same time, each on a replica of the module.
         More replicas keep more workers busy, but may need more epochs. The default is 2 for a fit
-        of fewer than 2,000 steps, 4 for fewer than 4,000, and otherwise 8. The result does not
+        of fewer than 4,000 steps, 4 for fewer than 8,000, and otherwise 8. The result does not
         depend on the number of workers.
     random_state : int, RandomState or None
         Seed for the initial weights, shuffling and dropout. Results are reproducible even if this
@@ -334,7 +334,7 @@ class _TorchEstimator(RunParameters, Estimator):
         return plan_shuffle(
             source,
             seed,
-            n_usual=max(n_replicas, USUAL_BLOCKS),
+            n_usual=max(n_replicas, 2),
             min_blocks=n_replicas if is_split else 1,
         )
 
@@ -408,12 +408,13 @@ class _TorchEstimator(RunParameters, Estimator):
             embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
             decay=decay if self.lr_scheduler is None else None,
         )
-        # Buffers, such as running means, are just averaged.
+        # R replicas should move R times as far as one. Their learning rate gives the square root of
+        # that, and momentum the rest. Buffers, such as running means, are just averaged.
+        needed_momentum = 1.0 - 1.0 / math.sqrt(len(schedule.groups[0]))
         momentum = np.zeros_like(vector)
-        if len(schedule.groups[0]) > 1:
-            momentum[: replica.n_parameters] = _OUTER_MOMENTUM
+        momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
         eta = float(self.learning_rate)
-        if query.decay is not None:
+        if query.decay is not None and not self.early_stopping:  # That seldom reaches the decay.
             eta /= 1.0 - _DECAY_FRACTION / 2.0
         progress = DescentProgress(tol=-math.inf, max_iter=int(self.epochs), eta=eta)
         return NetworkSolver(
@@ -431,6 +432,8 @@ class _TorchEstimator(RunParameters, Estimator):
         if X is None:
             yield run
             return
+        if isinstance(X, tuple):
+            raise IncompatibleError("X_val is a tuple: pass the samples as X_val, and y_val apart")
         rows, form = open_samples(self, X, y)
         rows.require_poolable("X_val")
         if rows.y is None:
@@ -447,8 +450,11 @@ class _TorchEstimator(RunParameters, Estimator):
             raise DataError(
                 f"the features of X_val are {rows.names or shape}, but those of X are "
                 f"{training.names or recipe.network.shape}: prepare both alike. "
-                "Pipeline(transform_input=['X_val']) does so"
+                "A pipeline does not transform X_val unless it is told to"
             )
+        names, expected = (list(getattr(each.y, "columns", ())) for each in (rows, training))
+        if names and expected and names != expected:
+            raise DataError(f"y_val has the columns {names}, but y has {expected}: pass the same")
         with closing(LocalExecutor(source)) as executor:
             try:
                 found = executor.ask(

@@ -7,10 +7,11 @@ functions that use it.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -61,8 +62,22 @@ def seeded(torch: Any, seed: int) -> Iterator[None]:
 
 
 def get_weights(module: Module) -> Weights:
-    """Copy a module's parameters and buffers."""
-    return {name: np.array(tensor.numpy()) for name, tensor in module.state_dict().items()}
+    """Copy a module's parameters and buffers, in the C order that safetensors assumes."""
+    return {
+        name: np.array(tensor.numpy(), order="C") for name, tensor in module.state_dict().items()
+    }
+
+
+def copy_module(module: Module, shared: Iterable[Tensor] = ()) -> Module | None:
+    """Return a copy with the same ``shared`` tensors, or None if the module cannot be copied."""
+    try:
+        copied = deepcopy(module, {id(tensor): tensor for tensor in shared})
+    except (RuntimeError, TypeError, ValueError):
+        return None
+    for parameter in copied.parameters():
+        if parameter.grad_fn is not None:  # TorchScript's copies depend on the originals.
+            parameter.detach_().requires_grad_()
+    return copied
 
 
 def get_dtype(module: Module) -> np.dtype[Any]:
@@ -84,6 +99,7 @@ class Network:
     make_module: Callable[[], Module]
     shape: tuple[int, ...]  # the shape of a sample
     takes_ids: bool = False  # whether the module gets int64 instead of floats
+    example_value: int = 1  # fills the samples of `make_example`; 0 often means padding
 
     def build(self, weights: Weights | None = None, seed: int = 0) -> Module:
         """Create a module in evaluation mode, with the given weights or with new ones."""
@@ -94,8 +110,7 @@ class Network:
                     f"make_module returned {type(module).__name__}: return a torch.nn.Module"
                 )
             # The function may return existing layers, as for fine-tuning, which must not change.
-            with suppress(RuntimeError, TypeError):  # Some modules cannot be copied.
-                module = deepcopy(module)
+            module = module if (copied := copy_module(module)) is None else copied
         if weights is not None:
             try:
                 module.load_state_dict({name: torch.tensor(each) for name, each in weights.items()})
@@ -114,10 +129,10 @@ class Network:
         """
         _check_tensors(module)
         # Ids may come as floats, for example from a table that has other numbers too.
-        options = [has_integers, not has_integers] if list_embeddings(module) else [False]
+        expects_ids = has_integers and bool(list_embeddings(module))
         errors = []
-        for takes_ids in options:
-            network = replace(self, takes_ids=takes_ids)
+        for takes_ids, example_value in product((expects_ids, not expects_ids), (1, 0)):
+            network = replace(self, takes_ids=takes_ids, example_value=example_value)
             try:
                 with single_threaded() as torch, seeded(torch, seed), torch.no_grad():
                     output = module(network.make_example(module))
@@ -137,7 +152,7 @@ class Network:
 
     def make_example(self, module: Module) -> Tensor:
         """Return an input of two samples."""
-        return self._as_input(module, np.zeros((2, *self.shape)))
+        return self._as_input(module, np.full((2, *self.shape), self.example_value))
 
     def call(self, module: Module, X: Any) -> Tensor:
         """Return the outputs for at least one row, shape (n, n_outputs)."""
@@ -169,8 +184,8 @@ class Network:
             is_fractional = ~np.isfinite(values) | (values != np.trunc(values))
             if is_fractional.any():
                 raise DataError(
-                    f"X has the value {values[is_fractional][0]:g}, but the module has embeddings "
-                    "and takes integers: pass whole numbers, without scaling them"
+                    f"X has the value {values[is_fractional][0]:g}, but the module "
+                    "takes integers: pass whole numbers, without scaling them"
                 )
         dtype = np.int64 if self.takes_ids else get_dtype(module)
         return import_torch().from_numpy(np.array(values, dtype).reshape(-1, *self.shape))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from itertools import pairwise
@@ -28,6 +27,7 @@ from dask_dml.neural_network._network import (
     Network,
     Tensor,
     Weights,
+    copy_module,
     get_dtype,
     import_torch,
     list_embeddings,
@@ -63,12 +63,9 @@ class Recipe:
 
     def make_replica(self, vector: NDArray[Any]) -> Replica:
         """Return a new module with these values. It shares its frozen parameters with others."""
-        shared = {id(each): each for each in self._template.parameters() if not each.requires_grad}
-        try:
-            module = deepcopy(self._template, shared)
-        except (RuntimeError, TypeError):  # Some modules cannot be copied.
-            module = self.network.build(self.weights)
-        replica = Replica(module)
+        frozen = [each for each in self._template.parameters() if not each.requires_grad]
+        module = copy_module(self._template, shared=frozen)
+        replica = Replica(self.network.build(self.weights) if module is None else module)
         replica.load(vector)
         return replica
 
@@ -94,8 +91,9 @@ class Replica:
         return sum(each.numel() for each in self.parameters)
 
     def _locate(self) -> Iterator[tuple[Tensor, slice]]:
+        buffers = dict(self.module.named_buffers(remove_duplicate=False))
         start = 0
-        for tensor in (*self.parameters, *map(self.module.get_buffer, self._buffer_names)):
+        for tensor in (*self.parameters, *map(buffers.__getitem__, self._buffer_names)):
             yield tensor, slice(start, start + tensor.numel())
             start += tensor.numel()
 

@@ -47,6 +47,7 @@ _DEFAULT_TOL = {"lbfgs": 1e-8, "sgd": 1e-5}
 _PATIENCE, _FINAL_FRACTION = 2, 0.01
 # The default step size is half of 1 / curvature. It is capped, since a loss may have no curvature.
 _MAX_LEARNING_RATE = 0.5
+_KINK_RATIO = 10.0
 # SGD has diverged if the loss has grown by this factor.
 _DIVERGENCE_FACTOR = 1e12
 _SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
@@ -154,7 +155,7 @@ class Minimizer(RunParameters, Estimator):
         Warns
         -----
         ConvergenceWarning
-            If `max_iter` is reached, or SGD ends above the start or 2 % above the minimum.
+            If `max_iter` is reached, or SGD ends above the start or is found short of the minimum.
 
         Raises
         ------
@@ -196,8 +197,8 @@ class Minimizer(RunParameters, Estimator):
                 result = self._run_lbfgs(run, summary, objective, theta, tol)
             else:
                 result = self._run_sgd(run, summary, objective, theta, seed)
-            if result.problem or result.value < _SUSPICIOUS_LOSS:
-                _check_lower_bound(WholeObjective(run.ask, objective), theta, result.theta)
+            if result.problem or result.n_iter == 0 or result.value < _SUSPICIOUS_LOSS:
+                _check_lower_bound(WholeObjective(run.ask, objective, block), theta, result.theta)
         self.theta_ = (result.theta * objective.scales).reshape(start.shape)
         self.loss_ = result.value
         self.n_iter_ = result.n_iter
@@ -248,7 +249,7 @@ class Minimizer(RunParameters, Estimator):
             raise diverged from None
         theta = state.parameters.ravel()
         outcome = measure_outcome(
-            WholeObjective(run.ask, objective),
+            WholeObjective(run.ask, objective, _choose_inspected_block(run)),
             start=start,
             end=theta,
             n_rows=schedule.n_rows,
@@ -271,10 +272,12 @@ class Minimizer(RunParameters, Estimator):
         return _Result(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
 
     def _choose_eta(self, run: Run, objective: Objective, start: Array, batch_size: int) -> float:
-        # A short step across a kink would suggest an enormous curvature.
-        step = 1e-4 if self.check_loss else 0.1
         block = _choose_inspected_block(run)
-        curvature = run.ask(Curvature(objective, start, block, batch_size, step))
+        near, far = (
+            run.ask(Curvature(objective, start, block, batch_size, step)) for step in (1e-4, 0.1)
+        )
+        # A short step across a kink suggests an enormous curvature.
+        curvature = far if near > _KINK_RATIO * far or not self.check_loss else near
         return float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
 
     def _check_loss_takes_weights(self) -> None:

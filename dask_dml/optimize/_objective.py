@@ -14,6 +14,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, ShardResult
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
+from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, call_guarded, read_only
@@ -122,6 +123,7 @@ class WholeObjective:
 
     ask: Callable[[Query[Any]], Any]
     objective: Objective
+    inspected_block: int
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
         return self.objective.complete(point, self.ask(Evaluate(self.objective, [point]))[0])
@@ -130,8 +132,11 @@ class WholeObjective:
         sums = self.ask(Evaluate(self.objective, points))
         return np.array([value for value, _ in map(self.objective.complete, points, sums)])
 
-    def precondition(self, gradient: Array) -> Array:
-        return gradient
+    def list_directions(self, point: Array, gradient: Array) -> list[Array]:
+        if len(point) > MAX_WHITENED:
+            return [gradient]
+        moments = self.ask(GradientMoments(self.objective, point, self.inspected_block))
+        return [gradient, whiten(gradient, moments)]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -196,6 +201,20 @@ class GradientScales(Inspect):
         sizes = np.sqrt(np.asarray(squares) / len(rows))
         typical = np.median(sizes[sizes > 0.0]) if sizes.any() else 1.0
         return np.asarray(1.0 / np.where(sizes > 0.0, sizes, typical))
+
+
+class GradientMoments(Inspect):
+    """Returns the second moments of the rows' gradients, which resemble the Hessian."""
+
+    is_aggregate = True
+
+    def examine(self, block: Block, rows: Any, rng: Any) -> Array:
+        groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
+        gradients = np.array(
+            [self.objective.sum_loss(self.theta, block, each)[1] for each in groups]
+        )
+        with np.errstate(all="ignore"):
+            return np.asarray(gradients.T @ gradients)
 
 
 @dataclass(frozen=True, eq=False)

@@ -290,3 +290,11 @@ def test_many_features_do_not_hide_steps_that_have_decayed():
     X = np.random.default_rng(0).normal(size=(400, 100))
     with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
         SGDRegressor(power_t=2.0, eta0=0.001).fit(X, X.sum(axis=1))
+
+
+def test_a_valley_between_correlated_features_is_noticed():
+    X, _ = make_line()
+    y = X[:, 0] + 0.4 * X[:, 1] + X[:, 2]
+    correlated = np.column_stack([X[:, 0], X[:, 0] + 0.03 * X[:, 1]])
+    with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
+        SGDRegressor().fit(correlated, y)

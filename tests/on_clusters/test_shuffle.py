@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from contextlib import suppress
 
 import dask
@@ -16,6 +17,7 @@ from support.networks import nn, require_torch
 from support.sgd_grid import N_FEATURES, log_loss, make_maker, make_rows
 
 import dask_dml as dml
+from dask_dml.errors import ClusterError
 from dask_dml.linear_model import SGDRegressor
 from dask_dml.neural_network import TorchClassifier, TorchRegressor
 from dask_dml.optimize import Minimizer
@@ -120,3 +122,16 @@ def test_a_costly_network_uses_the_cluster_and_sends_its_frozen_layers_once(own_
     found = model.predict_proba(X[:9])
     expected = model.set_params(runtime=local).fit(X[::8], Y[::8]).predict_proba(X[:9])
     np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.slow
+def test_a_job_names_the_argument_that_cannot_be_pickled(client):
+    torch = require_torch()
+    lock = threading.Lock()
+
+    def lr_scheduler(optimizer):
+        return lock and torch.optim.lr_scheduler.StepLR(optimizer, 3)
+
+    model = TorchRegressor(make_maker("TorchRegressor"), lr_scheduler=lr_scheduler)
+    with pytest.raises(ClusterError, match="estimator's lr_scheduler cannot be pickled"):
+        dml.submit(model, X, Y)

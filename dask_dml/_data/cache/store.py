@@ -142,9 +142,18 @@ class BlockStore:
 
     def take(self, name: str) -> Sequence[Any] | None:
         """Like `read`, for a chunk that was passed to `hold`, whose space is then freed."""
-        values = self._held.pop(name, None) or self.read(name)
-        self._discard(name)
+        values = self.peek(name)
+        self.release(name)
         return values
+
+    def peek(self, name: str) -> Sequence[Any] | None:
+        """Like `take`, but keep the chunk until `release` is called."""
+        return self._held.get(name) or self.read(name)
+
+    def release(self, name: str) -> None:
+        """Free the space of a chunk that was passed to `hold`."""
+        self._held.pop(name, None)
+        self._discard(name)
 
     def get_lock(self, name: str) -> threading.Lock:
         """Return a lock with which threads can avoid reading the same chunk from its source."""

@@ -17,7 +17,13 @@ from dask.task_spec import List, Task, TaskRef
 from dask.typing import Key
 
 from dask_dml._data.block_source import DaskSource, RawBlock, merge_graphs
-from dask_dml._data.shuffle.plan import DealtRows, ShufflePlan, group_neighbours, stack_blocks
+from dask_dml._data.shuffle.plan import (
+    DealtRows,
+    ShufflePlan,
+    group_neighbours,
+    stack_blocks,
+    take_block_rows,
+)
 
 # A stage cuts its inputs into at most this many pieces. More blocks take several stages, so that
 # the number of tasks does not grow with the square of theirs.
@@ -81,7 +87,7 @@ def _merge(*pieces: DealtRows) -> DealtRows:
 
 
 def _assemble(plan: ShufflePlan, block: int, *pieces: DealtRows) -> RawBlock:
-    return plan.assemble(block, [piece.rows for piece in pieces])
+    return take_block_rows(stack_blocks([piece.rows for piece in pieces]), plan.permute(block))
 
 
 def make_shuffled_source(

@@ -16,12 +16,12 @@ from dask_dml._matrix.operations import matrix_nbytes
 def shuffle_in_memory(source: Source, plan: ShufflePlan) -> ArraySource:
     """Return a source whose blocks are copied from this one's when they are loaded."""
     if isinstance(source, ArraySource):
-        whole = RawBlock(source.X, source.y, source.sample_weight)
-        check_chunk(whole, 0, plan.n_rows)
+        whole = check_chunk(RawBlock(source.X, source.y, source.sample_weight), 0, plan.n_rows)
     else:
-        blocks = [load() for load in source.loaders()]
-        for number, block in enumerate(blocks):
-            check_chunk(block, number, source.row_chunks[number])
+        blocks = [
+            check_chunk(load(), number, source.row_chunks[number])
+            for number, load in enumerate(source.loaders())
+        ]
         whole = stack_blocks([block for block in blocks if len(block.y)])
     return _ShuffledArrays(*whole, source.feature_names, plan.row_chunks, plan=plan)
 

@@ -14,10 +14,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.sparse import issparse
 
 from dask_dml._data.block_source import RawBlock, Source, make_raw_block
 from dask_dml._data.chunking import BLOCK_BYTES
-from dask_dml._matrix.operations import describe_defect, stack_rows, take_rows
+from dask_dml._matrix.operations import as_csr, describe_defect, is_csr, stack_rows, take_rows
 from dask_dml.errors import DataError
 
 # Small chunks are merged into this many blocks, since an average of many short runs of SGD gets
@@ -99,15 +100,9 @@ class ShufflePlan:
 
     def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
         """Deal a group of chunks, each of which is given as for `make_raw_block`."""
-        loaded = [make_raw_block(values) for values in chunks]
-        for number, n_rows, chunk in zip(group.numbers, group.lengths, loaded, strict=True):
-            check_chunk(chunk, number, n_rows)
+        loaded = [*map(check_chunk, map(make_raw_block, chunks), group.numbers, group.lengths)]
         stop = group.first_row + sum(group.lengths)
         return DealtRows(stack_blocks(loaded), self.assign(group.first_row, stop))
-
-    def assemble(self, block: int, pieces: Sequence[RawBlock]) -> RawBlock:
-        """Return a block, given all its rows in their stored order."""
-        return take_block_rows(stack_blocks(pieces), self.permute(block))
 
 
 def group_neighbours(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
@@ -123,8 +118,10 @@ def group_neighbours(sizes: Sequence[float], max_size: float) -> Iterator[slice]
     yield slice(start, len(sizes))
 
 
-def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> None:
-    """Raise a `DataError` unless rows can safely be selected from a chunk by their positions."""
+def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> RawBlock:
+    """Return a chunk from which rows can safely be selected by position, or raise a `DataError`."""
+    if issparse(chunk.X) and not is_csr(chunk.X):
+        chunk = chunk._replace(X=as_csr(chunk.X))
     for name, values in zip(RawBlock._fields, chunk, strict=True):
         if values is not None and values.shape[0] != n_rows:
             raise DataError(
@@ -133,6 +130,7 @@ def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> None:
             )
     if not isinstance(chunk.X, np.ndarray) and (defect := describe_defect(chunk.X)):
         raise DataError(f"X has {defect} in chunk {number}: rebuild it from its source")
+    return chunk
 
 
 def take_block_rows(block: RawBlock, rows: NDArray[np.intp]) -> RawBlock:

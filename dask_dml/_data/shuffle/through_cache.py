@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 from uuid import uuid4
@@ -22,7 +23,7 @@ from dask_dml._data.cache.fit_cache import GetStore
 from dask_dml._data.cache.store import BlockStore
 from dask_dml._data.shared_tasks import select_shared_tasks
 from dask_dml._data.shuffle.by_tasks import make_shuffled_source
-from dask_dml._data.shuffle.plan import ChunkGroup, ShufflePlan
+from dask_dml._data.shuffle.plan import ChunkGroup, ShufflePlan, stack_blocks, take_block_rows
 
 
 def shuffle_through_cache(
@@ -47,7 +48,9 @@ def shuffle_through_cache(
     row_nbytes = sum(source.block_nbytes) / plan.n_rows
     largest_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
     shuffled = make_shuffled_source(source, plan, tasks, keys)
-    return replace(shuffled, read_nbytes=max(source.read_nbytes, largest_nbytes))
+    # A task holds the pieces of its block while it reads a group.
+    read_nbytes = max(source.read_nbytes, largest_nbytes) + max(shuffled.block_nbytes)
+    return replace(shuffled, read_nbytes=read_nbytes)
 
 
 def _identity(reader: _Reader) -> _Reader:
@@ -71,11 +74,17 @@ class _Reader:
         pieces: dict[int, RawBlock] = {}
         for number in (*range(first, n_groups), *range(first)):
             with store.get_lock(f"group-{number}"):
-                if (values := store.take(_name_piece(number, block))) is not None:
-                    pieces[number] = RawBlock(*values)
+                if (values := store.peek(_name_piece(number, block))) is not None:
+                    # The values would otherwise tie up one of the store's large buffers each.
+                    pieces[number] = RawBlock(*deepcopy(values))
                 else:
                     pieces[number] = self._cut_group(number, block, store, inputs)
-        return self.plan.assemble(block, [pieces[number] for number in range(n_groups)])
+        rows = stack_blocks([pieces.pop(number) for number in range(n_groups)])
+        shuffled = take_block_rows(rows, self.plan.permute(block))
+        # Until now, a duplicate of this task on a neighbouring worker could use the pieces too.
+        for number in range(n_groups):
+            store.release(_name_piece(number, block))
+        return shuffled
 
     def _cut_group(
         self, number: int, block: int, store: BlockStore, inputs: Sequence[object]

@@ -21,9 +21,12 @@ MAX_EXCESS = 0.02
 # a multiple of that is not worth having, up to a limit.
 _NOISE_FACTOR = 5.0
 _MAX_NOISE = 0.25
-# An objective below this fraction of that at the start is as good as zero, and so is a change
-# below this fraction of the objective.
+# An objective below this fraction of that at the start is as good as zero.
 _NEGLIGIBLE_FRACTION = 1e-4
+_ROUNDING = 1e-6  # the relative error of a loss that is computed in float32
+# With up to this many parameters, `whiten` finds the valleys that correlated features make.
+MAX_WHITENED = 100
+_DAMPING = 1e-4
 # A loss has no lower bound if it keeps falling at these multiples of the way that the fit went.
 _FAR_MULTIPLES = (0.0, 1.0, 1e3, 1e6, 1e9)
 
@@ -37,8 +40,8 @@ class TrueObjective(Protocol):
     def evaluate(self, points: Sequence[Array]) -> Array:
         """Return the objective at each of the points."""
 
-    def precondition(self, gradient: Array) -> Array:
-        """Turn a gradient into a direction of ascent that suits the scales of the parameters."""
+    def list_directions(self, point: Array, gradient: Array) -> list[Array]:
+        """Return versions of the gradient that may point more directly away from the minimum."""
 
 
 class Outcome(NamedTuple):
@@ -64,7 +67,7 @@ def measure_outcome(
     required_fall = max(tolerated_rise, noise * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
         points = [start, extrapolate(start, end)]
-        for direction in (objective.precondition(gradient), end - start):
+        for direction in (*objective.list_directions(end, gradient), end - start):
             slope = float(np.sum(gradient * direction))
             if np.isfinite(slope) and slope != 0.0:
                 # If a parabola with this slope falls by `required_fall` anywhere, it does so here.
@@ -81,6 +84,16 @@ def measure_outcome(
     )
 
 
+def whiten(gradient: Array, moments: Array) -> Array:
+    """Return Newton's direction, given a matrix that is roughly proportional to the Hessian."""
+    scales = np.sqrt(np.diag(moments))
+    scales = np.where(scales > 0.0, scales, np.inf)
+    correlations = moments / np.outer(scales, scales) + _DAMPING * np.eye(len(scales))
+    if not np.isfinite(correlations).all():
+        return gradient
+    return np.asarray(np.linalg.solve(correlations, (gradient / scales).T).T / scales)
+
+
 def extrapolate(start: Array, end: Array) -> Array:
     """Return the point that is three times as far from the start as the fit has got."""
     return start + 3.0 * (end - start)
@@ -89,7 +102,7 @@ def extrapolate(start: Array, end: Array) -> Array:
 def has_barely_begun(start_value: float, value: float, further_value: float, tol: float) -> bool:
     """Whether `extrapolate` gains more than the whole fit has, whatever constant the loss holds."""
     gain = start_value - value
-    return gain > 0.0 and value - further_value > max(gain, tol, _NEGLIGIBLE_FRACTION * abs(value))
+    return gain > 0.0 and value - further_value > max(gain, tol, _ROUNDING * abs(value))
 
 
 def falls_without_end(

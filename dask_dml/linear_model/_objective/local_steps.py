@@ -13,10 +13,13 @@ from numpy.typing import NDArray
 from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
-from dask_dml._matrix.operations import as_csr
+from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
+from dask_dml._matrix.categorical import expand_codes
+from dask_dml._matrix.operations import as_csr, as_dense
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
 
+_SAMPLED_ROWS = 2_000
 _UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses
 
 
@@ -110,6 +113,29 @@ class SumGradients(EncodedQuery[Any]):
 
 
 @dataclass(frozen=True, eq=False)
+class SampleGram(Query[Any]):
+    """Returns the Gram matrix of some rows of one block, with a last column for the intercept."""
+
+    block: int
+    has_intercept: bool
+
+    what = "correlations of the features"
+    reads = frozenset({"X"})
+    is_aggregate = True
+
+    def needed_blocks(self) -> list[int]:
+        return [self.block]
+
+    def __call__(self, block: Block) -> Array:
+        n_rows = block.X.shape[0]
+        rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
+        features = np.asarray(as_dense(expand_codes(block.X[rows])), np.float64)
+        design = np.column_stack([features, np.full(len(rows), float(self.has_intercept))])
+        # Unlike a matrix product, this does not depend on the BLAS library.
+        return np.asarray(np.einsum("ij,ik->jk", design, design))
+
+
+@dataclass(frozen=True, eq=False)
 class LinearObjective:
     """The mean loss plus the penalty, averaged over the outputs; see `TrueObjective`."""
 
@@ -127,7 +153,14 @@ class LinearObjective:
         losses = self.ask(SumLosses(self.rule, self.class_weight, points))
         return np.array([*map(self._add_penalty, losses, points)])
 
-    def precondition(self, gradient: Array) -> Array:
+    def list_directions(self, point: Array, gradient: Array) -> list[Array]:
+        directions = [self._standardise(gradient)]
+        if point.shape[1] <= MAX_WHITENED:
+            query = SampleGram(int(np.argmax(self.summary.row_chunks)), self.rule.has_intercept)
+            directions.append(whiten(gradient, self.ask(query)))
+        return directions
+
+    def _standardise(self, gradient: Array) -> Array:
         """Return the direction that the gradient would have if the features were standardised."""
         center = self.summary.mean * self.rule.has_intercept
         squares = self.summary.variance + (self.summary.mean - center) ** 2 + self.rule.strength
