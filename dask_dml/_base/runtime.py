@@ -208,6 +208,16 @@ class Runtime:
         self._secede_if_waiting(source)
         return open_shuffled(source, plan, cache, faulty)
 
+    def _sample_chunks(self, source: Source) -> DaskSource | None:
+        """Return a chunk for each worker to read, or None if reading cannot be audited."""
+        client = _cluster(self._client())
+        is_read = isinstance(source, DaskSource) and not source.is_on_cluster
+        if client is None or not is_read or not self.faults.audit:
+            return None
+        assert isinstance(source, DaskSource)
+        n_workers = len(fetch_workers(client))
+        return source.take_first_chunks(n_workers) if n_workers > 1 else None
+
     def _secede_if_waiting(self, source: Source) -> None:
         """Leave the worker's thread pool if this task will wait for others, which need a thread."""
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster

@@ -408,6 +408,15 @@ class DaskSource:
         parts = tuple(arrays[: len(self.parts)])
         return replace(self, parts=parts, y=y, sample_weight=weight[0] if weight else None)
 
+    def take_first_chunks(self, n_chunks: int) -> DaskSource:
+        """Return a source with the first chunks that have rows. Columns must not be split."""
+        numbers = np.flatnonzero(self._rows)[:n_chunks].tolist()
+        return replace(
+            self.with_arrays([array.blocks[numbers] for array in self.arrays]),
+            known_nbytes=tuple(self._chunk_nbytes[number] for number in numbers),
+            min_parts=0,
+        )
+
     def chunks(self) -> list[tuple[Delayed, ...]]:
         """Return a tuple of Delayed for each chunk of X, in row-major order.
 

@@ -60,6 +60,7 @@ Outcome = list[Any] | BaseException
 
 # A query larger than this is uploaded to one worker only, and the others fetch it from there.
 _INLINE_BYTES = 64 * 1024
+_LARGE_QUERY_BYTES = 4_000_000
 # Polling intervals for the status of tasks and for the list of workers, in seconds.
 _TASKS_S = 0.1
 _WORKERS_S = 0.5
@@ -186,8 +187,10 @@ class ClusterRound(Generic[A]):
         if rpc is not None:
             self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
         is_whole = not executor.blocks.has_column_parts
-        # If the RPC missed a shard, the delta may have been the reason.
-        if is_repeated and is_whole and rpc is None:
+        # If the RPC missed a shard, the delta may have been the reason. It may also just have been
+        # slow, so a second try is better than sending a large query for nothing.
+        tries_delta = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
+        if is_repeated and is_whole and tries_delta:
             self._request = self._query.delta
         self._request_nbytes = self._request.nbytes
         if is_whole and self._request_nbytes > _INLINE_BYTES:

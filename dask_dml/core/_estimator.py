@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from copy import copy, deepcopy
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -26,7 +26,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.persistence import Storable, get_object_state
-from dask_dml._base.rollback import get_rollback
+from dask_dml._base.rollback import Rollback, get_rollback
 from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
@@ -63,6 +63,7 @@ from dask_dml._engine.solver import Solver
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.history import Diagnosis, History, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
+from dask_dml._supervision.scope import Scope
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
@@ -390,6 +391,8 @@ class Estimator(FitsNearWorkers, Storable):
                 call.begin("shuffling the rows")
                 if small is None:
                     open_stored = partial(runtime.executor, source, new_run_id(), 1)
+                    if rollback is not None:
+                        self._audit_reading(source, rollback, history, scope)
                     shuffled = runtime._shuffle(source, shuffle, cache, faulty or ())
                     source = opened.enter_context(shuffled)
                 else:
@@ -438,6 +441,20 @@ class Estimator(FitsNearWorkers, Storable):
         self._set_columns(rows, len(source.feature_names))
         self.history_, self.faults_ = history.frame(), history.faults_frame()
         self._history, self.environment_ = history, dict(self.history_.attrs["environment"])
+
+    def _audit_reading(
+        self, source: Source, rollback: Rollback, history: History, scope: Scope
+    ) -> None:
+        """Audit how the workers read a few chunks, which no audit can tell after a shuffle."""
+        runtime = self._runtime()
+        if (sample := runtime._sample_chunks(source)) is None:
+            return
+        with (
+            closing(runtime.executor(sample, new_run_id(), 1, faulty=rollback.faulty)) as executor,
+            suppress(DataError),  # The fit's own summary describes it better.
+            rollback.auditing(executor, None, history, scope, get_obstacle=lambda _: ""),
+        ):
+            executor.ask(DataSummaryQuery(self._target_kind, sample.feature_names))
 
     def _ask(
         self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()

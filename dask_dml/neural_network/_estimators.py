@@ -383,7 +383,8 @@ class _TorchEstimator(RunParameters, Estimator):
             n_steps = schedule.n_steps / min(n_replicas, np.count_nonzero(summary.row_chunks))
             local_steps = math.ceil(max(n_steps / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
             schedule = replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
-        slowdown = max(summary.row_chunks) / max(schedule.max_full_rows, schedule.batch_size)
+        full_rows = max(schedule.max_full_rows, float(schedule.batch_size))
+        slowdown = max(summary.row_chunks) / full_rows
         if slowdown > _MAX_SLOWDOWN:
             warnings.warn(
                 f"{type(self).__name__}: the blocks are so unequal in size that the largest must "

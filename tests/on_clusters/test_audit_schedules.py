@@ -140,7 +140,6 @@ def test_other_kernels_are_no_fault_but_wrong_answers_still_are(mixed):
 @pytest.mark.exhaustive
 @pytest.mark.stragglers
 @pytest.mark.timeout(3600)
-@pytest.mark.filterwarnings("ignore:the rows look sorted:UserWarning")  # The network is right.
 def test_no_worker_is_accused_in_200_disturbed_fits(mixed):
     data = make_data(is_sorted=True)
     names = cycle(MODELS)

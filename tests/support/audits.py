@@ -87,7 +87,7 @@ def _make_network():
     require_torch()
     from dask_dml.neural_network import TorchRegressor
 
-    return TorchRegressor(_make_module, epochs=10, batch_size=32)
+    return TorchRegressor(_make_module, epochs=10, batch_size=32, max_replicas=N_BLOCKS)
 
 
 MODELS = {

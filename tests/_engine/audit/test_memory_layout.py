@@ -27,8 +27,8 @@ def add_everything(block):
     return np.array([block.X.sum(), block.y.sum(), block.y @ block.y])
 
 
-def distance_to_mean(theta, X, y):
-    errors = X.shape[0] * theta - (X.sum() + y.sum())
+def distance_to_mean(theta, X, y, sample_weight):
+    errors = sample_weight.sum() * theta - (X.sum() + y.sum())
     return errors @ errors / 2 / len(y), errors
 
 
