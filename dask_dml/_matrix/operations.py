@@ -74,10 +74,12 @@ def stack_rows(blocks: Sequence[Any]) -> Any:
 
 def take_rows(X: BlockMatrix, indices: NDArray[np.intp]) -> BlockMatrix:
     """Select rows by index."""
-    # numpy.take is faster than indexing, except that it copies unaligned arrays first.
-    if isinstance(X, np.ndarray) and X.flags.aligned:
+    if not isinstance(X, np.ndarray):
+        return X[indices]
+    # numpy.take is faster than indexing, except that it first copies any other kind of array.
+    if X.flags.aligned and X.flags.c_contiguous:
         return np.take(X, indices, axis=0)
-    return X[indices]
+    return np.ascontiguousarray(X[indices])
 
 
 def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:

@@ -22,7 +22,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import Outcome, measure_outcome
+from dask_dml._engine.sgd.shortfall import Outcome, measure_change, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
@@ -167,7 +167,8 @@ class _StochasticDescent(LinearEstimator):
             last, progress = self._descend(run, descent, summary)
             outcome = self._measure_outcome(run, summary.total, descent.query, last)
         self._set_result(descent, last, progress)
-        self.n_passes_ += 0.0 if outcome is None else 2.0
+        if outcome is not None:
+            self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
         if problem := self._describe_problem(outcome, progress.reason):
             warnings.warn(problem, ConvergenceWarning, stacklevel=3)
         return self
@@ -263,19 +264,23 @@ class _StochasticDescent(LinearEstimator):
         self.n_iter_ = len(progress.objectives)
         self.n_passes_ = 1.0 + self.n_iter_
 
+    @property
+    def _seeks_minimum(self) -> bool:
+        is_passive = self.learning_rate in ("pa1", "pa2")
+        return self.tol is not None and not self.early_stopping and not is_passive
+
     def _measure_outcome(
         self, run: Run, summary: DataSummary, first: LinearSteps, last: LinearSteps
     ) -> Outcome | None:
         """Measure the true objective, and record it as a fault if the steps were too long."""
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
             return None
-        outcome = measure_outcome(
-            LinearObjective(run.ask, summary, last.rule, last.class_weight),
-            start=first.theta,
-            end=last.theta,
-            n_rows=summary.n_rows,
-            tol=self.tol or 0.0,
-        )
+        objective = LinearObjective(run.ask, summary, last.rule, last.class_weight)
+        tol = self.tol or 0.0
+        if self._seeks_minimum:
+            outcome = measure_outcome(objective, first.theta, last.theta, summary.n_rows, tol)
+        else:
+            outcome = measure_change(objective, first.theta, last.theta, tol)
         if outcome.is_worse_than_start:
             evidence = outcome.compare_with_start()
             event = FaultEvent(time.time(), TOO_FAR, "", evidence, "none", run=run.run_id)
@@ -298,8 +303,7 @@ class _StochasticDescent(LinearEstimator):
                 f"{name}(max_iter={self.max_iter}): Maximum number of iteration reached before "
                 "convergence. Consider increasing max_iter to improve the fit."
             )
-        seeks_minimum = not self.early_stopping and self.learning_rate not in ("pa1", "pa2")
-        if seeks_minimum and outcome is not None and outcome.is_short_of_minimum:
+        if outcome is not None and outcome.is_short_of_minimum:
             return (
                 f"{name} has stopped making progress, but its objective of {outcome.value:.4g} is "
                 "clearly above the minimum. Standardise the features, use "

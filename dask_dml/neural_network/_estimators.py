@@ -380,7 +380,8 @@ class _TorchEstimator(RunParameters, Estimator):
         # Blocks that differ keep all replicas, since in turn they would undo each other's work.
         if schedule.are_blocks_alike:
             n_replicas = self._count_replicas(summary.n_rows)
-            n_steps = schedule.n_steps / min(n_replicas, np.count_nonzero(summary.row_chunks))
+            n_blocks = int(np.count_nonzero(summary.row_chunks))
+            n_steps = schedule.n_steps / min(n_replicas, n_blocks)
             local_steps = math.ceil(max(n_steps / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
             schedule = replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
         full_rows = max(schedule.max_full_rows, float(schedule.batch_size))

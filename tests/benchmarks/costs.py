@@ -121,7 +121,8 @@ def bench_steps(scale: float) -> Part:
                 statistics.median(ratios),
                 "x",
                 0.5,
-                f"{ours_s:.2g} s against {theirs_s:.2g} s; median of {STEPS_TURNS} turns",
+                f"{ours_s:.2g} s against {theirs_s:.2g} s; median of {STEPS_TURNS} turns. Ours "
+                "includes the shuffle and the pass for the true loss",
             ),
             Figure(
                 f"{what}, objective over scikit-learn's",

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import cached_property, partial
-
-import numpy as np
-from numpy.typing import NDArray
+from functools import partial
 
 from dask_dml._data.block_source import ArraySource, BlockLoader, RawBlock, Source
 from dask_dml._data.shuffle.plan import ShufflePlan, check_chunk, stack_blocks, take_block_rows
@@ -35,12 +32,9 @@ class _ShuffledArrays(ArraySource):
         row_nbytes = matrix_nbytes(self.X) / self.plan.n_rows
         return tuple(n_rows * row_nbytes for n_rows in self.row_chunks)
 
-    @cached_property
-    def _rows_by_block(self) -> list[NDArray[np.intp]]:
-        order = np.argsort(self.plan.assign(0, self.plan.n_rows), kind="stable")
-        dealt = np.split(order, np.cumsum(self.row_chunks[:-1], dtype=np.intp))
-        return [rows[self.plan.permute(block)] for block, rows in enumerate(dealt)]
-
     def loaders(self) -> list[BlockLoader]:
-        whole = RawBlock(self.X, self.y, self.sample_weight)
-        return [partial(take_block_rows, whole, rows) for rows in self._rows_by_block]
+        return [partial(self._load, block) for block in range(self.plan.n_blocks)]
+
+    def _load(self, block: int) -> RawBlock:
+        rows = self.plan.list_rows(block)[self.plan.permute(block)]
+        return take_block_rows(RawBlock(self.X, self.y, self.sample_weight), rows)

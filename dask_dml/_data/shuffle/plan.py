@@ -76,13 +76,24 @@ class ShufflePlan:
     def assign(self, start: int, stop: int) -> NDArray[np.int32]:
         """Return the block that each of the rows from ``start`` up to ``stop`` goes to."""
         runs, seats = np.divmod(np.arange(start, stop), self.n_blocks)
-        draws = range(runs[0] // _RUNS_PER_DRAW, runs[-1] // _RUNS_PER_DRAW + 1)
+        shifts = self._draw_shifts(runs[0], runs[-1] + 1)[runs - runs[0]]
+        return np.asarray((seats + shifts) % self.n_blocks, np.int32)
+
+    def list_rows(self, block: int) -> NDArray[np.intp]:
+        """Return the rows that `assign` gives to a block, in their stored order."""
+        n_runs = self.row_chunks[block]
+        seats = (block - self._draw_shifts(0, n_runs)) % self.n_blocks
+        return np.asarray(np.arange(n_runs) * self.n_blocks + seats, np.intp)
+
+    def _draw_shifts(self, first_run: int, stop_run: int) -> NDArray[np.int64]:
+        """Return the block that gets the first row of each of some runs, modulo `n_blocks`."""
+        draws = range(first_run // _RUNS_PER_DRAW, (stop_run - 1) // _RUNS_PER_DRAW + 1)
         generators = [np.random.default_rng([self.seed, 0, draw]) for draw in draws]
         drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
-        shifts = drawn[runs - draws.start * _RUNS_PER_DRAW]
+        runs = np.arange(first_run, stop_run)
         # The last run may be incomplete, and then goes to the first blocks.
-        shifts[runs == self.n_rows // self.n_blocks] = 0
-        return np.asarray((seats + shifts) % self.n_blocks, np.int32)
+        is_incomplete = runs == self.n_rows // self.n_blocks
+        return np.where(is_incomplete, 0, drawn[runs - draws.start * _RUNS_PER_DRAW])
 
     def permute(self, block: int) -> NDArray[np.intp]:
         """Return the order in which a block holds the rows that it is dealt."""

@@ -57,6 +57,13 @@ class Outcome(NamedTuple):
         return f"the objective is {self.value:.4g}, and was {self.start_value:.4g} at the start"
 
 
+def measure_change(objective: TrueObjective, start: Array, end: Array, tol: float) -> Outcome:
+    """Like `measure_outcome`, in one pass, for a fit that does not aim for the minimum."""
+    start_value, value = objective.evaluate([start, end]).tolist()
+    is_worse = not value <= start_value + max(MAX_EXCESS * abs(value), tol)
+    return Outcome(value, start_value, is_worse_than_start=is_worse, is_short_of_minimum=False)
+
+
 def measure_outcome(
     objective: TrueObjective, start: Array, end: Array, n_rows: int, tol: float
 ) -> Outcome:
