@@ -38,8 +38,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*SGDClassifier.*Maximum number of iteration"),
     # scikit-learn looks for the kind of a target that has infinite values.
     pytest.mark.filterwarnings("ignore:invalid value encountered in cast:RuntimeWarning"),
-    # The checks do not scale their columns.
-    pytest.mark.filterwarnings("ignore:SGDRegressor. steps that are too long"),
+    # The checks do not scale their columns, and have too few rows for the default steps.
+    pytest.mark.filterwarnings("ignore:SGDRegressor (took steps that|has stopped making)"),
 ]
 
 
