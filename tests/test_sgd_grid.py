@@ -25,11 +25,8 @@ def test_a_convex_objective_ends_within_two_percent_of_its_minimum(model, order,
     cell = measure_convex(model, order, chunks, plan)
     # Few blocks leave as much noise in the last steps as scikit-learn's algorithm does.
     may_miss = model == "SGDClassifier" and chunks in ("one", "unequal")
-    if may_miss and cell.shortfall > 0.02:
-        assert "above the minimum" in cell.warned
-    else:
-        assert cell.shortfall <= 0.02
-        assert not cell.warned
+    assert cell.shortfall <= 0.02 or (may_miss and "above the minimum" in cell.warned)
+    assert cell.shortfall > 0.018 or not cell.warned
 
 
 @pytest.mark.slow

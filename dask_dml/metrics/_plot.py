@@ -73,9 +73,9 @@ def plot_history(
     ax.plot(whole["round"], whole["objective"], **style)
     if "validation_loss" in history:
         label = "on the validation set"
-        ax.plot(
-            history["round"], history["validation_loss"], label=label, **{**style, "color": JOINED}
-        )
+        validated = history.dropna(subset="validation_loss")  # a network's once in each epoch
+        joined = style | {"color": JOINED}
+        ax.plot(validated["round"], validated["validation_loss"], label=label, **joined)
         ax.legend()
     if not sampled.empty:
         style |= {"linestyle": ":", "markerfacecolor": "white"}

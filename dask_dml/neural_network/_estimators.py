@@ -52,6 +52,7 @@ from dask_dml.neural_network._network import (
     Network,
     get_weights,
     import_torch,
+    list_embeddings,
     single_threaded,
 )
 from dask_dml.neural_network._probe import Probe, probe
@@ -519,18 +520,20 @@ class _TorchEstimator(RunParameters, Estimator):
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        super()._restore(state)
+        super()._restore({"loss": math.nan} | state)  # Earlier versions did not measure it.
         self.sample_shape_, self._target_shape = (
             tuple(state["sample_shape"]),
             tuple(state["target_shape"]),
         )
-        self._takes_ids = bool(state["takes_ids"])
         require(np.prod(self.sample_shape_) == self.n_features_in_, "sample_shape")
         try:
             weights = import_torch("safetensors.numpy").load(state["safetensors"].tobytes())
         except import_torch("safetensors").SafetensorError as error:
             raise ValueError(str(error)) from error
-        self.module_ = self._network.build(weights)
+        self.module_ = Network(self.make_module, self.sample_shape_).build(weights)
+        # Earlier versions gave integers to any module with an embedding, if X had them.
+        took_ids = state.get("has_integers") and list_embeddings(self.module_)
+        self._takes_ids = bool(state.get("takes_ids", took_ids))
 
 
 def _measure_training_loss(

@@ -101,7 +101,6 @@ class NetworkSolver(Solver[NetworkState]):
         is_best = n_stalled == 0 and self.patience < math.inf
         return replace(
             state,
-            value=state.descent.value,
             validation_loss=loss,
             validation_losses=losses,
             best_parameters=state.descent.parameters if is_best else state.best_parameters,
@@ -162,5 +161,9 @@ class WithValidationSet(Executor):
             result = self.inner.ask(query, round)
             self._workers = list(result.busy_s)
             return result
-        # The driver does the work. The history would otherwise show it in place of the workers.
-        return replace(self._validation.ask(query, round), busy_s=dict.fromkeys(self._workers, 0.0))
+        return replace(
+            self._validation.ask(query, round),
+            # The driver does the work. The history would otherwise show it in place of the workers.
+            busy_s=dict.fromkeys(self._workers, 0.0),
+            passes=sum(self._validation.source.row_chunks) / sum(self.source.row_chunks),
+        )

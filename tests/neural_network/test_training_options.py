@@ -54,6 +54,7 @@ def test_a_validation_set_alone_changes_nothing():
     assert "validation_loss" not in model.history_
     model.fit(LAZY, LABELS, X_val=X, y_val=LABELS)
     np.testing.assert_array_equal(model.predict_proba(X), expected)
+    assert model.history_["what"].iloc[-1] == "validation loss"
     assert model.history_["validation_loss"].iloc[-1] == pytest.approx(model.loss_, rel=1e-5)
 
 

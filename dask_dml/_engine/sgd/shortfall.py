@@ -15,8 +15,9 @@ import numpy as np
 
 from dask_dml._utils.typing import Array
 
-# A fit falls short if its objective can be lowered by this fraction.
-MAX_EXCESS = 0.02
+# A fit falls short if its objective can be lowered by this fraction. We promise to notice 2 %, but
+# a single step does not quite reach the minimum.
+MAX_EXCESS = 0.018
 # Fitting d parameters to the noise in n rows lowers an objective by a fraction of about d / n, so
 # a multiple of that is not worth having, up to a limit.
 _NOISE_FACTOR = 5.0
