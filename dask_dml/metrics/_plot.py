@@ -74,7 +74,7 @@ def plot_history(
     if "validation_loss" in history:
         label = "on the validation set"
         validated = history.dropna(subset="validation_loss")  # a network's once in each epoch
-        joined = style | {"color": JOINED}
+        joined: dict[str, Any] = style | {"color": JOINED}
         ax.plot(validated["round"], validated["validation_loss"], label=label, **joined)
         ax.legend()
     if not sampled.empty:
