@@ -298,3 +298,12 @@ def test_a_valley_between_correlated_features_is_noticed():
     correlated = np.column_stack([X[:, 0], X[:, 0] + 0.03 * X[:, 1]])
     with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
         SGDRegressor().fit(correlated, y)
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_chunks_in_an_undeclared_sparse_format_are_converted(shuffle):
+    X, y = make_line()
+    dense = da.from_array(X, (1_000, -1))
+    sparse = dense.map_blocks(scipy.sparse.coo_matrix, meta=X[:0])
+    model = SGDRegressor(shuffle=shuffle)
+    np.testing.assert_allclose(model.fit(sparse, y).coef_, model.fit(dense, y).coef_)

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.sparse import issparse
 
 from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Query
@@ -129,7 +130,8 @@ class SampleGram(Query[Any]):
     def __call__(self, block: Block) -> Array:
         n_rows = block.X.shape[0]
         rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
-        features = np.asarray(as_dense(expand_codes(block.X[rows])), np.float64)
+        X = as_csr(block.X) if issparse(block.X) else block.X
+        features = np.asarray(as_dense(expand_codes(X[rows])), np.float64)
         design = np.column_stack([features, np.full(len(rows), float(self.has_intercept))])
         # Unlike a matrix product, this does not depend on the BLAS library.
         return np.asarray(np.einsum("ij,ik->jk", design, design))
