@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import uuid
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
+from operator import getitem
 from typing import Any, cast
 
 import dask.array as da
@@ -14,6 +15,8 @@ import numpy as np
 from dask.array.dispatch import concatenate_lookup
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
+from dask.typing import Key
 from dask.utils import funcname
 from numpy.typing import NDArray
 from scipy.sparse import hstack, vstack
@@ -312,6 +315,22 @@ def join_chunks(
     }
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=parts)
     return da.Array(graph, name, chunks, meta=meta)
+
+
+def select_item(
+    tasks: Mapping[Any, Any], name: str, keys: Sequence[Key], index: int, chunks: Any, meta: Any
+) -> da.Array:
+    """Return an array whose chunks are item ``index`` of the tasks ``keys``.
+
+    ``name`` is that of the graph layer with the ``tasks``.
+    """
+    item_name = f"{name}-{index}"
+    items: dict[Any, Any] = {}
+    for number, source_key in enumerate(keys):
+        key = (item_name, number, *(0,) * (len(chunks) - 1))
+        items[key] = Task(key, getitem, TaskRef(source_key), index)
+    graph = HighLevelGraph({name: tasks, item_name: items}, {name: set(), item_name: {name}})
+    return da.Array(graph, item_name, chunks, meta=meta)
 
 
 def concatenate_columns(parts: Sequence[da.Array]) -> da.Array:

@@ -124,7 +124,7 @@ def _pickle(call: Call) -> PickledCall:
     except IncompatibleError:
         raise
     except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
-        culprit = _find_unpicklable_parameter(call.args[0] if call.args else None)
+        culprit = _name_unpicklable_parameter(call.args[0] if call.args else None)
         raise CannotDriveError(
             f"{culprit or 'the estimator or its data'} cannot be pickled ({error}): remove locks, "
             "open files and connections from it, and turn generators into lists"
@@ -181,7 +181,7 @@ def refuse_parties(data: Sequence[Any], what: str) -> None:
         )
 
 
-def _find_unpicklable_parameter(estimator: Any) -> str:
+def _name_unpicklable_parameter(estimator: Any) -> str:
     """Name the innermost parameter that cannot be pickled, or return "" if there is none."""
     parameters = estimator.get_params(deep=True) if hasattr(estimator, "get_params") else {}
     for name in sorted(parameters, key=lambda name: -name.count("__")):

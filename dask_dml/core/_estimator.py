@@ -21,6 +21,7 @@ import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
 from sklearn.base import ClassifierMixin
+from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
@@ -182,6 +183,11 @@ class RunParameters:
     runtime: Runtime | None = None
     callbacks: Sequence[Callback] = ()
     checkpoint: Checkpoint | str | Path | None = None
+
+
+def draw_seed(random_state: Any) -> int:
+    """Return a seed. None gives a fixed one, so that fits are reproducible by default."""
+    return int(check_random_state(random_state or 0).randint(np.iinfo(np.int32).max))
 
 
 def rollback_on_error(method: Callable[P, T]) -> Callable[P, T]:

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import warnings
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
-from sklearn.utils import check_random_state
 
 from dask_dml._data.block_source import Source
 from dask_dml._data.shuffle.plan import USUAL_BLOCKS, ShufflePlan, count_shuffled_blocks
@@ -23,11 +21,6 @@ from dask_dml.core._estimator import Run
 
 # Blocks that differ take at most this many steps in a round, before they drift too far apart.
 _FEW_STEPS = 20
-
-
-def draw_seed(random_state: Any) -> int:
-    """Return a seed. None gives a fixed one, so that fits are reproducible by default."""
-    return int(check_random_state(random_state or 0).randint(np.iinfo(np.int32).max))
 
 
 def plan_shuffle(

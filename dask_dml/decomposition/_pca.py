@@ -13,7 +13,6 @@ import numpy as np
 import sklearn.decomposition
 from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin
-from sklearn.utils import check_random_state
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
@@ -47,7 +46,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Estimator, RunParameters
+from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.decomposition._eigensolver import (
     MAX_GRAM_FEATURES,
     Eigensolver,
@@ -265,7 +264,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 )
             offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
             total = float(scatters.sum() + offset @ offset)
-            seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max))
+            seed = draw_seed(self.random_state)
             used = None if has_scatter else _select_used_columns(summary, n_vectors)
             kept = slice(None) if used is None else used
             limits = n_wanted, n_vectors, self._max_iter, self.tol

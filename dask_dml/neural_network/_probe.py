@@ -63,11 +63,11 @@ def probe(network: Network, module: Module) -> Probe:
         n_outputs=output.numel() // 2,
         n_trainable=sum(each.numel() for each in module.parameters() if each.requires_grad),
         sample_flops=2.0 * sum(products),
-        ending=_find_ending(output),
+        ending=_name_ending(output),
     )
 
 
-def _find_ending(output: Tensor) -> str:
+def _name_ending(output: Tensor) -> str:
     operation = output.grad_fn
     while _name_operation(operation) in _FINISHING:
         inputs = [each for each, _ in operation.next_functions if each is not None]

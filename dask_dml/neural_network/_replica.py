@@ -36,7 +36,7 @@ from dask_dml.neural_network._network import (
 )
 
 # Adam's moments start afresh in each round, so its learning rate rises over this many steps.
-WARM_UP_STEPS = 4
+_WARM_UP_STEPS = 4
 _LABEL = "network"  # All queries share it, so that only the first one carries the recipe.
 
 
@@ -188,7 +188,11 @@ class TrainReplica(LocalSteps):
     # The learning rate falls linearly from `eta` to zero between these steps.
     decay: tuple[float, float] | None
 
-    what, order, label, is_bulky, is_aggregate = "local steps", 1, _LABEL, True, True
+    what = "local steps"
+    order = 1
+    label = _LABEL
+    is_bulky = True
+    is_aggregate = True
 
     @property
     def delta(self) -> Self:
@@ -253,7 +257,7 @@ class TrainReplica(LocalSteps):
         # Averaging removes noise as a larger batch would, so Adam's square-root scaling applies.
         peak = self.eta * math.sqrt(len(self.schedule.groups[self.part.group]))
         peak *= self.schedule.compute_rate_factor(n_rows, self.part)
-        rates = peak * np.minimum(np.arange(1, n_steps + 1) / WARM_UP_STEPS, 1.0)
+        rates = peak * np.minimum(np.arange(1, n_steps + 1) / _WARM_UP_STEPS, 1.0)
         if self.decay is None:
             return rates
         steps = np.linspace(self.start, self.stop, n_steps, endpoint=False)
@@ -298,7 +302,8 @@ class MeasureLoss(Query[LossSums]):
     schedule: BlockSchedule
     rows: Literal["training", "validation"]
 
-    label, is_aggregate = _LABEL, True
+    label = _LABEL
+    is_aggregate = True
     # With one shard for each thread, a worker gets the recipe no more often than it must.
     is_bulky = True
 

@@ -145,7 +145,9 @@ class MiniBatchSteps(LocalSteps):
 
     objective: Objective
 
-    what, order, is_aggregate = "SGD steps", 1, True
+    what = "SGD steps"
+    order = 1
+    is_aggregate = True
 
     def penalty(self, parameters: Array) -> Array:
         return np.array([self.objective.compute_penalty(parameters[0])[0]])
@@ -189,6 +191,11 @@ class Inspect(Query[Any]):
         """Compute the result from the given rows."""
         raise NotImplementedError
 
+    def _list_group_gradients(self, block: Block, rows: Any) -> list[Array]:
+        """Return the gradients of groups that are just large enough not to reveal their rows."""
+        groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
+        return [self.objective.sum_loss(self.theta, block, group)[1] for group in groups]
+
 
 class GradientScales(Inspect):
     """Returns a scale for each entry of theta, which evens out the sizes of the derivatives."""
@@ -196,8 +203,7 @@ class GradientScales(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: Any, rng: Any) -> Array:
-        groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
-        squares = sum(self.objective.sum_loss(self.theta, block, each)[1] ** 2 for each in groups)
+        squares = sum(gradient**2 for gradient in self._list_group_gradients(block, rows))
         sizes = np.sqrt(np.asarray(squares) / len(rows))
         typical = np.median(sizes[sizes > 0.0]) if sizes.any() else 1.0
         return np.asarray(1.0 / np.where(sizes > 0.0, sizes, typical))
@@ -209,10 +215,7 @@ class GradientMoments(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: Any, rng: Any) -> Array:
-        groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
-        gradients = np.array(
-            [self.objective.sum_loss(self.theta, block, each)[1] for each in groups]
-        )
+        gradients = np.array(self._list_group_gradients(block, rows))
         with np.errstate(all="ignore"):
             return np.asarray(gradients.T @ gradients)
 

@@ -17,7 +17,6 @@ import pandas as pd
 from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
-from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
@@ -30,7 +29,7 @@ from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._matrix.operations import empty_csr
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
-from dask_dml.core._estimator import Estimator, RunParameters
+from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.recommendation._interactions import (
     Entries,
@@ -148,7 +147,7 @@ class ALS(RunParameters, Estimator):
         with self._open_run(self._stack_sides(frame, ids)) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
             objective = self._choose_objective(*run.executor.ask(RowMoments(range(n_users))).total)
-            seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
+            seed = draw_seed(self.random_state)
             k, max_iter = int(self.n_factors), int(self.max_iter)
             solver = ALSSolver(objective, n_users, n_items, k, max_iter, seed)
             state, passes = run.train(solver, run.describe("alternating least squares"), summary)
@@ -219,7 +218,7 @@ class ALS(RunParameters, Estimator):
         known = self._index_users()
         k = check_k(k)
         ids = known.ids if users is None else _as_ids(users, "users")
-        vectors = known.find_vectors(ids.to_series(name="users"))
+        vectors = known.get_vectors(ids.to_series(name="users"))
         schema = replace(self._layout, value=None)
         pairs = pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
         pairs = open_table(pairs, schema.columns, "exclude")
@@ -418,7 +417,7 @@ class _Users:
         index.get_indexer(index[:1])
         return cls(index, factors, biases, np.column_stack([factors, biases]).mean(axis=0))
 
-    def find_vectors(self, ids: pd.Series[Any]) -> NDArray[np.float32]:
+    def get_vectors(self, ids: pd.Series[Any]) -> NDArray[np.float32]:
         """Return a row of factors and bias for each id. An unknown one gets the average."""
         positions = find_positions(self.ids, ids)
         vectors = np.column_stack([self.factors[positions], self.biases[positions]])
@@ -466,7 +465,7 @@ class _Scorer:
 
     def predict(self, known: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
         positions = find_positions(self.items, pairs[self.schema.item])
-        users = known.find_vectors(pairs[self.schema.user])
+        users = known.get_vectors(pairs[self.schema.user])
         items = self.item_vectors[positions] * (positions >= 0)[:, None]
         products = np.einsum("ij,ij->i", users[:, :-1], items[:, :-1], dtype=np.float64)
         return pd.Series(products + users[:, -1] + items[:, -1] + self.objective.mean, pairs.index)

@@ -6,13 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from operator import getitem
 from typing import Any
 from uuid import uuid4
 
 import dask
-import dask.array as da
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 
 from dask_dml._data.block_source import (
@@ -25,7 +22,7 @@ from dask_dml._data.block_source import (
     make_graph_loaders,
 )
 from dask_dml._data.cache.fit_cache import FitCache, GetStore
-from dask_dml._data.dask_arrays import delayed_chunks
+from dask_dml._data.dask_arrays import delayed_chunks, select_item
 from dask_dml._data.shared_tasks import select_shared_tasks
 from dask_dml._supervision.policy import annotations_of
 
@@ -102,8 +99,13 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         for number, loader in enumerate(loaders):
             chunk = _TeedChunk(loader, get_store, f"raw-{number}")
             tasks[name, number] = Task((name, number), read, chunk, *map(TaskRef, shared.keys))
+        keys = [(name, number) for number in range(len(loaders))]
         with dask.annotate(**annotations):
-            built = iter([_select_item(tasks, name, *each) for each in enumerate(arrays)])
+            selected = [
+                select_item(tasks, name, keys, index, array.chunks, array._meta)
+                for index, array in enumerate(arrays)
+            ]
+        built = iter(selected)
         return replace(
             source.with_known_nbytes(),
             parts=(next(built),),
@@ -136,14 +138,3 @@ class _TeedChunk:
 
     def _read_source(self, inputs: Sequence[object]) -> Sequence[Any]:
         return replace(self.loader, inputs=inputs).run_tasks()
-
-
-def _select_item(tasks: dict[Any, Any], name: str, index: int, like: da.Array) -> da.Array:
-    """Return an array whose chunks are item ``index`` of the results of the tasks ``name``."""
-    item_name = f"{name}-{index}"
-    items: dict[Any, Any] = {}
-    for number in range(like.numblocks[0]):
-        key = (item_name, number, *(0,) * (like.ndim - 1))
-        items[key] = Task(key, getitem, TaskRef((name, number)), index)
-    graph = HighLevelGraph({name: tasks, item_name: items}, {name: set(), item_name: {name}})
-    return da.Array(graph, item_name, like.chunks, meta=like._meta)

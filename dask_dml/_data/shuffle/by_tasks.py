@@ -6,17 +6,15 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
-from operator import getitem
 from typing import Any
 from uuid import uuid4
 
-import dask.array as da
 import numpy as np
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import List, Task, TaskRef
 from dask.typing import Key
 
 from dask_dml._data.block_source import DaskSource, RawBlock, merge_graphs
+from dask_dml._data.dask_arrays import select_item
 from dask_dml._data.shuffle.plan import (
     DealtRows,
     ShufflePlan,
@@ -63,11 +61,10 @@ class _ShuffleGraph:
         width = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
         for first in range(0, len(blocks), width):
             some = blocks[first : first + width]
+            share = len(some) / len(blocks)
             pieces = {
-                self.add("select", DealtRows.select, TaskRef(key), some): n
-                * len(some)
-                / len(blocks)
-                for key, n in inputs.items()
+                self.add("select", DealtRows.select, TaskRef(key), some): share * n_rows
+                for key, n_rows in inputs.items()
             }
             yield from self.route(pieces if len(some) == 1 else self._merge(pieces), some)
 
@@ -95,18 +92,10 @@ def make_shuffled_source(
 ) -> DaskSource:
     """Return a source like ``source``, whose blocks are the results of the tasks ``keys``."""
     name = f"shuffled-{uuid4().hex}"
-
-    def select_field(index: int, like: da.Array) -> da.Array:
-        field_name = f"{name}-{index}"
-        items: dict[Key, Any] = {}
-        for number, key in enumerate(keys):
-            item_key: Any = (field_name, number, *(0,) * (like.ndim - 1))
-            items[item_key] = Task(item_key, getitem, TaskRef(key), index)
-        layers = {name: tasks, field_name: items}
-        graph = HighLevelGraph(layers, {name: set(), field_name: {name}})
-        return da.Array(graph, field_name, (plan.row_chunks, *like.chunks[1:]), meta=like._meta)
-
-    arrays = [select_field(index, array) for index, array in enumerate(source.arrays)]
+    arrays = [
+        select_item(tasks, name, keys, index, (plan.row_chunks, *array.chunks[1:]), array._meta)
+        for index, array in enumerate(source.arrays)
+    ]
     row_nbytes = sum(source.block_nbytes) / plan.n_rows
     return replace(
         source.with_arrays(arrays),

@@ -84,7 +84,7 @@ def list_differences(
     n_free = int(np.count_nonzero(summary.row_chunks)) - 1
     n_effective = summary.weight**2 / scatter.weight_squares
 
-    def find_unlike(between: Array, total: Array) -> int | None:
+    def select_most_different(between: Array, total: Array) -> int | None:
         shares = between / np.where(total > 0.0, total, np.inf)
         chance = _bound_chance(n_free, len(shares)) + _RARE_ROWS * (n_free + 1)
         limit = _MAX_SHARE + chance / n_effective
@@ -95,12 +95,12 @@ def list_differences(
         is_target_unlike = _compute_chi_squared(summary) > _MAX_SHARE * summary.n_rows + chance
     else:
         totals = np.array([each.target_moments.scatter for each in summary.split_targets()])
-        is_target_unlike = find_unlike(scatter.targets, totals) is not None
+        is_target_unlike = select_most_different(scatter.targets, totals) is not None
     differences = ["y"] if is_target_unlike else []
     weight_limit = _MAX_SHARE + _bound_chance(n_free) / summary.n_rows
     if scatter.weights > weight_limit * scatter.weight_squares:
         differences.append("sample_weight")
-    column = find_unlike(scatter.features, np.asarray(summary.feature_moments.scatter))
+    column = select_most_different(scatter.features, np.asarray(summary.feature_moments.scatter))
     if column is not None:
         differences.append(f"the feature {feature_names[column]!r}")
     return differences

@@ -120,7 +120,9 @@ class DescentProgress:
         is_finite = bool(np.all(np.isfinite(objective)))
         should_stop = is_finite and bool(self.n_stalled.min() >= self.n_iter_no_change)
         if should_stop and self.is_adaptive and self.eta > self.min_eta:
-            self.eta, self.n_stalled, should_stop = self.eta / _ADAPTIVE_FACTOR, 0, False
+            self.eta /= _ADAPTIVE_FACTOR
+            self.n_stalled = 0
+            should_stop = False
         n_iter, obstacle = len(self.objectives), "" if is_finite else OVERFLOW
         self.reason = check_convergence(
             n_iter=n_iter, max_iter=self.max_iter, is_exact=should_stop, obstacle=obstacle

@@ -61,7 +61,7 @@ class Outcome(NamedTuple):
 def measure_change(objective: TrueObjective, start: Array, end: Array, tol: float) -> Outcome:
     """Like `measure_outcome`, in one pass, for a fit that does not aim for the minimum."""
     start_value, value = objective.evaluate([start, end]).tolist()
-    is_worse = not value <= start_value + max(MAX_EXCESS * abs(value), tol)
+    is_worse = not value <= start_value + _tolerate(value, tol)
     return Outcome(value, start_value, is_worse_than_start=is_worse, is_short_of_minimum=False)
 
 
@@ -70,7 +70,7 @@ def measure_outcome(
 ) -> Outcome:
     """Judge the parameters ``end``, in two passes. Differences up to ``tol`` do not count."""
     value, gradient = objective.differentiate(end)
-    tolerated_rise = max(MAX_EXCESS * abs(value), tol)
+    tolerated_rise = _tolerate(value, tol)
     noise = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
     required_fall = max(tolerated_rise, noise * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
@@ -90,6 +90,11 @@ def measure_outcome(
         is_worse_than_start=not value <= start_value + tolerated_rise,
         is_short_of_minimum=has_lower and not is_as_good_as_zero,
     )
+
+
+def _tolerate(value: float, tol: float) -> float:
+    """Return the largest difference from an objective that does not count."""
+    return max(MAX_EXCESS * abs(value), tol)
 
 
 def whiten(gradient: Array, moments: Array) -> Array:
