@@ -18,8 +18,8 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.model_commands import open_inputs
 from dask_dml._data.io.read_frame import are_table_files
+from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export
-from dask_dml._export.to_sql import DIALECTS
 from dask_dml._utils.paths import without_secrets
 from dask_dml.inspection._report import write_report
 

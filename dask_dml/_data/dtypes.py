@@ -74,9 +74,9 @@ NEARLY_ALL = 0.95
 # R has no other way to mark a missing integer, and its tables reach Python with this value.
 R_MISSING_INTEGER = -(2**31)
 # A longer exponent is the end of a hash, such as "12e45678".
-_PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
+PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
 # This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
-_RESPELLED = rf"^(?:{_PLAIN_NUMBER.pattern}|{'|'.join(BOOLEANS)})$"
+_RESPELLED = rf"^(?:{PLAIN_NUMBER.pattern}|{'|'.join(BOOLEANS)})$"
 # Up to this many names are looked up faster in Python than by Arrow's kernels.
 _FEW_NAMES = 100
 # These match dates without separators. The year comes last in 052023 and 31122024, and first in
@@ -509,7 +509,7 @@ def plain_name(text: str) -> str:
     text = text.strip()
     if text.isdecimal() and text.isascii():
         return text.lstrip("0") or "0"
-    return category_name(float(text)) if _PLAIN_NUMBER.fullmatch(text) else text
+    return category_name(float(text)) if PLAIN_NUMBER.fullmatch(text) else text
 
 
 def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:

@@ -26,6 +26,10 @@ class Expression:
     operands: tuple[Expression, ...] = ()
     parameter: Any = None
 
+    @property
+    def is_text(self) -> bool:
+        return self.operation == "input" and self.parameter.kind == "text"
+
     def __add__(self, other: Operand) -> Expression:
         return _apply("add", self, other)
 
@@ -50,6 +54,13 @@ class Input(NamedTuple):
 
     name: str
     kind: InputKind
+
+
+class CategoryValue(NamedTuple):
+    """A key for a category whose text is no key; see `spellings`. Times are in microseconds."""
+
+    kind: Literal["number", "time", "duration"]
+    value: float
 
 
 class LookupTable(NamedTuple):
@@ -140,6 +151,11 @@ def float32(x: Expression) -> Expression:
     return _apply("float32", x)
 
 
+def has_zone(time: Expression) -> Expression:
+    """Return 1 where an input is an absolute time, and 0 where it is a local time."""
+    return _apply("has_zone", time)
+
+
 def if_less(x: Operand, y: Operand, then: Operand, otherwise: Operand) -> Expression:
     """Choose ``then`` if x < y. That is false if either is missing."""
     return _apply("if_less", x, y, then, otherwise)
@@ -162,8 +178,11 @@ def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: flo
         inner: LookupTable = x.parameter
         known = {key: table.get(value) for key, value in inner.known.items()}
         return lookup(x.operands[0], known, table.get(inner.other), table.get(inner.missing))
-    # The empty string stays, because `to_onnx` must know if it differs from a missing value.
-    known = {key: float(value) for key, value in known.items() if value != other or key == ""}
+    # Next to values, text is needed even if it gives `other`, because it takes precedence.
+    if not any(isinstance(key, CategoryValue) for key in known):
+        # The empty string stays, because `to_onnx` must know if it differs from a missing value.
+        known = {key: value for key, value in known.items() if value != other or key == ""}
+    known = {key: float(value) for key, value in known.items()}
     return _apply("lookup", x, parameter=LookupTable(known, float(other), float(missing)))
 
 

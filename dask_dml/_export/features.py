@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from dask_dml._export.expressions import Expression, Input, InputKind, lookup
+from dask_dml._export.spellings import Spelling
 from dask_dml.errors import IncompatibleError
 
 # Stands for all the categories that did not occur in training.
@@ -82,11 +83,13 @@ def as_number(feature: Feature, kind: InputKind = "number") -> Expression:
 
 
 def map_categories(
-    feature: Feature, spellings: Mapping[str, str], encode: Callable[[list[Any]], Iterable[float]]
+    feature: Feature,
+    spellings: Mapping[Spelling, str],
+    encode: Callable[[list[Any]], Iterable[float]],
 ) -> Expression:
     """Tabulate a function of categories, which takes a list with None for a missing value.
 
-    ``spellings`` maps text to the category that it stands for. All other text is unseen.
+    ``spellings`` maps text and values to the category that they stand for. All else is unseen.
     """
     if isinstance(feature, Categorical):
         *values, missing = encode([*feature.names, None])
@@ -102,22 +105,6 @@ def map_categories(
     *values, other, missing = encode(given)
     table = dict(zip(keys, values, strict=True))
     return lookup(feature.table.read(feature.name, "text"), table, other, missing)
-
-
-def list_spellings(categories: Collection[str]) -> dict[str, str]:
-    """Map the categories to themselves, and other common spellings to their category.
-
-    A database casts numbers and booleans to text in its own way, and CSV files pad their fields.
-    """
-    booleans = {"0": ["false", "False"], "1": ["true", "True"]}
-    booleans |= {"False": ["false", "0"], "True": ["true", "1"]}
-    spellings = {name: name for name in categories}
-    for name in categories:
-        is_integer = name.removeprefix("-").isdecimal()
-        for each in (*booleans.get(name, ()), *[f"{name}.0"] * is_integer):
-            spellings.setdefault(each, name)
-    padded = (text for each in spellings for text in (f" {each}", f"{each} "))
-    return {text: spellings.get(text.strip(), text) for text in padded} | spellings
 
 
 def nan_if_negative(codes: Iterable[int]) -> list[float]:

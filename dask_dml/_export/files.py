@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Any
 
+from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.models import translate_pipeline
 from dask_dml._export.to_onnx import to_onnx
-from dask_dml._export.to_sql import DIALECTS, to_sql
+from dask_dml._export.to_sql import to_sql
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import IncompatibleError
@@ -114,7 +115,9 @@ def _write_sql(pipeline: Any, dialect: Any, table: Any, keep: Sequence[str]) -> 
         )
     graph = translate_pipeline(pipeline)
     try:
-        return to_sql(graph, dialect, parts, [keep] if isinstance(keep, str) else [*map(str, keep)])
+        return to_sql(
+            graph, DIALECTS[dialect], parts, [keep] if isinstance(keep, str) else [*map(str, keep)]
+        )
     except IncompatibleError as error:
         *_, model = iter_steps(pipeline)
         message = f"{type(model).__name__} cannot be exported to {dialect}: {error}"

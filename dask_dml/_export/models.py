@@ -39,10 +39,10 @@ from dask_dml._export.features import (
     RawColumn,
     RawTable,
     as_number,
-    list_spellings,
     map_categories,
     nan_if_negative,
 )
+from dask_dml._export.spellings import list_spellings
 from dask_dml._export.transformers import PROJECTIONS, blaming, multiply_centered, transform
 from dask_dml._matrix.categorical import NO_CATEGORY
 from dask_dml._utils.pipelines import iter_steps

@@ -121,6 +121,8 @@ class _Writer:
                 return str(parameter.name)
             case "constant":
                 return self.constant(parameter)
+            case "has_zone":
+                return self.constant(1.0)
             case "asinh":
                 return self._asinh(x[0])
             case "float32":
@@ -155,7 +157,8 @@ class _Writer:
 
     def _lookup(self, x: Expression, table: LookupTable) -> str:
         known, tensor = dict(table.known), self.tensors[x]
-        if x.operation == "input" and x.parameter.kind == "text":
+        if x.is_text:
+            known = {key: value for key, value in known.items() if isinstance(key, str)}
             if not np.array_equal(known.setdefault("", table.missing), table.missing, True):
                 raise IncompatibleError(
                     f"column {x.parameter.name!r} has the empty string as a category, but in ONNX "

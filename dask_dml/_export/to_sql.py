@@ -8,104 +8,15 @@ no later name can collide with one of the user's.
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from string import Formatter
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from dask_dml._export.expressions import Expression, Graph, InputKind, LookupTable, Nodes, Split
+from dask_dml._export.dialects import WHITESPACE, Dialect, quote_name
+from dask_dml._export.expressions import CategoryValue, Expression, Graph, LookupTable, Nodes, Split
+from dask_dml._export.spellings import read_number
 from dask_dml.errors import IncompatibleError
-
-
-@dataclass(frozen=True)
-class Dialect:
-    """What differs between databases. In the templates, ``{0}`` is the value or column."""
-
-    inputs: Mapping[InputKind, str]
-    double: str  # gives a literal the type float64
-    infinity: str
-    greatest: str
-    # How a split tests whether a bin is in the list ``{1}``, and the form that the bin needs.
-    is_member: str
-    member: str
-    fence: str  # keeps the planner from copying a stage's expressions to each of their uses
-    max_columns: float
-    first_stage: str = "{0}"  # wraps the query of the first stage
-    last_stage: str = "{0}"  # wraps the name of the last stage
-
-
-# SQLite has no type for times, so a column holds ISO 8601 text or seconds since 1970. Its functions
-# round to milliseconds, so we parse the fraction of the second separately.
-_SQLITE_TIME = (
-    "CASE WHEN TYPEOF({0}) <> 'text' THEN CAST({0} AS REAL) WHEN SUBSTR({0}, 20, 1) = '.' THEN "
-    "STRFTIME('%s', SUBSTR({0}, 1, 19) || LTRIM(SUBSTR({0}, 20), '.0123456789')) + "
-    "CAST(SUBSTR({0}, 20) AS REAL) ELSE CAST(STRFTIME('%s', {0}) AS REAL) END"
-)
-# PostgreSQL cannot cast a boolean to a float, and we do not know which columns are boolean. Every
-# type can be cast to text, which is exact for floats if they are read back with the same precision.
-_POSTGRESQL_NUMBER = (
-    "NULLIF(CASE PG_TYPEOF({0}) WHEN 'boolean'::regtype THEN {0}::text::boolean::int WHEN "
-    "'real'::regtype THEN {0}::text::real::float8 ELSE {0}::text::float8 END, 'NaN')"
-)
-DIALECTS = {
-    "duckdb": Dialect(
-        {
-            "number": "NULLIF(CAST({0} AS DOUBLE), 'NaN')",
-            "text": "CAST({0} AS TEXT)",
-            "time": "EPOCH(CAST({0} AS TIMESTAMP))",
-            "instant": "EPOCH_US(CAST({0} AS TIMESTAMPTZ)) / 1e6",
-            "duration": "EPOCH({0})",
-        },
-        double="{0}",
-        infinity="'inf'::DOUBLE",
-        greatest="GREATEST",
-        # DuckDB would plan a join for each IN, and its lists are three times slower than text.
-        is_member="CONTAINS(',{1},', {0})",
-        member="CONCAT(',', CAST({0} AS INTEGER), ',')",
-        fence=" OFFSET 0",
-        max_columns=math.inf,
-    ),
-    "postgresql": Dialect(
-        {
-            "number": _POSTGRESQL_NUMBER,
-            "text": "{0}::text",
-            "time": "DATE_PART('epoch', {0}::timestamp)",
-            "instant": "DATE_PART('epoch', {0}::timestamptz)",
-            "duration": "DATE_PART('epoch', {0})",
-        },
-        double="{0}::float8",
-        infinity="'Infinity'::float8",
-        greatest="GREATEST",
-        is_member="{0} IN ({1})",
-        member="{0}",
-        fence=" OFFSET 0",
-        max_columns=1_664,
-        # PostgreSQL compiles a query whose estimated cost is high. For ours that can take minutes,
-        # and pays off only at a thousand times more rows than it thinks. So we divide its estimate
-        # of the rows by 1,000, with three limits that it cannot foresee, and restore it at the end
-        # with one row that it takes for 1,000.
-        first_stage="SELECT * FROM (" * 3 + "{0}" + ") AS t LIMIT (SELECT NULL::bigint)" * 3,
-        last_stage="{0}, GENERATE_SERIES(1, (SELECT 1))",
-    ),
-    "sqlite": Dialect(
-        {
-            "number": "CAST({0} AS REAL)",
-            "text": "CAST({0} AS TEXT)",
-            "time": _SQLITE_TIME,
-            "instant": _SQLITE_TIME,
-            "duration": "CAST({0} AS REAL)",
-        },
-        double="{0}",
-        infinity="9e999",
-        greatest="MAX",
-        is_member="{0} IN ({1})",
-        member="{0}",
-        fence=" LIMIT -1 OFFSET 0",
-        max_columns=2_000,
-    ),
-}
 
 # Databases take minutes and gigabytes to plan a query with more branches than this.
 _MAX_BRANCHES = 100_000
@@ -121,9 +32,10 @@ _FUNCTIONS = {"floor": "FLOOR", "absolute": "ABS", "asinh": "ASINH"}
 _REPEATING = ("tree", "lookup", "float32", "exp")
 
 
-def to_sql(graph: Graph, dialect: str, table: Sequence[str], keep: Sequence[str]) -> str:
+def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[str]) -> str:
     """Return a query with the columns ``keep`` of ``table`` and the outputs of the model."""
-    writer, expressions = _Writer(DIALECTS[dialect]), graph.topological_order()
+    writer = _Writer(dialect)
+    expressions = graph.topological_order()
     _check_size(expressions)
     roots = [*graph.predictions, *graph.probabilities]
     n_uses = Counter([*roots, *roots])
@@ -133,19 +45,19 @@ def to_sql(graph: Graph, dialect: str, table: Sequence[str], keep: Sequence[str]
     for each in expressions:
         if n_uses[each]:
             sql = writer.translate(each)
-            is_column = n_uses[each] > 1 or sql.cost >= _MAX_COST or each.operation == "input"
-            is_column &= each.operation != "constant"
+            is_column = n_uses[each] > 1 or sql.cost >= _MAX_COST
+            is_column &= each.operation not in ("constant", "input")
             writer.done[each] = writer.define(sql) if is_column else sql
     results = [*kept, *(writer.done[each] for each in roots)]
     texts = [each.text for each in results]
     if graph.labels is not None:
-        labels = enumerate(map(_write_label, graph.labels.tolist()))
-        cases = " ".join(f"WHEN {k} THEN {label}" for k, label in labels)
+        labels = [_write_label(label, dialect) for label in graph.labels.tolist()]
+        cases = " ".join(f"WHEN {k} THEN {label}" for k, label in enumerate(labels))
         texts[len(keep)] = f"CASE {texts[len(keep)]} {cases} END"
-    names = _name_outputs(graph, keep)
-    selected = ",\n  ".join(f"{t} AS {_quote(n)}" for t, n in zip(texts, names, strict=True))
-    stages = writer.write_stages(".".join(map(_quote, table)), results)
-    source = DIALECTS[dialect].last_stage.format(f"dml_stage_{len(stages) - 1}")
+    names = _name_outputs(graph, keep, dialect)
+    selected = ",\n  ".join(f"{t} AS {quote_name(n)}" for t, n in zip(texts, names, strict=True))
+    stages = writer.write_stages(".".join(map(quote_name, table)), results)
+    source = dialect.last_stage.format(f"dml_stage_{len(stages) - 1}")
     return f"WITH {', '.join(stages)}\nSELECT\n  {selected}\nFROM {source}\n"
 
 
@@ -158,16 +70,21 @@ def _check_size(expressions: Sequence[Expression]) -> None:
         )
 
 
-def _name_outputs(graph: Graph, keep: Sequence[str]) -> list[str]:
+def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[str]:
     names = [*keep, "prediction"]
     if graph.is_matrix:
         names[-1:] = [f"prediction_{k}" for k in range(len(graph.predictions))]
     if graph.labels is not None and graph.probabilities:
         names += [f"probability_{label}" for label in graph.labels.tolist()]
-    n_named = Counter(map(str.lower, names))
-    if repeated := [name for name in keep if n_named[name.lower()] > 1]:
+    n_named = Counter(map(dialect.fold_name, names))
+    if repeated := [name for name in keep if n_named[dialect.fold_name(name)] > 1]:
         raise IncompatibleError(
             f"the result would have two columns {repeated[0]!r}: remove that name from keep"
+        )
+    if confused := [name for name in names if n_named[dialect.fold_name(name)] > 1]:
+        raise IncompatibleError(
+            f"this database cannot tell the columns {', '.join(map(repr, confused))} apart: "
+            "rename or merge these classes and fit again, or export to ONNX"
         )
     read = [each.parameter.name for each in graph.inputs]
     if alike := [name for name, n in Counter(map(str.lower, read)).items() if n > 1]:
@@ -178,19 +95,13 @@ def _name_outputs(graph: Graph, keep: Sequence[str]) -> list[str]:
     return names
 
 
-def _quote(text: str, mark: str = '"') -> str:
-    if "\0" in text:
-        raise IncompatibleError(f"SQL cannot hold the NUL character in {text!r}: remove it")
-    return mark + text.replace(mark, 2 * mark) + mark
-
-
 def _read_column(name: str) -> str:
     # Without the table's alias, SQLite would take the name of an absent column for a string.
-    return f"raw.{_quote(name)}"
+    return f"raw.{quote_name(name)}"
 
 
-def _write_label(label: Any) -> str:
-    return _quote(label, "'") if isinstance(label, str) else str(label).upper()
+def _write_label(label: object, dialect: Dialect) -> str:
+    return dialect.quote_text(label) if isinstance(label, str) else str(label).upper()
 
 
 class _Sql(NamedTuple):
@@ -200,6 +111,13 @@ class _Sql(NamedTuple):
     stage: int = 0
     columns: frozenset[str] = frozenset()
     cost: int = 0
+
+
+def _combine(text: str, parts: Collection[_Sql], cost: int = 0) -> _Sql:
+    """Return the SQL for a text that contains those of ``parts``."""
+    stage = max((each.stage for each in parts), default=0)
+    columns = frozenset[str]().union(*(each.columns for each in parts))
+    return _Sql(text, stage, columns, cost)
 
 
 class _Writer:
@@ -239,41 +157,72 @@ class _Writer:
 
     def translate(self, expression: Expression) -> _Sql:
         """Return the SQL for an expression whose operands are done."""
-        operands, operation = (
-            [self.done[each] for each in expression.operands],
-            expression.operation,
-        )
+        operation = expression.operation
         parameter = expression.parameter
-        if operation == "lookup" and (trimmed := _without_padding(parameter)):
-            operands, parameter = [self._derive("TRIM({0})", operands[0])], trimmed
-        elif operation == "tree":
+        if operation == "input":
+            return self._read(parameter.name, parameter.kind)
+        if operation == "has_zone":
+            return self._read(expression.operands[0].parameter.name, "has_zone")
+        if operation == "lookup" and expression.operands[0].is_text:
+            return self._look_up_category(expression.operands[0].parameter.name, parameter)
+        operands = [self.done[each] for each in expression.operands]
+        if operation == "tree":
             splits = (node for node in parameter if isinstance(node, Split))
             for j in {split.operand for split in splits if isinstance(split.test, tuple)}:
-                operands[j] = self._derive(self._dialect.member, operands[j])
+                operands[j] = self._derive(
+                    self._dialect.member.format(operands[j].text), [operands[j]]
+                )
         texts = [each.text for each in operands]
         own_cost = _WIDE_COST if operation in ("tree", "dot", "maximum") else _COST
         costs = [each.cost + own_cost for each in operands]
         if operation == "add" and operands[0].cost and expression.operands[0].operation == "add":
             # Sums are evaluated from the left anyway, so these parentheses are not needed.
             texts[0], costs[0] = texts[0][1:-1], operands[0].cost + 1
-        return _Sql(
-            self._write(operation, texts, parameter),
-            max((each.stage for each in operands), default=0),
-            frozenset[str]().union(*(each.columns for each in operands)),
-            max(costs, default=0),
-        )
+        return _combine(self._write(operation, texts, parameter), operands, max(costs, default=0))
 
-    def _derive(self, template: str, x: _Sql) -> _Sql:
-        """Return a column with a function of x, which many branches can then share."""
-        sql = x._replace(text=template.format(x.text))
+    def _derive(self, text: str, parts: Collection[_Sql]) -> _Sql:
+        """Return a column with a function of ``parts``, which all of its uses share."""
+        sql = _combine(text, parts)
         if sql not in self._derived:
-            self._derived[sql] = x if sql == x else self.define(sql)
+            self._derived[sql] = sql if sql in parts else self.define(sql)
         return self._derived[sql]
+
+    def _read(self, column: str, reading: str) -> _Sql:
+        """Return one of the dialect's readings of a raw column."""
+        if reading == "raw":
+            return _Sql(_read_column(column))
+        template = self._dialect.readings[reading]
+        needed = dict.fromkeys(name for _, name, _, _ in Formatter().parse(template) if name)
+        parts = {name: self._read(column, name) for name in needed}
+        text = template.format_map({name: part.text for name, part in parts.items()})
+        return self._derive(text, parts.values())
+
+    def _look_up_category(self, column: str, table: LookupTable) -> _Sql:
+        """Look up a raw column by its text, and failing that by its value."""
+        by_text = {}
+        by_value = defaultdict[str, dict[float, float]](dict)
+        for key, result in table.known.items():
+            if not isinstance(key, CategoryValue):
+                by_text[key] = result
+            elif not _is_same(result, table.other):
+                by_value[key.kind][key.value] = result
+        parts = []
+        otherwise = self._double(table.other)
+        for kind, known in by_value.items():
+            parts.append(self._read(column, f"{kind}_category"))
+            otherwise = self._switch(parts[-1].text, known, otherwise)
+        if _ignores_padding(by_text, table.other):
+            text = self._read(column, "trimmed")
+            by_text = {key: by_text[key] for key in by_text if key == key.strip(WHITESPACE)}
+        else:
+            text = self._read(column, "text")
+        needed = {key: by_text[key] for key in by_text if not _follows_from_value(key, table)}
+        sql = self._switch(self._dialect.bytewise.format(text.text), needed, otherwise)
+        parts.append(text)
+        return _combine(self._unless_missing(text.text, table, sql), parts, _COST * len(parts))
 
     def _write(self, operation: str, x: Sequence[str], parameter: Any) -> str:
         match operation:
-            case "input":
-                return self._dialect.inputs[parameter.kind].format(_read_column(parameter.name))
             case "constant":
                 return self._double(parameter)
             case "exp":  # PostgreSQL would raise an error on underflow and overflow.
@@ -296,7 +245,8 @@ class _Writer:
                 is_equal = f"{x[0]} = {self._literal(parameter)}"
                 return f"CASE WHEN {is_equal} THEN 1 ELSE {self._double(0.0)} END"
             case "lookup":
-                return self._lookup(x[0], parameter)
+                switch = self._switch(x[0], parameter.known, self._double(parameter.other))
+                return self._unless_missing(x[0], parameter, switch)
             case "tree":
                 return self._tree(x, parameter, _count_nesting(parameter), 0)
             case "dot":
@@ -315,11 +265,11 @@ class _Writer:
 
     def _literal(self, value: float | str) -> str:
         if isinstance(value, str):
-            return _quote(value, "'")
+            return self._dialect.quote_text(value)
         if not math.isfinite(value):
             return "NULL" if math.isnan(value) else "-" * (value < 0) + self._dialect.infinity
         # Without an exponent, DuckDB would read a decimal, and SQLite an integer.
-        text = repr(float(value)).removesuffix(".0")
+        text = self._dialect.write_float(float(value)).removesuffix(".0")
         return text if "e" in text else f"{text}e0"
 
     def _double(self, value: float) -> str:
@@ -327,14 +277,14 @@ class _Writer:
         literal = self._literal(value)
         return literal if math.isinf(value) else self._dialect.double.format(literal)
 
-    def _lookup(self, x: str, table: LookupTable) -> str:
-        pairs = [map(self._literal, pair) for pair in table.known.items()]
-        cases = "".join(" WHEN {} THEN {}".format(*pair) for pair in pairs)
-        known = self._double(table.other)
-        known = f"CASE {x}{cases} ELSE {known} END" if cases else known
+    def _switch(self, x: str, known: Mapping[Any, float], otherwise: str) -> str:
+        cases = [f"WHEN {self._literal(key)} THEN {self._literal(known[key])}" for key in known]
+        return f"CASE {x} {' '.join(cases)} ELSE {otherwise} END" if cases else otherwise
+
+    def _unless_missing(self, x: str, table: LookupTable, switch: str) -> str:
         if table.missing == table.other:
-            return known
-        return f"CASE WHEN {x} IS NULL THEN {self._literal(table.missing)} ELSE {known} END"
+            return switch
+        return f"CASE WHEN {x} IS NULL THEN {self._literal(table.missing)} ELSE {switch} END"
 
     def _tree(self, operands: Sequence[str], nodes: Nodes, nesting: Sequence[int], at: int) -> str:
         """Write a subtree. The deeper child continues the same CASE, which limits the nesting."""
@@ -361,15 +311,24 @@ class _Writer:
         return f"{test} OR {x} IS NULL" if split.is_missing_left == is_left else test
 
 
-def _without_padding(table: LookupTable) -> LookupTable | None:
-    """If a table of text ignores the spaces around its keys, return it with only the plain keys."""
-    known = table.known
-    plain = {key: v for key, v in known.items() if isinstance(key, str) and key == key.strip(" ")}
-    pairs = [(key, key.strip(" ")) for key in known] if plain else []
-    pairs += [(key, f"{key} ") for key in plain]
-    values = [[known.get(key, table.other) for key in side] for side in zip(*pairs, strict=True)]
-    is_same = bool(pairs) and np.array_equal(values[0], values[1], equal_nan=True)
-    return table._replace(known=plain) if is_same else None
+def _is_same(first: float, second: float) -> bool:
+    return first == second or (math.isnan(first) and math.isnan(second))
+
+
+def _ignores_padding(known: Mapping[str, float], other: float) -> bool:
+    """Whether a table of text gives the same results with and without whitespace around a key."""
+    for key, result in known.items():
+        plain = key.strip(WHITESPACE)
+        counterpart = f"{key} " if key == plain else plain
+        if not _is_same(result, known.get(counterpart, other)):
+            return False
+    return True
+
+
+def _follows_from_value(text: str, table: LookupTable) -> bool:
+    """Whether a key can be left out, since the number that it spells has the same result."""
+    number = read_number(text)
+    return number in table.known and _is_same(table.known[number], table.known[text])
 
 
 def _count_nesting(nodes: Nodes) -> list[int]:

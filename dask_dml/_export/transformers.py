@@ -6,6 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from decimal import Decimal
 from functools import partial
 from numbers import Integral, Real
 from typing import Any
@@ -36,6 +37,7 @@ from dask_dml._export.features import (
     as_number,
     map_categories,
 )
+from dask_dml._export.spellings import Spelling
 from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._utils.pipelines import flatten_pipeline
@@ -159,7 +161,7 @@ def _if_marked(x: Expression, marker: Any, then: float, otherwise: Any) -> Expre
 
 
 def _mark_text(feature: Feature, marker: str | None) -> Expression:
-    known = {} if marker is None else {marker: marker}
+    known: dict[Spelling, str] = {} if marker is None else {marker: marker}
     return map_categories(feature, known, lambda values: [float(v == marker) for v in values])
 
 
@@ -190,7 +192,12 @@ def _translate_encoder(step: Any, features: Features) -> Features:
 
 
 def _has_text(categories: Any) -> bool:
-    return not all(isinstance(each, Real | np.bool_) or pd.isna(each) for each in categories)
+    return not all(_is_number(each) or pd.isna(each) for each in categories)
+
+
+def _is_number(value: object) -> bool:
+    # NumPy counts a timedelta as an integer.
+    return isinstance(value, Real | Decimal | np.bool_) and not isinstance(value, np.timedelta64)
 
 
 def _encode_all_categories(step: Any, accepts_unseen: bool) -> Any:
@@ -203,7 +210,7 @@ def _encode_all_categories(step: Any, accepts_unseen: bool) -> Any:
                 f"it has categories such as {present[0]!r}: convert them to text or to numbers"
             )
         if not _has_text(known) and any(
-            isinstance(x, Integral) and abs(int(x)) >= 2**53 for x in known
+            isinstance(x, Integral | Decimal) and abs(int(x)) >= 2**53 for x in known
         ):
             raise CannotExportError(
                 "it has integer categories that are too large for float64: convert them to text"
@@ -235,7 +242,7 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
         # An imputer does not take None for NaN in a column of objects, so None has got this far.
         feature = feature._replace(imputed=tuple(p for p in feature.imputed if p[0] is not None))
     indices = known | {None: missing}
-    names = {str(each): str(each) for each in known}
+    names: dict[Spelling, str] = {str(each): str(each) for each in known}
     return map_categories(feature, names, lambda v: [indices.get(x, unseen) for x in v])
 
 

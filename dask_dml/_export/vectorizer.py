@@ -23,7 +23,7 @@ from dask_dml._data.columns.encoders import (
 from dask_dml._data.columns.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
 from dask_dml._data.columns.parse_text import DURATION, ISO
 from dask_dml._data.columns.schema import ColumnSchema
-from dask_dml._data.dtypes import plain_name
+from dask_dml._data.dtypes import R_MISSING_INTEGER, plain_name
 from dask_dml._export.expressions import (
     Expression,
     absolute,
@@ -34,6 +34,7 @@ from dask_dml._export.expressions import (
     finite,
     float32,
     floor,
+    has_zone,
     if_less,
     if_missing,
     lookup,
@@ -45,9 +46,9 @@ from dask_dml._export.features import (
     Feature,
     Features,
     as_number,
-    list_spellings,
     map_categories,
 )
+from dask_dml._export.spellings import list_spellings
 from dask_dml._matrix.categorical import NO_CATEGORY
 
 # The numeric features and the category codes of one column.
@@ -157,7 +158,10 @@ def _read_number(encoder: NumberEncoder, feature: Feature, schema: ColumnSchema)
             f"would parse differently: convert it with pandas.to_"
             f"{'timedelta' if is_duration else 'numeric'} and fit again"
         )
-    return as_number(feature, "duration" if is_duration else "number")
+    x = as_number(feature, "duration" if is_duration else "number")
+    if schema.type in ("integer", "float"):  # Integers became floats if any was missing.
+        return if_less(0.0, equals(x, R_MISSING_INTEGER), math.nan, x)
+    return x
 
 
 def _encode_number(encoder: NumberEncoder, x: Expression) -> _Encoded:
@@ -195,7 +199,8 @@ def _read_time(encoder: TimeEncoder, feature: Feature, schema: ColumnSchema) -> 
     microseconds = floor(seconds * 1e6 + 0.5)
     if encoder.zone is None:
         return microseconds
-    return microseconds + step_function(seconds, *_list_offsets(encoder.zone)) * 1e6
+    offset_s = step_function(seconds, *_list_offsets(encoder.zone))
+    return microseconds + offset_s * has_zone(seconds) * 1e6
 
 
 def _list_offsets(zone: str) -> tuple[list[float], list[float]]:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import numpy as np
-import onnx
 import pandas as pd
 import pytest
 import sklearn.linear_model
 import sklearn.preprocessing
 from sklearn.exceptions import NotFittedError
 from sklearn.pipeline import make_pipeline
-from support.databases import open_duckdb, open_sqlite, run_onnx, split_result, write_query
-from support.pipelines import measure_difference, predict
+from support.databases import (
+    assert_exports_agree,
+    open_sqlite,
+    run_everywhere,
+    write_query,
+)
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
@@ -24,19 +27,6 @@ RNG = np.random.default_rng(0)
 Y = RNG.normal(size=200)
 TABLE = pd.DataFrame({"size": Y + RNG.normal(size=200), "kind": np.where(Y > 0, "a", "b")})
 SQL = {"dialect": "sqlite", "table": "rows"}
-
-
-def run_everywhere(model, table, folder):
-    yield run_onnx(model, table, folder)
-    onnx.checker.check_model(folder / "model.onnx", full_check=True)
-    for dialect, connect in {"duckdb": open_duckdb, "sqlite": open_sqlite}.items():
-        with connect(table) as run:
-            yield split_result(run(write_query(model, folder, dialect)))
-
-
-def check(model, table, folder):
-    for found in run_everywhere(model, table, folder):
-        assert measure_difference(found, predict(model, table)) < 1e-12
 
 
 def test_thresholds_and_categories_of_trees_on_a_plain_frame(tmp_path):
@@ -52,7 +42,7 @@ def test_thresholds_and_categories_of_trees_on_a_plain_frame(tmp_path):
         x=np.resize([*edges, *np.nextafter(edges, 9), np.inf, -np.inf, np.nan], 1_000),
         code=np.arange(1_000) / 4 - 20,
     )
-    check(model, new, tmp_path)
+    assert_exports_agree(model, new, tmp_path)
 
 
 def test_rounding_to_float32_decides_a_split_as_in_python(tmp_path):
@@ -61,7 +51,9 @@ def test_rounding_to_float32_decides_a_split_as_in_python(tmp_path):
         TableVectorizer(for_trees=True),
         HistGradientBoostingRegressor(max_iter=2, min_samples_leaf=1),
     )
-    check(model.fit(table, table["x"] % 7), table + np.arange(200)[:, None] // 40 / 4, tmp_path)
+    assert_exports_agree(
+        model.fit(table, table["x"] % 7), table + np.arange(200)[:, None] // 40 / 4, tmp_path
+    )
 
 
 @pytest.mark.parametrize("zone", [None, "Australia/Lord_Howe", "UTC-03:30"])
@@ -72,7 +64,7 @@ def test_times_of_two_centuries(tmp_path, zone):
         return pd.DataFrame({"at": times})
 
     model = make_pipeline(TableVectorizer(), Ridge()).fit(draw(-(10**8), 10**8, 200), Y)
-    check(model, draw(-2 * 10**9, 4 * 10**9, 3_000), tmp_path)
+    assert_exports_agree(model, draw(-2 * 10**9, 4 * 10**9, 3_000), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +80,7 @@ def test_times_of_two_centuries(tmp_path, zone):
 @pytest.mark.sampled(1)
 def test_odd_models(tmp_path, model, y):
     table = TABLE[["size"]].rename(columns={"size": "_0"})
-    check(model.fit(table, y), table, tmp_path)
+    assert_exports_agree(model.fit(table, y), table, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -103,12 +95,12 @@ def test_odd_models(tmp_path, model, y):
 def test_spaces_and_none_are_read_as_in_python(tmp_path, fitted, new, steps):
     table = pd.DataFrame({"x": fitted * 20}, dtype=object)
     model = make_pipeline(*steps, Ridge()).fit(table, np.arange(len(table)) % len(fitted))
-    check(model, pd.DataFrame({"x": new}, dtype=object), tmp_path)
+    assert_exports_agree(model, pd.DataFrame({"x": new}, dtype=object), tmp_path)
 
 
 def test_a_categorical_of_booleans(tmp_path):
     table = pd.DataFrame({"x": pd.Categorical(Y > 0)})
-    check(make_pipeline(TableVectorizer(), Ridge()).fit(table, Y), table, tmp_path)
+    assert_exports_agree(make_pipeline(TableVectorizer(), Ridge()).fit(table, Y), table, tmp_path)
 
 
 def test_rows_for_which_python_raises_get_no_prediction(tmp_path):
@@ -157,6 +149,10 @@ REFUSED = {
         lambda: fit(TABLE[["size"]], sklearn.linear_model.Ridge()),
         "sklearn's Ridge cannot be exported: the last step must be",
     ),
+    "durations in an encoder": (
+        lambda: fit(pd.DataFrame({"x": pd.to_timedelta(Y.round(), "h")}), OneHotEncoder(), Ridge()),
+        "OneHotEncoder cannot .* categories such as .* convert them",
+    ),
     "no model": (lambda: TableVectorizer().fit(TABLE), "the last step must be"),
     "an offset": (
         lambda: HistGradientBoostingRegressor(max_iter=1).fit(TABLE[["size"]], Y, offset=Y),
@@ -191,6 +187,16 @@ def test_what_a_format_cannot_hold_is_refused(tmp_path, table, name, options, me
     with pytest.raises(IncompatibleError, match=message):
         dml.export(fit(table), tmp_path / name, **options)
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize(
+    ("dialect", "classes"),
+    [("duckdb", ["No", "no"]), ("sqlite", ["No", "no"]), ("postgresql", ["é" * 26, "é" * 27])],
+)
+def test_classes_that_would_share_an_output_are_refused(tmp_path, dialect, classes):
+    model = LogisticRegression().fit(TABLE[["size"]], np.where(Y > 0, *classes))
+    with pytest.raises(IncompatibleError, match=f"cannot tell .*{classes[0]}.*{classes[1]}"):
+        dml.export(model, tmp_path / "m.sql", dialect=dialect, table="rows")
 
 
 def test_a_model_that_is_too_large_for_the_database_is_refused(tmp_path, monkeypatch):

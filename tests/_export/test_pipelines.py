@@ -19,12 +19,6 @@ NEW_ROWS = make_table(400, is_new=True)[0]
 fit = cache(lambda name: fit_pipeline(name, 600))
 
 
-@pytest.fixture(scope="module")
-def server():
-    with databases.postgresql_server() as folder:
-        yield folder
-
-
 def list_cases():
     for name in PIPELINES:
         for runtime in ("onnx", "sqlite", "duckdb", "postgresql", "node"):

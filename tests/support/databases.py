@@ -15,11 +15,13 @@ from tempfile import TemporaryDirectory
 
 import duckdb
 import numpy as np
+import onnx
 import onnxruntime
 import pandas as pd
 import playwright
 
 import dask_dml as dml
+from support.pipelines import measure_difference, predict
 from support.requirements import skip_unless_in_ci
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "docs" / "examples"
@@ -37,6 +39,8 @@ def as_inputs(session, table):
     for each in session.get_inputs():
         column = table[each.name]
         if each.type == "tensor(string)":
+            if column.dtype == "category" and column.cat.categories.dtype.kind == "i":
+                column = column.astype(object)  # pandas would round long ids if one is missing.
             inputs[each.name] = column.astype("str").to_numpy(object, na_value="")
             continue
         if column.dtype.kind == "M" or isinstance(column.dtype, pd.StringDtype):
@@ -134,6 +138,86 @@ def open_postgresql(socket_folder, table):
             copy.write(text.getvalue())
         database.execute("ANALYZE rows")
         yield run
+
+
+# Each dialect's names for some types. Text has a collation that ignores case.
+TYPES = {
+    "duckdb": {"text": "TEXT COLLATE NOCASE"},
+    "postgresql": {"text": "text COLLATE pg_temp.nocase"},
+    "sqlite": {"text": "TEXT COLLATE NOCASE", "interval": "REAL"},
+}
+UNUSUAL_SETTINGS = {
+    "duckdb": [
+        "SET TimeZone = 'America/St_Johns'",
+        "SET Calendar = 'japanese'",
+        "SET default_collation = 'nocase.noaccent'",
+        "SET integer_division = true",
+    ],
+    "postgresql": [
+        "SET TimeZone = 'America/St_Johns'",
+        "SET DateStyle = 'German, DMY'",
+        "SET IntervalStyle = 'sql_standard'",
+        "SET extra_float_digits = -3",
+        "SET standard_conforming_strings = off",
+    ],
+    "sqlite": ["PRAGMA case_sensitive_like = true", "PRAGMA reverse_unordered_selects = true"],
+}
+
+
+def connect(dialect, socket_folder=None):
+    if dialect == "duckdb":
+        return duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1})
+    if dialect == "sqlite":
+        return sqlite3.connect(":memory:")
+    import psycopg
+
+    return psycopg.connect(host=socket_folder, user="postgres")
+
+
+def _as_cell(value, dialect):
+    """Return text that the database casts to the column's type, or a value for SQLite."""
+    if pd.isna(value):
+        return None
+    if isinstance(value, pd.Timedelta):
+        seconds = value.total_seconds()
+        return seconds if dialect == "sqlite" else f"{round(seconds * 1e6)} microseconds"
+    return value if dialect == "sqlite" and isinstance(value, int | float) else str(value)
+
+
+def run_on_typed_table(database, dialect, query, table, types, settings):
+    """Store a table in columns of the given SQL types, change the settings, and run a query."""
+    if dialect == "postgresql":
+        options = "provider = icu, locale = 'und-u-ks-level1', deterministic = false"
+        database.execute(f"CREATE COLLATION pg_temp.nocase ({options})")
+    columns = [f"{quote(name)} {TYPES[dialect].get(types[name], types[name])}" for name in table]
+    database.execute(f'CREATE TEMPORARY TABLE rows ("row" integer, {", ".join(columns)})')
+    cells = [[_as_cell(value, dialect) for value in table[name].astype(object)] for name in table]
+    records = [*zip(range(len(table)), *cells, strict=True)]
+    if dialect == "duckdb":
+        database.register("cells", pd.DataFrame(records, dtype=object))
+        database.execute("INSERT INTO rows FROM cells")
+    else:
+        marks = ", ".join(["?" if dialect == "sqlite" else "%s"] * len(records[0]))
+        database.cursor().executemany(f"INSERT INTO rows VALUES ({marks})", records)
+    for setting in settings:
+        database.execute(setting)
+    cursor = database.execute(query)
+    names = [each[0] for each in cursor.description]
+    return split_result(pd.DataFrame(cursor.fetchall(), columns=names))
+
+
+def run_everywhere(model, table, folder):
+    """Yield the outputs of each runtime that needs no server."""
+    yield run_onnx(model, table, folder)
+    onnx.checker.check_model(folder / "model.onnx", full_check=True)
+    for dialect, open_database in {"duckdb": open_duckdb, "sqlite": open_sqlite}.items():
+        with open_database(table) as run:
+            yield split_result(run(write_query(model, folder, dialect)))
+
+
+def assert_exports_agree(model, table, folder):
+    for outputs in run_everywhere(model, table, folder):
+        assert measure_difference(outputs, predict(model, table)) < 1e-12
 
 
 @contextmanager

@@ -1,0 +1,102 @@
+"""The forms in which a category may reach an exported model.
+
+A model knows its categories by name, such as "1.5" or "2024-03-05 00:00:00". Other programs write
+the same values differently: "1.50", or whatever date format the session has. SQL therefore compares
+numbers, times and durations by value. ONNX cannot parse text, and gets their usual spellings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import TypeAlias
+
+import numpy as np
+import pandas as pd
+
+from dask_dml._data.columns.parse_text import FALSE, TRUE
+from dask_dml._data.dtypes import PLAIN_NUMBER, category_name, plain_name
+from dask_dml._export.expressions import CategoryValue
+
+Spelling: TypeAlias = str | CategoryValue
+
+_BOOLEANS = {"0": FALSE, "1": TRUE, "False": [*FALSE, "0"], "True": [*TRUE, "1"]}
+# These match what `str` makes of a date, a Timestamp and a Timedelta.
+_TIME = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d(\.\d+)?([-+]\d\d:\d\d)?)?", re.ASCII)
+_DURATION = re.compile(r"-?\d+ days \+?\d\d:\d\d:\d\d(\.\d+)?", re.ASCII)
+_MIDNIGHT = re.compile(r" \+?00:00:00$")
+# Such a number was text in training, so its spelling matters.
+_WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
+
+
+def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
+    """Map the categories to themselves, and their values and other spellings to their category."""
+    values = _list_values(categories)
+    texts = {name: name for name in categories}
+    for name in categories:
+        for text in _BOOLEANS.get(name, ()):
+            texts.setdefault(text, name)
+    for value, name in values.items():
+        for text in _spell(value, name):
+            texts.setdefault(text, name)
+    # CSV files pad their fields.
+    padded = (text for each in texts for text in (f" {each}", f"{each} "))
+    spellings: dict[Spelling, str] = {text: texts.get(text.strip(), text) for text in padded}
+    spellings.update(texts.items())
+    spellings.update(values.items())
+    return spellings
+
+
+def read_number(text: str) -> CategoryValue | None:
+    """Return the number in a text, unless there is none or a float cannot tell it from others."""
+    if PLAIN_NUMBER.fullmatch(text) and abs(float(text)) < 2**53:
+        return CategoryValue("number", float(text))
+    return None
+
+
+def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
+    """Map each value to its category. Of "1.1" and "1.10", the first gets it, as in Python."""
+    candidates = defaultdict[CategoryValue, list[str]](list)
+    for name in categories:
+        for value in _read_values(name):
+            candidates[value].append(name)
+    values = {}
+    for value, names in candidates.items():
+        if len(names) == 1:
+            values[value] = names[0]
+        elif plain_name(names[0]) in names:
+            values[value] = plain_name(names[0])
+    return values
+
+
+def _read_values(name: str) -> set[CategoryValue]:
+    if (number := read_number(name)) and not _WRITTEN_NUMBER.match(name):
+        widened = float(np.float32(number.value))
+        if category_name(widened) == name:
+            return {number, CategoryValue("number", widened)}
+        return {number}
+    with suppress(ValueError, OverflowError):  # such as 30 February
+        if _TIME.fullmatch(name):
+            time = pd.Timestamp(name).to_datetime64().astype("M8[us]")
+            return {CategoryValue("time", float(time.astype(np.int64)))}
+        if _DURATION.fullmatch(name):
+            return {CategoryValue("duration", pd.Timedelta(name) // pd.Timedelta(1, "us"))}
+    return set()
+
+
+def _spell(value: CategoryValue, name: str) -> Iterator[str]:
+    """Yield what `str` and pandas' `astype(str)` may make of a value."""
+    if value.kind == "number":
+        yield repr(value.value)
+        yield repr(value.value).removesuffix(".0")
+        return
+    yield _MIDNIGHT.sub("", name)
+    if value.kind == "time":
+        time = pd.Timestamp(name)
+        for precision in ("auto", "milliseconds", "microseconds"):
+            text = time.isoformat(" ", precision)
+            if pd.Timestamp(text) == time:
+                yield text
+        yield time.isoformat()
