@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
-from dask_dml._export.expressions import Expression, Input, InputKind, lookup
+import numpy as np
+from numpy.typing import DTypeLike
+
+from dask_dml._export.expressions import Expression, Input, InputKind, float32, lookup
 from dask_dml._export.spellings import Spelling
 from dask_dml.errors import IncompatibleError
 
@@ -71,6 +74,16 @@ class Features(NamedTuple):
     def as_numbers(self) -> list[Expression]:
         """Return all features as numbers."""
         return [*map(as_number, self.columns)]
+
+    def as_dtype(self, dtype: DTypeLike) -> Features:
+        """Return the numbers as a step has them that computes in ``dtype``."""
+        if np.dtype(dtype) == np.float16:
+            raise CannotExportError("it computes in float16: convert to float32, and fit again")
+        is_float32 = np.dtype(dtype) == np.float32
+        numbers = self.as_numbers()
+        if is_float32 and not self.is_float32:
+            numbers = [x if x.operation == "equals" else float32(x) for x in numbers]
+        return Features(self.table, numbers, is_float32)
 
 
 def as_number(feature: Feature, kind: InputKind = "number") -> Expression:

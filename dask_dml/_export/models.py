@@ -43,7 +43,13 @@ from dask_dml._export.features import (
     nan_if_negative,
 )
 from dask_dml._export.spellings import list_spellings
-from dask_dml._export.transformers import PROJECTIONS, blaming, multiply_centered, transform
+from dask_dml._export.transformers import (
+    PROJECTIONS,
+    blaming,
+    check_precision,
+    multiply_centered,
+    transform,
+)
 from dask_dml._matrix.categorical import NO_CATEGORY
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.cluster import KMeans
@@ -242,9 +248,13 @@ def _read_tree_features(model: TreeEstimator, features: Features) -> list[Expres
             numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
     binner, columns = model._ensemble.binner, []
     for c, j in enumerate(binner.columns.tolist()):
-        x, known = numbers[j], binner.edges[binner.starts[c] :][: binner.sizes[c] - 1].tolist()
-        bins = {category: b for b, category in enumerate(known, 1)}
-        columns.append(lookup(x, bins, 0, 0) if binner.is_category[c] else x)
+        edges = binner.edges[binner.starts[c] :][: binner.sizes[c] - 1]
+        if binner.is_category[c]:
+            bins = {category: b for b, category in enumerate(edges.tolist(), 1)}
+            columns.append(lookup(numbers[j], bins, 0, 0))
+        else:
+            check_precision(numbers[j], edges[:-1])
+            columns.append(numbers[j])
     return columns
 
 

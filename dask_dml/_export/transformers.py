@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from numpy.typing import ArrayLike, NDArray
 from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, preprocessing
@@ -108,7 +109,43 @@ def _map_numbers(features: Features, operator: str, constants: Any) -> Features:
     return features._replace(columns=[*map(float32, results)] if features.is_float32 else results)
 
 
+def _as_in_training(scaler: Any, features: Features, statistic: NDArray[Any] | None) -> Features:
+    """Convert features to the dtype that a scaler was fitted on.
+
+    scikit-learn's own scalers do not record it, but may have a ``statistic`` of that dtype. Failing
+    that, raw columns count as float64, and `check_precision` tells if that matters and is wrong.
+    """
+    if scaler._training_dtype is not None:
+        return features.as_dtype(scaler._training_dtype)
+    if statistic is None or features.is_float32:
+        return features
+    return features.as_dtype(statistic.dtype)
+
+
+def check_precision(x: Expression, thresholds: NDArray[np.float64]) -> None:
+    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32.
+
+    A threshold is the midpoint of two values. That of float32 values has about 25 significant bits,
+    whereas scaling in float64 leaves 53, or very few if the numbers happen to be round.
+    """
+    is_scaled = x.operation in ("add", "subtract", "multiply", "divide")
+    if not (is_scaled and x.operands[1].operation == "constant" and len(thresholds)):
+        return
+    look_rounded = _fits_in_bits(thresholds, 32) & ~_fits_in_bits(thresholds, 16)
+    if look_rounded.mean() > 0.5 and not _fits_in_bits(x.operands[1].parameter, 32):
+        raise CannotExportError(
+            "its features were scaled in float32, by a step that did not record this: fit again "
+            "with the scalers of dask_dml.preprocessing, or on float64 columns"
+        )
+
+
+def _fits_in_bits(values: ArrayLike, n_bits: int) -> NDArray[np.bool_]:
+    mantissas, _ = np.frexp(values)
+    return np.asarray(np.ldexp(mantissas, n_bits) % 1.0 == 0.0)
+
+
 def _translate_standard_scaler(step: Any, features: Features) -> Features:
+    features = _as_in_training(step, features, statistic=None)
     dtype = np.float32 if features.is_float32 else np.float64
     if step.with_mean:
         features = _map_numbers(features, "__sub__", step.mean_.astype(dtype))
@@ -118,10 +155,12 @@ def _translate_standard_scaler(step: Any, features: Features) -> Features:
 
 
 def _translate_robust_scaler(step: Any, features: Features) -> Features:
+    features = _as_in_training(step, features, statistic=step.center_)
     return _map_numbers(_map_numbers(features, "__sub__", step.center_), "__truediv__", step.scale_)
 
 
 def _translate_min_max_scaler(step: Any, features: Features) -> Features:
+    features = _as_in_training(step, features, statistic=step.data_min_)
     features = _map_numbers(_map_numbers(features, "__mul__", step.scale_), "__add__", step.min_)
     if not step.clip:
         return features
@@ -134,6 +173,9 @@ def _translate_min_max_scaler(step: Any, features: Features) -> Features:
 
 def _translate_imputer(step: Any, features: Features) -> Features:
     marker = None if pd.isna(step.missing_values) else step.missing_values
+    if step._fit_dtype == np.float32:
+        features = features.as_dtype(np.float32)
+        marker = marker and float(np.float32(marker))
     imputed, indicators = list[Feature](), list[Callable[[], Expression]]()
     for feature, value in zip(features.columns, step.statistics_, strict=True):
         if isinstance(value, str | None):
@@ -262,7 +304,7 @@ def multiply_centered(features: Features, center: Any, vectors: Any) -> list[Exp
 def _translate_projection(step: Any, features: Features) -> Features:
     vectors = step.components_ / step._whitening_scales[:, None]
     scores = multiply_centered(features, step._center, vectors)
-    is_float32 = features.is_float32 and step.components_.dtype == np.float32
+    is_float32 = step.components_.dtype == np.float32
     features.table.checks.append(scores[0] * 0.0)
     return Features(features.table, [*map(float32, scores)] if is_float32 else scores, is_float32)
 

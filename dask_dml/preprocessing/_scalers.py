@@ -20,7 +20,28 @@ from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
 from dask_dml._data.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import refuse_extra_dimensions
+from dask_dml._data.dask_frames import FrameEncoding
 from dask_dml.preprocessing._base import NumberTransformer, as_matrix
+
+
+class _Scaler(NumberTransformer):
+    """Remembers the precision in which the training data is scaled, which an export must match."""
+
+    _training_dtype: str | None = None
+
+    def _open_training(self, X: Any) -> Any:
+        X = super()._open_training(X)
+        self._training_dtype = _infer_float_dtype(X.source if isinstance(X, FrameEncoding) else X)
+        return X
+
+
+def _infer_float_dtype(X: object) -> str:
+    """Return the name of the dtype to which scikit-learn's scalers convert their input."""
+    dtypes = {*X.dtypes} if isinstance(X, pd.DataFrame) else {getattr(X, "dtype", None)}
+    if dtypes and all(isinstance(each, np.dtype) and each.kind in "biuf" for each in dtypes):
+        common = np.result_type(*dtypes)
+        return common.name if common in FLOAT_DTYPES else "float64"
+    return "float64"
 
 
 def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
@@ -28,19 +49,22 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
 
     @supervised
     @wraps(method)
-    def partial_fit(self: NumberTransformer, X: Any, *args: Any, **options: Any) -> Any:
+    def partial_fit(self: _Scaler, X: Any, *args: Any, **options: Any) -> Any:
         refuse_extra_dimensions(X)
         check_coordinates(self, X)
         given = signature(method).bind(self, X, *args, **options).arguments
         del given["self"]
-        method(self, **{name: unwrap_if_array(value, name) for name, value in given.items()})
+        arguments = {name: unwrap_if_array(value, name) for name, value in given.items()}
+        method(self, **arguments)
+        if self._training_dtype is None:  # `fit` has set it, and may call this on a surrogate.
+            self._training_dtype = _infer_float_dtype(arguments["X"])
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
 
     return partial_fit
 
 
-class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
+class StandardScaler(_Scaler, sklearn.preprocessing.StandardScaler):
     """Standardize features to zero mean and unit variance.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.StandardScaler`. Dask arrays
@@ -81,7 +105,7 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
             self.scale_ = np.where(is_constant, 1.0, np.sqrt(variance))
 
 
-class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
+class MinMaxScaler(_Scaler, sklearn.preprocessing.MinMaxScaler):
     """Scale each feature to a given range.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.MinMaxScaler`. Dask arrays
@@ -109,7 +133,7 @@ class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
         return not (self.clip and np.any((values < self.data_min_) | (values > self.data_max_)))
 
 
-class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
+class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
     """Scale features by their median and quantile range, which are robust to outliers.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.RobustScaler`. Dask arrays
