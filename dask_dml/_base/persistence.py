@@ -30,7 +30,7 @@ from dask_dml._engine.environment import describe_environment
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.serialization import Encoded, decode, encode, get_fields, require
+from dask_dml._utils.serialization import Encoded, build_array, decode, encode, get_fields, require
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
     DaskDMLError,
@@ -356,11 +356,24 @@ def _build_estimator(cls: Any, /, **state: Any) -> Any:
 
 def _get_class(name: str) -> Callable[..., Any]:
     """Return a constructor for the class ``name``, or raise LookupError if it is not allowed."""
+    if name == "Index":
+        return _build_index
     if name in _OBJECTS:
         constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name][0]), name)
         return constructor
     records = {record.__name__: record for record in _RECORDS}
     return records.get(name) or partial(_build_estimator, _get_estimator_class(name))
+
+
+def _build_index(data: list[object], dtype: str) -> object:
+    import pandas as pd
+
+    # These dtypes can have any width, and no real index has them.
+    parsed = pd.api.types.pandas_dtype(dtype)
+    require(
+        not (isinstance(parsed, np.dtype) and parsed.kind in "SUV" and parsed.itemsize), "dtype"
+    )
+    return pd.Index(data, dtype=dtype)
 
 
 def _get_estimator_class(name: str) -> Any:
@@ -529,6 +542,9 @@ class Storable(BaseEstimator):
         """Set the fitted attributes from the output of `_state`, skipping those that are None."""
         for name in (*self._fitted, *self._fitted_numbers):
             if (value := state[name]) is not None:
+                if isinstance(value, list):  # NumPy would pad all strings to the longest.
+                    items = np.asarray(value, dtype=object).flat
+                    require(all(isinstance(item, int | float) for item in items), name)
                 is_array = isinstance(value, np.ndarray | list)
                 setattr(self, f"{name}_", np.asarray(value)[()] if is_array else value)
         for name, value in dict(state.get("fitted") or {}).items():
@@ -538,7 +554,7 @@ class Storable(BaseEstimator):
             require(len(coordinates) == state["n_features"], "coordinates")
             self._coordinates = [*map(str, coordinates)]
         if (labels := state["classes"]) is not None:
-            self.classes_ = np.asarray(labels["values"], dtype=labels["dtype"])
+            self.classes_ = build_array(labels["dtype"], [len(labels["values"])], labels["values"])
         if state["feature_names"] is not None:
             self.feature_names_in_ = np.asarray(state["feature_names"], dtype=object)
         self.environment_, self._ownership = state["environment"], state["ownership"]

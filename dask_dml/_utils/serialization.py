@@ -2,8 +2,8 @@
 
 Saved models, checkpoints and the parameter server's snapshots all use this format. Decoded values
 have their original types and are bit-for-bit identical, except that a NaN written in the JSON loses
-its sign and payload bits. Nothing is pickled, and decoding never imports code: `decode` only
-creates instances of the classes that its caller allows.
+its sign and payload bits, and see `build_array` for text. Nothing is pickled, and decoding never
+imports code: `decode` only creates instances of the classes that its caller allows.
 
 None, booleans, finite numbers, strings, lists and dicts with string keys are written as they are.
 Any other value becomes a JSON object with a single key, its *tag*, such as ``{"float": "inf"}``,
@@ -16,15 +16,16 @@ import json
 import math
 import re
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import date
+from itertools import takewhile
 from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgpack
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 LENGTH = struct.Struct("<Q")  # binary format of the prefix that gives a length in bytes
 _ALIGNED_BYTES = 16  # `pack` starts each array at a byte offset that is a multiple of this.
@@ -32,6 +33,9 @@ _NUMERIC_KINDS = "biufc"
 # An array is named after the dict keys that lead to it, and that name may be used as a file name.
 # If a key does not match this pattern, the name uses the key's position in the dict instead.
 _SAFE_KEY = re.compile(r"[a-z_][a-z0-9_]{0,39}")
+# An array of text may be this many characters wide, plus this many times its mean length.
+_MAX_TEXT_PADDING = 32
+_MAX_EMPTY_ROWS = 1_000_000
 _SCALARS = {np.dtype(code).name: np.dtype(code).type for code in "?bhiqBHIQefd"}
 
 
@@ -131,10 +135,10 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
     is called with the object's fields as keyword arguments, or raises LookupError if the name is
     not allowed. Malformed data raises one of `MALFORMED_CONTENT_ERRORS`.
     """
-    return _read(encoded.data, encoded.arrays, get_class)
+    return _read(encoded.data, dict(encoded.arrays), get_class)
 
 
-def _read(data: Any, arrays: Mapping[str, NDArray[Any]], get_class: Callable[[str], Any]) -> Any:
+def _read(data: Any, arrays: dict[str, NDArray[Any]], get_class: Callable[[str], Any]) -> Any:
     if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
         return [_read(item, arrays, get_class) for item in data]
     if not isinstance(data, dict):
@@ -143,13 +147,15 @@ def _read(data: Any, arrays: Mapping[str, NDArray[Any]], get_class: Callable[[st
         return {key: _read(item, arrays, get_class) for key, item in data.items()}
     ((tag, content),) = data.items()
     if tag == "array":
-        return arrays[content]
+        return arrays.pop(content)  # Forged data could multiply an array by naming it again.
     if tag == "object":
         name, state = content
         return get_class(name)(
             **{key: _read(item, arrays, get_class) for key, item in state.items()}
         )
-    return _READERS[tag](_read(content, arrays, get_class))
+    parts = _read(content, arrays, get_class)
+    require(not isinstance(parts, np.ndarray), tag)
+    return _READERS[tag](parts)
 
 
 def require(condition: object, name: str) -> None:
@@ -199,9 +205,28 @@ def _flatten(array: NDArray[Any]) -> list[Any]:
     return ["T" if kind == "T" else array.dtype.str, [*array.shape], values.ravel().tolist()]
 
 
-def _unflatten(dtype: str, shape: list[int], values: list[Any]) -> NDArray[Any]:
+def check_shape(shape: Sequence[int]) -> None:
+    """Raise ValueError for a vast number of empty rows, which are free to store but not to list."""
+    require(all(shape) or math.prod(takewhile(bool, shape)) <= _MAX_EMPTY_ROWS, "shape")
+
+
+def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> NDArray[Any]:
+    """Build an array from a flat list, within memory in proportion to it, whatever the dtype.
+
+    Fixed-width text that would be nearly all padding becomes an array of objects.
+    """
+    dtype = np.dtype(dtype)
+    require(dtype.kind != "V" and isinstance(values, list), "an array")
+    check_shape(shape)
+    if dtype.kind in "SU":
+        require(all(isinstance(value, str | bytes) for value in values), "an array of text")
+        lengths = [len(value) for value in values]
+        declared_width = dtype.itemsize // 4 if dtype.kind == "U" else dtype.itemsize
+        width = declared_width or max(lengths, default=0)
+        if width * len(values) > _MAX_TEXT_PADDING * (len(values) + sum(lengths)):
+            dtype = np.dtype(object)
     # `np.array` would merge the elements of an object array if they are arrays of equal length.
-    flat = np.fromiter(values, object) if np.dtype(dtype).kind == "O" else np.array(values, dtype)
+    flat = np.fromiter(values, object) if dtype.kind == "O" else np.array(values, dtype)
     return flat.reshape(shape)
 
 
@@ -213,7 +238,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "dtype": np.dtype,
     "float": float,
     "frozenset": frozenset,
-    "inline": lambda parts: _unflatten(*parts),
+    "inline": lambda parts: build_array(*parts),
     "items": dict,
     "set": set,
     "slice": lambda parts: slice(*parts),

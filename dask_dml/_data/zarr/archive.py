@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import io
 import os
-import struct
+import re
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import fsspec
 from zarr.buffer.cpu import Buffer
-from zarr.storage import MemoryStore
+from zarr.storage import MemoryStore, ZipStore
 
+from dask_dml._data.zarr.job_folder import MODEL_FOLDER, STATUS_FILE
 from dask_dml._data.zarr.locations import (
+    METADATA_FILES,
     RemoteStore,
     RetryingAccess,
     StoreLocation,
@@ -32,6 +33,8 @@ from dask_dml._data.zarr.overwrite import (
     is_ours,
     list_unrelated_names,
 )
+from dask_dml._data.zarr.store import read_manifest
+from dask_dml._data.zarr.zip_members import PADDING_MEMBER, InflationError, Unpacker, is_json, pack
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml.errors import StoreExistsError, StoreFormatError
 
@@ -39,8 +42,8 @@ Options = Mapping[str, Any] | None
 
 # What `zipfile` raises for a damaged archive. It uses RuntimeError for encrypted members.
 _DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, OSError)
-# A member's header: signature, compressed size, and lengths of the name and extra field.
-_MEMBER_HEADER = struct.Struct("<4s14xI4xHH")
+# Matches the metadata or a chunk of an array, and captures the array's path.
+_ARRAY_MEMBER = re.compile(r"(.+)/(?:zarr\.json|c(?:/\d+)*)")
 
 
 def is_archive(store: Any) -> bool:
@@ -49,14 +52,21 @@ def is_archive(store: Any) -> bool:
 
 
 def open_model(store: Any, storage_options: Options = None) -> StoreLocation:
-    """Resolve the location of a model for reading. An archive is read into memory."""
+    """Resolve the location of a model for reading. A model in an archive is read into memory."""
+    if isinstance(store, ZipStore) and store.read_only and is_archive(store.path):
+        store = store.path  # Zarr's own reader inflates members of any size.
     if not is_archive(store):
         return resolve_location(store, storage_options)
     url = os.fspath(store)
     if (content := _read_file(url, storage_options)) is None:
         raise StoreFormatError(f"there is no file {without_secrets(url)}: check the path")
     try:
-        files = _unpack(content)
+        files = _unpack_model(content, url)
+    except InflationError as error:
+        raise StoreFormatError(
+            f"{without_secrets(url)} is not unpacked, since {error}: if you trust the file, unzip "
+            "it and load the folder"
+        ) from None
     except _DAMAGED as error:
         raise StoreFormatError(
             f"{without_secrets(url)} is not an intact ZIP archive ({error}): restore it from a "
@@ -70,29 +80,40 @@ def _as_location(files: Mapping[str, bytes], url: str) -> StoreLocation:
     return StoreLocation(RemoteStore(store, RetryingAccess(url)))
 
 
-def _unpack(content: bytes) -> dict[str, bytes]:
-    with zipfile.ZipFile(io.BytesIO(content)) as archive:
-        return {name: archive.read(name) for name in archive.namelist()}
+def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
+    """Unpack the manifest of a model or of a job's model, and the arrays that it lists."""
+    unpacker = Unpacker(content)
+    unpacker.unpack(lambda name: name == METADATA_FILES[0])
+    root = ""
+    if METADATA_FILES[0] not in unpacker.files:
+        root = f"{MODEL_FOLDER}/"
+        unpacker.unpack(lambda name: name in (STATUS_FILE, root + METADATA_FILES[0]))
+    manifest = read_manifest(_as_location(unpacker.files, url).at(root))
+    version = manifest.get("version")
+    prefix = root if version is None else f"{root}{version}/"
+    arrays = manifest.get("arrays", {})
+
+    def is_of_listed_array(name: str) -> bool:
+        match = _ARRAY_MEMBER.fullmatch(name.removeprefix(prefix))
+        return name.startswith(prefix) and match is not None and match[1] in arrays
+
+    if not manifest:
+        unpacker.unpack(is_json)  # The error will say what the archive holds instead.
+    elif manifest.get("kind") == "model" and isinstance(arrays, dict):
+        unpacker.unpack(is_of_listed_array)
+    return unpacker.files
 
 
-def _salvage(content: bytes) -> dict[str, bytes]:
-    """Unpack as much as possible of an archive, even if it lacks the index that `zipfile` needs."""
-    with suppress(*_DAMAGED):
-        return _unpack(content)
-    files = {}
-    stream = io.BytesIO(content)
-    while len(header := stream.read(_MEMBER_HEADER.size)) == _MEMBER_HEADER.size:
-        signature, data_bytes, name_bytes, extra_bytes = _MEMBER_HEADER.unpack(header)
-        name = stream.read(name_bytes)
-        if signature != b"PK\x03\x04" or len(name) < name_bytes:
-            break
-        stream.read(extra_bytes)
-        try:
-            data = zlib.decompressobj(-zlib.MAX_WBITS).decompress(stream.read(data_bytes))
-        except zlib.error:
-            data = b""
-        files[name.decode(errors="replace")] = data
-    return files
+def _unpack_metadata(content: bytes) -> dict[str, bytes]:
+    """Unpack what tells whose archive this is, even if it is damaged."""
+    unpacker = Unpacker(content)
+    try:
+        unpacker.unpack(is_json)
+    except _DAMAGED:
+        unpacker = Unpacker(content)
+        unpacker.salvage(is_json)
+    unpacker.files.pop(PADDING_MEMBER, None)
+    return unpacker.files
 
 
 def _read_file(url: str, storage_options: Options) -> bytes | None:
@@ -115,7 +136,12 @@ def check_model_free(store: Any, overwrite: bool, storage_options: Options = Non
         if list_names(location):
             raise StoreExistsError(f"{location.url} is a folder, not a file: choose another name")
         return
-    unpacked = _as_location(_salvage(content), url)
+    try:
+        unpacked = _as_location(_unpack_metadata(content), url)
+    except InflationError as error:
+        raise StoreExistsError(
+            f"{location.url} exists and is left alone, since {error}: choose another name"
+        ) from None
     if not is_ours(unpacked):
         raise StoreExistsError(
             f"{location.url} exists and is not a model, so it is left alone: choose another name"
@@ -133,6 +159,4 @@ def new_archive(store: Any, overwrite: bool, storage_options: Options) -> Iterat
     check_model_free(store, overwrite, storage_options)
     with atomic_path(store, storage_options) as temporary, TemporaryDirectory() as scratch:
         yield (folder := Path(scratch, "model"))
-        with zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive:
-            for file in sorted(filter(Path.is_file, folder.rglob("*"))):
-                archive.write(file, file.relative_to(folder))
+        pack(folder, temporary)

@@ -63,7 +63,8 @@ from dask_dml._data.zarr.store import (
     write_whole,
 )
 from dask_dml._utils.paths import retry_if_locked
-from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError
+from dask_dml._utils.serialization import build_array, check_shape
+from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError, StoreFormatError
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +124,11 @@ def load_arrays(
     ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
         loaded = {}
         for name, dtype in manifest["dtypes"].items():
+            if len(arrays[name].compressors) > 1:
+                raise StoreFormatError(
+                    f"array {name!r} of {location.url} is compressed, unlike those that dask_dml "
+                    "writes, and is not read: save the model again"
+                )
             values = read_whole(arrays[name])
             # Per-chunk checksums cannot detect chunks that were swapped between arrays.
             if _checksum(values) != manifest["sums"][name]:
@@ -130,7 +136,7 @@ def load_arrays(
                     f"{location.url}: array {name!r} has other values than when it was written, "
                     "such as those of another array. Restore it from a copy, or write it again"
                 )
-            loaded[name] = values.astype(np.dtype(dtype))
+            loaded[name] = _restore_dtype(values, np.dtype(dtype))
         return loaded, manifest["attributes"]
 
     return read_store(location, "model", read)
@@ -145,9 +151,17 @@ def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
     raise DataError(f"array {name!r} holds {values.dtype} values: numbers or strings are needed")
 
 
+def _restore_dtype(values: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Undo `_as_storable`."""
+    if values.dtype.kind == "O":
+        return build_array(dtype, values.shape, values.ravel().tolist())
+    check_shape(values.shape)
+    return values.astype(dtype, casting="equiv", copy=False)
+
+
 def _checksum(values: NDArray[Any]) -> int:
     is_text = values.dtype.kind == "O"
-    content = "\0".join(values.ravel()).encode() if is_text else values.tobytes()
+    content = "\0".join(values.ravel()).encode() if is_text else values.ravel().view(np.uint8)
     return int(google_crc32c.value(content))
 
 

@@ -118,7 +118,7 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
     """Open and validate all arrays that a manifest lists, without reading any of their data."""
     version, arrays = manifest.get("version"), {}
     for name, checksum in manifest["arrays"].items():
-        is_inside = {"", ".", ".."}.isdisjoint(name.split("/"))
+        is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
         if not is_inside or not (version is None or is_version(version)):
             raise StoreFormatError(f"{location.url} names an array outside of itself, {name!r}")
         path = name if version is None else f"{version}/{name}"
@@ -137,6 +137,11 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
                 f"array {name!r} of {location.url} was not written by dask_dml, and is not read: "
                 f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
             )
+        # Zarr would allocate a fill value of any width, and other keys let arrays share chunks.
+        has_plain_type = isinstance(metadata["data_type"], str)
+        has_own_chunks = metadata["chunk_key_encoding"]["name"] == "default"
+        if not (has_plain_type and has_own_chunks):
+            raise StoreFormatError(f"{what} has a type or chunk keys that dask_dml does not write")
         arrays[name] = zarr.Array.from_dict(StorePath(location.store, path), metadata)
         if (n_chunks := math.prod(arrays[name].cdata_shape)) > _MAX_CHUNKS:
             raise StoreFormatError(f"{what} has {n_chunks:,} chunks")
@@ -261,10 +266,16 @@ def lock_array(array: ZarrArray, party: str) -> ZarrArray:
 
 def read_whole(array: ZarrArray) -> NDArray[Any]:
     """Read all chunks of an array; see `read_chunk`."""
+    # The shape may be forged, so nothing of its size is allocated until all chunks have been read.
+    chunks = {}
+    for number in range(math.prod(array.cdata_shape)):
+        block_id = tuple(map(int, np.unravel_index(number, array.cdata_shape)))
+        chunks[block_id] = read_chunk(array, block_id)
     out = np.empty(array.shape, dtype=object if array.dtype.kind == "T" else array.dtype)
-    for block_id in np.ndindex(array.cdata_shape):
+    while chunks:
+        block_id, values = chunks.popitem()
         region = chunk_region(array.shape, array.chunks, block_id)
-        out[tuple(slice(*side) for side in region)] = read_chunk(array, block_id)
+        out[tuple(slice(*side) for side in region)] = values
     return out
 
 
@@ -311,15 +322,19 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
         if n_encoded != len(content):
             raise ValueError(f"it has {len(content)} bytes, and {n_encoded} were compressed")
     if array.dtype.kind == "T":
-        texts = VLenUTF8().decode(blosc.decompress(content) if is_compressed else content)
-        return np.reshape(texts, array.chunks)
+        texts = blosc.decompress(content) if is_compressed else content
+        # The count comes first, and each string begins with four bytes for its length.
+        if 4 * (n_texts := int.from_bytes(texts[:4], "little")) > nbytes:
+            raise ValueError(f"it holds {nbytes} bytes, too few for {n_texts} strings")
+        return np.reshape(VLenUTF8().decode(texts), array.chunks)
+    dtype = array.dtype.newbyteorder("<")
+    if nbytes != (expected_bytes := math.prod(array.chunks) * dtype.itemsize):
+        raise ValueError(f"it holds {nbytes} bytes, not {expected_bytes}")
+    if not is_compressed:
+        return np.frombuffer(content, dtype).reshape(array.chunks)
     # We allocate the output ourselves, because NumPy requests huge memory pages for large arrays.
     # Blosc's own buffer uses small pages, whose page faults take longer than the decompression.
-    values = np.empty(array.chunks, array.dtype.newbyteorder("<"))
-    if nbytes != values.nbytes:
-        raise ValueError(f"it holds {nbytes} bytes, not {values.nbytes}")
-    if not is_compressed:
-        return np.frombuffer(content, values.dtype).reshape(array.chunks)
+    values = np.empty(array.chunks, dtype)
     blosc.decompress(content, values)
     return values
 

@@ -184,7 +184,7 @@ def test_rows_are_added_to_a_store_that_is_read_meanwhile(faults, store):
 def test_two_writers_do_not_disturb_each_other(store):
     save_arrays(store, {"a": np.zeros(1)}, {})
     with staged_write(resolve_location(store), overwrite=True, kind="model") as group:
-        write_whole(group, "a", np.ones(1))
+        write_whole(group, "a", np.ones(1), compress=False)
         save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
         assert load_arrays(store)[0]["a"] == 2.0
         sums = {"a": google_crc32c.value(np.ones(1).tobytes())}
