@@ -26,7 +26,6 @@ from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import TargetEncoder
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
-from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
@@ -59,6 +58,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._utils.param_validation import no_effect, with_parameters
+from dask_dml._utils.pipelines import check_can_predict
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
 from dask_dml.preprocessing import TableVectorizer
@@ -220,7 +220,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
     def __sklearn_is_fitted__(self) -> bool:
         try:
-            check_is_fitted(self._model)
+            check_can_predict(self._model)
         except NotFittedError:
             return False
         return True
@@ -235,7 +235,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def _map(self, method: str, X: Any) -> Any:
         """Apply a method of the estimator to all blocks."""
         model = self._model
-        check_is_fitted(model)
+        check_can_predict(model)
         rows = _open_rows(open_for_model(model, X).frame if _are_files(X) else X)
         check_coordinates(self, X)
         if not rows.is_lazy:

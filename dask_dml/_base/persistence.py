@@ -22,6 +22,7 @@ from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base import saved_wrappers
 from dask_dml._data.columns import dates, encoders, parse_text, schema, select_encoder
 from dask_dml._data.columns.category_table import CategoryTable
 from dask_dml._data.columns.high_cardinality import PackedNames
@@ -30,6 +31,7 @@ from dask_dml._engine.environment import describe_environment
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.pipelines import WRAPPERS, check_can_predict, get_wrapped, is_wrapper
 from dask_dml._utils.serialization import Encoded, build_array, decode, encode, get_fields, require
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
@@ -92,7 +94,10 @@ def save(
     ----------
     model : estimator or sklearn.pipeline.Pipeline
         The model, which `load_model` can read back. Every step of a pipeline must be an estimator
-        from this package, or a custom one that is built on `dask_dml.core`.
+        from this package, or a custom one that is built on `dask_dml.core`. These may wrap a step,
+        a pipeline or each other: `ParallelPostFit`, and scikit-learn's ``CalibratedClassifierCV``,
+        ``FixedThresholdClassifier``, ``TunedThresholdClassifierCV``, ``FrozenEstimator`` and
+        ``TransformedTargetRegressor``.
     store : str, Path or zarr store
         A path or URL that ends in ``.zip`` gives a single file instead of a folder.
     overwrite : bool
@@ -103,7 +108,8 @@ def save(
     Raises
     ------
     IncompatibleError
-        If the model, or one of its steps, is not an estimator from this package.
+        If the model, or one of its steps, is none of these, or if a target is transformed by a
+        function other than a logarithm.
     StoreExistsError
         If the store exists and ``overwrite`` is False.
     sklearn.exceptions.NotFittedError
@@ -131,7 +137,7 @@ def check_savable(estimator: Any) -> None:
             if step not in (None, "passthrough"):
                 check_savable(step)
         return
-    if not isinstance(estimator, Storable | SavedWhole):
+    if not _is_model(estimator):
         raise _cannot_save(estimator)
 
     def get_state(value: Any) -> dict[str, Any] | None:
@@ -148,6 +154,31 @@ def check_savable(estimator: Any) -> None:
         encode(saved, get_state)
     except TypeError as error:
         raise IncompatibleError(f"{type(estimator).__name__}.{error}") from None
+
+
+def _is_model(value: object) -> bool:
+    """Whether a value can be saved by itself, and not only as a part of an estimator."""
+    return isinstance(value, Storable | SavedWhole) or is_wrapper(value)
+
+
+def _check_wrapper(wrapper: BaseEstimator) -> None:
+    """Raise IncompatibleError for an argument of a wrapper that cannot be saved, naming it."""
+    name = type(wrapper).__name__
+    if get_wrapped(wrapper)[0] is None:
+        raise IncompatibleError(
+            f"{name}({WRAPPERS[name].parameter}=None) cannot be saved without pickle: pass a "
+            "model of dask_dml"
+        )
+    for argument in ("func", "inverse_func", "transformer"):
+        value = vars(wrapper).get(argument)
+        try:
+            encode(value, get_object_state)
+        except (TypeError, IncompatibleError):
+            raise IncompatibleError(
+                f"{name}({argument}={value!r}) cannot be saved without pickle: use np.log and "
+                "np.exp, np.log1p and np.expm1, np.log2 and np.exp2, np.log10 and "
+                "scipy.special.exp10, or a transformer from dask_dml.preprocessing"
+            ) from None
 
 
 def _write(
@@ -173,9 +204,9 @@ def _encode_model(model: Any) -> Encoded:
 
 def _describe(model: Any) -> dict[str, Any]:
     """Return a dict of all that is saved: the class name, attributes and library versions."""
-    if not isinstance(model, Storable | SavedWhole):
+    if not _is_model(model):
         raise _cannot_save(model)
-    check_is_fitted(model)
+    check_can_predict(model)
     if _is_custom(type(model)):
         return {
             "kind": WHOLE,
@@ -183,7 +214,7 @@ def _describe(model: Any) -> dict[str, Any]:
             "is_custom": True,
         } | model._state()
     state = _get_estimator_state(model)
-    name = getattr(model, "_saved_prefix", "") + type(model).__name__
+    name = getattr(type(model), "_saved_prefix", "") + type(model).__name__
     return {"kind": WHOLE, "estimator": name} | (
         state
         if isinstance(model, Storable)
@@ -193,16 +224,31 @@ def _describe(model: Any) -> dict[str, Any]:
 
 def get_object_state(value: Any) -> dict[str, Any] | None:
     """Return the attributes to save for an object nested in a model, or None if unsupported."""
-    if isinstance(value, BaseEstimator):
-        return _get_estimator_state(value)
+    if isinstance(value, BaseEstimator) or saved_wrappers.is_wrapper_or_part(value):
+        return _identify_class(value) | _get_estimator_state(value)
+    if isinstance(value, np.ufunc) and value in saved_wrappers.LOGARITHMS.values():
+        return {"name": value.__name__}
     if (name := type(value).__name__) in _OBJECTS:
         return _OBJECTS[name][1](value)
     return get_fields(value) if type(value) in _RECORDS else None
 
 
+def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
+    """Return what `_build_nested` needs to know besides the name of an estimator's class."""
+    if _is_custom(type(estimator)):
+        return {"is_custom": True}
+    prefix = getattr(type(estimator), "_saved_prefix", "")
+    return {"class_prefix": prefix} if prefix else {}
+
+
 def _get_estimator_state(estimator: Any) -> dict[str, Any]:
+    if is_wrapper(estimator):
+        _check_wrapper(estimator)
+    if saved_wrappers.is_wrapper_or_part(estimator):
+        return saved_wrappers.get_wrapper_state(estimator)
+    cls = type(estimator)
     try:
-        known = _get_estimator_class(type(estimator).__name__)
+        known = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
     except LookupError:
         raise _cannot_save(estimator) from None
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
@@ -334,8 +380,21 @@ def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> Any:
 def _from_description(model: dict[str, Any]) -> Any:
     """Rebuild an estimator from the output of `_describe`."""
     name = model["estimator"]
+    if name in WRAPPERS and not model.get("is_custom"):
+        return saved_wrappers.build_wrapper(name, **model["state"])
     cls = _get_custom_class(name) if model.get("is_custom") else _get_estimator_class(name)
     return _build_estimator(cls, **(model if issubclass(cls, Storable) else model["state"]))
+
+
+def _build_nested(
+    name: str, /, is_custom: bool = False, class_prefix: str = "", **state: Any
+) -> BaseEstimator:
+    """Rebuild an estimator from the output of `get_object_state`."""
+    if is_custom:
+        return _build_estimator(_get_custom_class(name), **state)
+    if name in saved_wrappers.MODULES:
+        return saved_wrappers.build_wrapper(name, **state)
+    return _build_estimator(_get_estimator_class(class_prefix + name), **state)
 
 
 def _build_estimator(cls: Any, /, **state: Any) -> Any:
@@ -355,14 +414,16 @@ def _build_estimator(cls: Any, /, **state: Any) -> Any:
 
 
 def _get_class(name: str) -> Callable[..., Any]:
-    """Return a constructor for the class ``name``, or raise LookupError if it is not allowed."""
+    """Return a constructor for the class ``name``, which raises LookupError if not allowed."""
+    if name == np.ufunc.__name__:
+        return saved_wrappers.get_logarithm
     if name == "Index":
         return _build_index
     if name in _OBJECTS:
         constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name][0]), name)
         return constructor
     records = {record.__name__: record for record in _RECORDS}
-    return records.get(name) or partial(_build_estimator, _get_estimator_class(name))
+    return records.get(name) or partial(_build_nested, name)
 
 
 def _build_index(data: list[object], dtype: str) -> object:

@@ -62,7 +62,7 @@ from dask_dml._supervision.client import current_client
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.pipelines import iter_steps, walk_steps
+from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import DataError, IncompatibleError
@@ -70,6 +70,7 @@ from dask_dml.linear_model._base import OWN_SOLVERS
 from dask_dml.metrics._evaluate import evaluate
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
+from dask_dml.wrappers import ParallelPostFit
 
 # `--estimator` looks for supervised estimators in these packages.
 _PACKAGES = (linear_model, ensemble)
@@ -598,6 +599,8 @@ def predict_command(
         if rows.ids is not None:
             # A party's ids can be read only on its own workers, where `persist` puts them.
             columns["id"] = rows.ids if rows.parties is None else rows.ids.persist()
+    if any(map(is_wrapper, iter_steps(fitted))):
+        fitted = ParallelPostFit(fitted)  # scikit-learn's wrappers need each block in memory.
     # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
     # validate the input.
     if isinstance(fitted, Pipeline) and len(fitted) > 1:

@@ -226,3 +226,34 @@ def pad_missing_classes(columns: Any, predictions: Any, n_classes: int, method: 
     from sklearn.model_selection._validation import _enforce_prediction_order
 
     return _enforce_prediction_order(columns, predictions, n_classes, method)
+
+
+# -- calibration, thresholds and transformed targets ----------------------------------------------
+
+# The classes in `CalibratedClassifierCV.calibrated_classifiers_`, with their modules.
+CALIBRATION_PARTS = {
+    "_CalibratedClassifier": "sklearn.calibration",
+    "_SigmoidCalibration": "sklearn.calibration",
+    "_TemperatureScaling": "sklearn.calibration",
+    "IsotonicRegression": "sklearn.isotonic",
+}
+# Where `TransformedTargetRegressor` keeps the number of dimensions of its target.
+TARGET_NDIM_ATTRIBUTE = "_training_dim"
+
+
+def build_interpolation(isotonic: Any) -> None:
+    """Set `f_` of an `IsotonicRegression` from its thresholds."""
+    isotonic._build_f(isotonic.X_thresholds_, isotonic.y_thresholds_)
+
+
+def get_tuned_pos_label(classifier: Any) -> Any:
+    """Return the ``pos_label`` of a fitted `TunedThresholdClassifierCV`'s scorer, or None."""
+    return classifier._curve_scorer._get_pos_label()
+
+
+def set_tuned_pos_label(classifier: Any, pos_label: object) -> None:
+    """Give a `TunedThresholdClassifierCV` the scorer that `predict` asks for the positive class."""
+    from sklearn.metrics import make_scorer, recall_score
+
+    # The metric is never called, since a new fit replaces this scorer.
+    classifier._curve_scorer = make_scorer(recall_score, pos_label=pos_label)

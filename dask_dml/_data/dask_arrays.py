@@ -175,6 +175,13 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
     return (hstack if axis else vstack)(matrices, format="csr")
 
 
+WRAPPER_ADVICE = (
+    "scikit-learn's CalibratedClassifierCV and similar wrappers need their rows in memory: put "
+    "dask_dml.wrappers.ParallelPostFit(...) around the whole model, which loads the rows to fit, "
+    "and predicts block by block"
+)
+
+
 class LazyRows(da.Array):
     """A dask array of per-row results, such as predictions, whose length is computed on demand.
 
@@ -194,6 +201,18 @@ class LazyRows(da.Array):
             with using_cluster():
                 self.compute_chunk_sizes()
         return int(self.shape[0])
+
+    def reshape(self, *shape: Any, **options: Any) -> Any:
+        """Reshape as Dask does. This is where scikit-learn's wrappers fail on lazy predictions."""
+        try:
+            return super().reshape(*shape, **options)
+        except ValueError as error:
+            if known_lengths(self) is not None:
+                raise
+            raise DataError(
+                "lazy rows of unknown number cannot be reshaped before compute_chunk_sizes(). "
+                + WRAPPER_ADVICE
+            ) from error
 
     def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
         return super().__array_ufunc__(numpy_ufunc, method, *_with_lengths(inputs), **kwargs)

@@ -12,6 +12,8 @@ import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 
+from dask_dml._data.dask_arrays import WRAPPER_ADVICE
+
 
 class PredictedSeries(dd.Series):
     """A dask Series of predictions that also supports arithmetic and comparisons with arrays.
@@ -23,6 +25,11 @@ class PredictedSeries(dd.Series):
     def __init__(self, series: Any, rows: da.Array) -> None:
         super().__init__(series.expr)
         self._rows = rows
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "reshape":  # `TransformedTargetRegressor.predict` expects an array.
+            raise AttributeError(f"a lazy Series of predictions has no reshape. {WRAPPER_ADVICE}")
+        return super().__getattr__(name)
 
     def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
         if not any(map(_is_array, inputs)):

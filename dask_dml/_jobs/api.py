@@ -16,7 +16,7 @@ from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import fetch_idle_timeout_s
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._jobs.call import Call
-from dask_dml._jobs.estimators import collect_functions
+from dask_dml._jobs.estimators import check_takes_input, collect_functions
 from dask_dml._jobs.handle import Job, unknown_job_error
 from dask_dml._jobs.messages import JobSummary
 from dask_dml._jobs.output import Output
@@ -78,8 +78,9 @@ def submit(
         If there is no client, if a queued or running job has the name or the output, if the
         estimator cannot be pickled, or if the checkpoint or output exists only on this machine.
     IncompatibleError
-        If the data belongs to several parties, if the runtime keeps the driver in the client, or if
-        there is an `output` and `save` cannot store the estimator.
+        If the data belongs to several parties, if the runtime keeps the driver in the client, if
+        there is an `output` and `save` cannot store the estimator, or if X is lazy and the
+        estimator is a ``CalibratedClassifierCV``.
     StoreError
         If `output` cannot be written, holds anything but this job on this data, or is still being
         written from another cluster.
@@ -114,6 +115,7 @@ def submit(
             "runtime, or call fit instead"
         )
     refuse_parties([X], "submit")
+    check_takes_input(estimator, X)
     client = require_client(runtime.client, "submit")
     check_options(storage_options, output, "output")
     storage = None if output is None else Output.prepare(output, storage_options, estimator)

@@ -14,17 +14,33 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from dask.base import is_dask_collection
 from sklearn.base import BaseEstimator, clone
+from sklearn.frozen import FrozenEstimator
 
-from dask_dml._base.persistence import Storable, check_savable
+from dask_dml._base.interop import takes_lazy_data
+from dask_dml._base.persistence import Storable, check_savable, get_object_state
 from dask_dml._compat.sklearn import get_search_base
+from dask_dml._data.dask_arrays import WRAPPER_ADVICE
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.pipelines import get_wrapped, is_wrapper
 from dask_dml._utils.serialization import encode
 from dask_dml.errors import IncompatibleError
 
 # These parameters say how a fit runs, and may differ when a job is continued.
 _EXECUTION_PARAMETERS = ("runtime", "checkpoint", "callbacks", "n_jobs", "verbose")
+
+
+def check_takes_input(estimator: BaseEstimator, X: object) -> None:
+    """Raise IncompatibleError if a `CalibratedClassifierCV` would be given a Dask collection."""
+    if not is_dask_collection(X) or takes_lazy_data(estimator):
+        return
+    if is_wrapper(estimator) and type(estimator).__name__ == "CalibratedClassifierCV":
+        raise IncompatibleError(f"submit(X=...) is a Dask collection, but {WRAPPER_ADVICE}")
+    if not isinstance(estimator, FrozenEstimator):
+        for model in get_wrapped(estimator):
+            check_takes_input(model, X)
 
 
 def get_saved_part(fitted: BaseEstimator) -> BaseEstimator:
@@ -67,7 +83,7 @@ def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
 
     Those that a search varies are left out, since the best candidate may have had others.
     """
-    steps = {"": estimator} | {f"{path}__": each for path, each in estimator.get_params().items()}
+    steps = _collect_nested(estimator, prefix="")
     varied = tuple(
         f"{prefix}estimator__{name}__"
         for prefix, step in steps.items()
@@ -82,6 +98,16 @@ def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
         for name, value in step._plain_params().items()
         if isinstance(value, SavedFunction) and not f"{prefix}{name}__".startswith(varied)
     }
+
+
+def _collect_nested(estimator: BaseEstimator, prefix: str) -> dict[str, Any]:
+    """Return an estimator and its nested parameters by path, even those that freezing hides."""
+    nested = {prefix: estimator}
+    nested |= {f"{prefix}{path}__": each for path, each in estimator.get_params().items()}
+    for path, each in list(nested.items()):
+        if isinstance(each, FrozenEstimator):
+            nested |= _collect_nested(each.estimator, f"{path}estimator__")
+    return nested
 
 
 def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
@@ -106,6 +132,9 @@ def _get_identity(value: Any) -> Mapping[str, object]:
         if own.get("warm_start"):
             fitted = ((name, each) for name, each in vars(value).items() if name.endswith("_"))
             own |= {name: each for name, each in fitted if isinstance(each, np.ndarray | int)}
+        is_prefit = is_wrapper(value) and isinstance(own.get("cv"), str)
+        if is_prefit or isinstance(value, FrozenEstimator):
+            own["estimator"] = _hash_fitted(value.estimator)
         return own
     if isinstance(value, np.random.RandomState):
         return {"state": value.get_state()}
@@ -120,6 +149,15 @@ def _get_identity(value: Any) -> Mapping[str, object]:
     without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
     digests = [SavedFunction.of("", each).digest for each in (value, *_list_constants(value))]
     return {"text": without_addresses, "digests": digests}
+
+
+def _hash_fitted(model: BaseEstimator) -> str:
+    """Return a digest of what a model has learned."""
+    encoded = encode(model, get_object_state)
+    digest = hashlib.blake2b(json.dumps(encoded.data, sort_keys=True).encode(), digest_size=8)
+    for name in sorted(encoded.arrays):
+        digest.update(encoded.arrays[name].tobytes())
+    return digest.hexdigest()
 
 
 def _list_constants(function: object) -> list[object]:

@@ -1,11 +1,59 @@
-"""Helpers for iterating over the steps of nested scikit-learn pipelines."""
+"""Helpers for iterating over the steps of nested scikit-learn pipelines and wrappers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from importlib import import_module
+from typing import Any, NamedTuple
 
+from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
+from sklearn.utils.validation import check_is_fitted
+
+
+class Wrapper(NamedTuple):
+    """Where a meta-estimator is defined, and its attributes for the given and the fitted model."""
+
+    module: str
+    parameter: str
+    fitted: str | None = None
+
+
+# These meta-estimators pass X to their model unchanged. Their modules are slow to import.
+WRAPPERS = {
+    "CalibratedClassifierCV": Wrapper(
+        "sklearn.calibration", "estimator", "calibrated_classifiers_"
+    ),
+    "FixedThresholdClassifier": Wrapper("sklearn.model_selection", "estimator", "estimator_"),
+    "TunedThresholdClassifierCV": Wrapper("sklearn.model_selection", "estimator", "estimator_"),
+    "TransformedTargetRegressor": Wrapper("sklearn.compose", "regressor", "regressor_"),
+    "FrozenEstimator": Wrapper("sklearn.frozen", "estimator"),
+    "ParallelPostFit": Wrapper("dask_dml.wrappers", "estimator"),
+}
+
+
+def is_wrapper(model: object) -> bool:
+    """Whether a model is one of the `WRAPPERS`. A subclass is not, since it may do anything."""
+    name = type(model).__name__
+    return name in WRAPPERS and type(model) is getattr(import_module(WRAPPERS[name].module), name)
+
+
+def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:
+    """Return a wrapper's fitted models, or else the one that it was given. Others have none."""
+    if not is_wrapper(model):
+        return []
+    wrapper = WRAPPERS[type(model).__name__]
+    if wrapper.fitted is None or wrapper.fitted not in vars(model):
+        return [getattr(model, wrapper.parameter)]
+    fitted = getattr(model, wrapper.fitted)
+    return [pair.estimator for pair in fitted] if isinstance(fitted, list) else [fitted]
+
+
+def check_can_predict(model: BaseEstimator) -> None:
+    """Raise NotFittedError unless a model is fitted, or is a fixed threshold on a fitted model."""
+    if is_wrapper(model) and type(model).__name__ == "FixedThresholdClassifier":
+        (model,) = get_wrapped(model)
+    check_is_fitted(model)
 
 
 def flatten_pipeline(estimator: Any) -> list[Any]:
@@ -31,9 +79,19 @@ def iter_steps(model: Any) -> Iterator[Any]:
             yield step
 
 
+def iter_unwrapped_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:
+    """Yield the steps of a model, with each wrapper replaced by the steps of its first model."""
+    for step in iter_steps(model):
+        if wrapped := get_wrapped(step):
+            yield from iter_unwrapped_steps(wrapped[0])
+        else:
+            yield step
+
+
 def walk_steps(model: Any) -> Iterator[Any]:
-    """Yield the steps of a fitted model, including those nested in a `ColumnTransformer`."""
+    """Yield the steps of a fitted model, including those in a `ColumnTransformer` or a wrapper."""
     for step in iter_steps(model):
         yield step
-        for _, branch, _ in getattr(step, "transformers_", ()):
+        branches = [branch for _, branch, _ in getattr(step, "transformers_", ())]
+        for branch in get_wrapped(step) or branches:
             yield from walk_steps(branch)

@@ -12,14 +12,15 @@ import pandas as pd
 import pytest
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.callback import FitCallback
-from sklearn.compose import ColumnTransformer
+from sklearn.compose import ColumnTransformer, TransformedTargetRegressor
 from sklearn.dummy import DummyRegressor
 from sklearn.exceptions import NotFittedError
 from sklearn.feature_extraction.text import CountVectorizer, TfidfTransformer, TfidfVectorizer
 from sklearn.impute import SimpleImputer
+from sklearn.isotonic import IsotonicRegression
 from sklearn.linear_model import SGDRegressor
 from sklearn.metrics import check_scoring, get_scorer, max_error, mean_squared_error
-from sklearn.model_selection import GridSearchCV, KFold
+from sklearn.model_selection import GridSearchCV, KFold, TunedThresholdClassifierCV
 from sklearn.naive_bayes import GaussianNB
 from sklearn.preprocessing import OneHotEncoder, OrdinalEncoder, StandardScaler, TargetEncoder
 
@@ -384,3 +385,31 @@ def test_a_search_may_replace_checked_cv_orig_and_add_results():
 
     fitted = Search(DummyRegressor(), {}, cv=2).fit(X, Y)
     assert (fitted.n_splits_, list(fitted.cv_results_["iter"])) == (3, [7])
+
+
+# -- calibration, thresholds and transformed targets ----------------------------------------------
+
+
+def test_calibration_parts():
+    for name, module in compat.CALIBRATION_PARTS.items():
+        assert hasattr(import_module(module), name)
+
+
+def test_target_ndim_attribute():
+    assert vars(TransformedTargetRegressor().fit(X, Y))[compat.TARGET_NDIM_ATTRIBUTE] == 1
+
+
+def test_build_interpolation():
+    isotonic = IsotonicRegression().fit([0.0, 2.0], [0.0, 1.0])
+    del isotonic.f_
+    compat.build_interpolation(isotonic)
+    assert isotonic.predict([1.0]) == 0.5
+
+
+def test_set_tuned_pos_label():
+    tuned = TunedThresholdClassifierCV(GaussianNB(), cv="prefit", refit=False, thresholds=2)
+    tuned.estimator.fit(X, Y)
+    tuned.fit(X, Y).best_threshold_ = 0.0
+    compat.set_tuned_pos_label(tuned, 0)
+    assert compat.get_tuned_pos_label(tuned) == 0
+    assert not tuned.predict(X).any()

@@ -8,20 +8,28 @@ import numpy as np
 import pytest
 from scipy import stats
 from sklearn import preprocessing
+from sklearn.calibration import CalibratedClassifierCV
+from sklearn.frozen import FrozenEstimator
 from sklearn.metrics import make_scorer, mean_pinball_loss
+from sklearn.model_selection import TunedThresholdClassifierCV
 from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 
 import dask_dml as dml
-from dask_dml._jobs.estimators import check_saved_part, describe_estimator
+from dask_dml._jobs.estimators import check_saved_part, collect_functions, describe_estimator
 from dask_dml.cluster import KMeans
 from dask_dml.compose import make_column_selector, make_column_transformer
 from dask_dml.errors import IncompatibleError
 from dask_dml.feature_extraction.text import CountVectorizer
-from dask_dml.linear_model import Ridge
+from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.model_selection import GridSearchCV, KFold, RandomizedSearchCV
 from dask_dml.optimize import Minimizer
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
+
+
+def fit_classifier(scale):
+    return LogisticRegression().fit([[0.0], [scale]], [0, 1])
+
 
 # Each function returns another estimator for each number.
 SAVABLE = {
@@ -44,10 +52,13 @@ SAVABLE = {
     ),
     "distribution": lambda n: RandomizedSearchCV(Ridge(), {"alpha": stats.uniform(scale=n)}),
     "generator": lambda n: RandomizedSearchCV(Ridge(), {}, random_state=np.random.RandomState(n)),
+    "frozen": lambda n: CalibratedClassifierCV(FrozenEstimator(fit_classifier(n))),
+    "prefit": lambda n: TunedThresholdClassifierCV(fit_classifier(n), cv="prefit", refit=False),
 }
 UNSAVABLE = [
+    CalibratedClassifierCV(),
     make_pipeline(preprocessing.StandardScaler(), Ridge()),
-    make_column_transformer((preprocessing.FunctionTransformer(np.log), [0])),
+    make_column_transformer((preprocessing.FunctionTransformer(np.sin), [0])),
     CountVectorizer(tokenizer=str.split),
     GridSearchCV(Ridge(), {}, refit=False),
     GridSearchCV(DecisionTreeRegressor(), {}),
@@ -72,3 +83,8 @@ def test_a_job_may_be_continued_with_another_runtime():
 def test_what_cannot_be_saved_is_known_before_the_fit(estimator):
     with pytest.raises(IncompatibleError, match=r"without pickle|set refit"):
         check_saved_part(estimator)
+
+
+def test_the_functions_of_a_frozen_pipeline_are_collected():
+    frozen = FrozenEstimator(make_pipeline(Minimizer(len, np.zeros(2))))
+    assert collect_functions(CalibratedClassifierCV(frozen)) == {"loss": len}

@@ -154,3 +154,9 @@ def test_a_checkpoint_belongs_to_one_function(tmp_path):
     for other in (scaled(3), lambda block: block.X.max()):
         with pytest.raises(IncompatibleError, match="argument 'function'"):
             fit(function=other).fit(ROWS, ROWS)
+
+
+def test_a_custom_model_is_saved_inside_a_wrapper(tmp_path):
+    model = OneQuery(function=column_sums).fit(ROWS)
+    dml.save(dml.wrappers.ParallelPostFit(model), tmp_path / "model")
+    np.testing.assert_array_equal(dml.load_model(tmp_path / "model").total_, model.total_)

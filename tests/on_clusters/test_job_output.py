@@ -13,6 +13,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from scipy import stats
+from sklearn.calibration import CalibratedClassifierCV
 from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 from support.clusters import DEADLINE_S, wait_until
@@ -31,10 +32,11 @@ from dask_dml.errors import (
     StoreExistsError,
     StoreFormatError,
 )
-from dask_dml.linear_model import Ridge, SGDRegressor
+from dask_dml.linear_model import LogisticRegression, Ridge, SGDRegressor
 from dask_dml.model_selection import GridSearchCV, RandomizedSearchCV
 from dask_dml.neural_network import TorchRegressor
 from dask_dml.preprocessing import LabelEncoder, TableVectorizer
+from dask_dml.wrappers import ParallelPostFit
 
 pytestmark = pytest.mark.slow
 
@@ -305,3 +307,12 @@ def test_the_best_network_is_never_loaded_with_another_candidates_function(outpu
     with pytest.raises(IncompatibleError, match=r"load_model\(path, make_module="):
         dml.submit(search, X, Y, output=output).result(DEADLINE_S)
     assert read_status(output)["status"] == "finished"
+
+
+def test_a_calibrated_model_is_written_and_predicts_on_the_cluster(threaded, output):
+    table = pd.DataFrame(X, columns=[*"abc"]).assign(y=Y > 0)
+    frame = dd.from_pandas(table, npartitions=2)
+    model = CalibratedClassifierCV(make_pipeline(TableVectorizer(), LogisticRegression()), cv=2)
+    dml.submit(ParallelPostFit(model), frame[[*"abc"]], frame["y"], output=output).result()
+    expected = model.fit(table[[*"abc"]], table["y"]).predict_proba(table)
+    np.testing.assert_allclose(dml.load_model(output).predict_proba(frame).compute(), expected)

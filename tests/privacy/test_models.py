@@ -146,6 +146,11 @@ def test_predictions_for_a_lazy_frame_are_lazy_and_aligned(model):
         np.testing.assert_allclose(model.predict_proba(lazy).compute(), model.predict_proba(result))
 
 
+def test_a_wrapped_model_is_not_loaded_as_the_linear_model_of_its_name(model, tmp_path):
+    dml.save(dml.wrappers.ParallelPostFit(model), tmp_path / "model")
+    assert type(dml.load_model(tmp_path / "model").estimator) is type(model)
+
+
 def test_a_saved_model_predicts_alike_and_states_its_guarantee(model, tmp_path):
     dml.save(model, tmp_path / "model.zip")
     loaded = dml.load_model(tmp_path / "model.zip")

@@ -157,6 +157,11 @@ def open_for_model(model: Any, source: Any) -> OpenedTable:
 
 def get_csv_options(model: Any) -> CsvOptions:
     """Return the CSV options that the first step of a fitted model recorded during training."""
+    # Imported here because reading a table does not need scikit-learn, which is slow to import.
+    from dask_dml._utils.pipelines import get_wrapped
+
+    if wrapped := get_wrapped(model):
+        return get_csv_options(wrapped[0])
     if hasattr(model, "best_estimator_"):
         return get_csv_options(model.best_estimator_)
     if hasattr(model, "steps"):

@@ -1,0 +1,99 @@
+"""What is saved of the meta-estimators that calibrate, set a threshold or transform the target.
+
+They are scikit-learn's classes, and are loaded with their real fitted attributes. Only the classes
+and functions that are listed here can be named by a file.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from inspect import signature
+from typing import Any
+
+import numpy as np
+import scipy.special
+from sklearn.base import BaseEstimator
+
+from dask_dml._compat import sklearn as compat
+from dask_dml._utils.functions import SavedFunction
+from dask_dml._utils.pipelines import WRAPPERS, get_wrapped, is_wrapper
+from dask_dml._utils.serialization import require
+
+LOGARITHMS: dict[str, np.ufunc] = {
+    "log": np.log,
+    "exp": np.exp,
+    "log1p": np.log1p,
+    "expm1": np.expm1,
+    "log2": np.log2,
+    "exp2": np.exp2,
+    "log10": np.log10,
+    "exp10": scipy.special.exp10,
+}
+# The module of each class that this module saves.
+MODULES = {name: wrapper.module for name, wrapper in WRAPPERS.items()} | compat.CALIBRATION_PARTS
+# Prediction does not need these parameters, so objects such as splitters get a stand-in.
+_TRAINING_PARAMETERS = ("cv", "scoring", "random_state")
+_PRIVATE_ATTRIBUTES = (compat.TARGET_NDIM_ATTRIBUTE, "_coordinates")
+
+
+def is_wrapper_or_part(value: object) -> bool:
+    """Whether a value is of one of the listed classes, and not merely of a subclass."""
+    name = type(value).__name__
+    return name in MODULES and type(value) is _get_class(name)
+
+
+def _get_class(name: str) -> type:
+    cls: type = getattr(import_module(MODULES[name]), name)
+    return cls
+
+
+def _is_saved(cls: type, attribute: str) -> bool:
+    is_fitted = attribute.endswith("_") and not attribute.startswith("_")
+    return is_fitted or attribute in _PRIVATE_ATTRIBUTES or attribute in signature(cls).parameters
+
+
+def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
+    """Return the attributes to save of a wrapper or of one of its parts, fitted or not."""
+    cls = type(wrapper)
+    state = {name: value for name, value in vars(wrapper).items() if _is_saved(cls, name)}
+    for name in _TRAINING_PARAMETERS:
+        if not isinstance(state.get(name), str | int | float | np.number | None):
+            state[name] = SavedFunction.of(name, state[name])
+    if is_wrapper(wrapper):
+        attributes = WRAPPERS[cls.__name__]
+        if attributes.fitted in state:
+            # The unfitted model may hold column selectors, and a frozen one would be saved twice.
+            del state[attributes.parameter]
+    if "best_threshold_" in state:
+        state["pos_label"] = compat.get_tuned_pos_label(wrapper)
+    if cls.__name__ == "IsotonicRegression":
+        state.pop("f_", None)
+    return state
+
+
+def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
+    """Rebuild an instance of the class ``name`` from the output of `get_wrapper_state`."""
+    cls = _get_class(name)
+    wrapper: BaseEstimator = object.__new__(cls)
+    # A later version of scikit-learn may have added parameters, which get their default values.
+    for parameter in signature(cls).parameters.values():
+        is_required = parameter.default is parameter.empty
+        vars(wrapper)[parameter.name] = None if is_required else parameter.default
+    vars(wrapper).update({key: value for key, value in state.items() if _is_saved(cls, key)})
+    if name in WRAPPERS:
+        models = get_wrapped(wrapper)
+        parameter_name = WRAPPERS[name].parameter
+        require(models and all(isinstance(each, BaseEstimator) for each in models), parameter_name)
+        setattr(wrapper, parameter_name, models[0])  # A new fit clones it.
+    if "best_threshold_" in state:
+        compat.set_tuned_pos_label(wrapper, state["pos_label"])
+    if "X_thresholds_" in state:
+        for key in ("X_thresholds_", "y_thresholds_"):
+            require(state[key].ndim == 1 and state[key].dtype.kind == "f", key)
+        compat.build_interpolation(wrapper)
+    return wrapper
+
+
+def get_logarithm(name: str) -> np.ufunc:
+    """Return a logarithm or its inverse, or raise LookupError for any other name."""
+    return LOGARITHMS[name]
