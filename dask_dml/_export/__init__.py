@@ -1,5 +1,6 @@
 """Export of fitted pipelines to ONNX and SQL.
 
-`models`, `transformers` and `vectorizer` describe the steps of a pipeline as `expressions` of its
-raw columns. `to_onnx` and `to_sql` translate those expressions, and know nothing of estimators.
+`pipelines`, `models`, `transformers` and `vectorizer` describe the steps of a pipeline as
+`expressions` of its raw columns. `to_onnx` and `to_sql` translate those expressions, and know
+nothing of estimators.
 """

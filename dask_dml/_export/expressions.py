@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import add
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from numpy.typing import NDArray
@@ -90,24 +92,33 @@ Nodes: TypeAlias = Sequence[Split | float]
 
 
 @dataclass(frozen=True)
-class Graph:
-    """A whole model.
+class Outputs:
+    """What a model predicts.
 
     If there are ``labels``, the only prediction is an index into them. ``is_matrix`` says whether
-    the predictions have the shape (n, k) in Python, rather than (n,).
+    the predictions have the shape (n, k) in Python, rather than (n,). ``scores`` are those of
+    `decision_function`, which meta-estimators use but no format outputs.
     """
 
-    inputs: Sequence[Expression]
     predictions: Sequence[Expression]
     is_matrix: bool = False
     labels: NDArray[Any] | None = None
     probabilities: Sequence[Expression] = ()
+    scores: Sequence[Expression] = ()
+
+
+@dataclass(frozen=True)
+class Graph:
+    """A whole pipeline."""
+
+    inputs: Sequence[Expression]
+    outputs: Outputs
 
     def topological_order(self) -> list[Expression]:
         """List all expressions, each after its operands."""
         done: dict[Expression, None] = {}
         # Recursion would be too deep for a sum of a thousand trees.
-        stack = [*self.inputs, *self.predictions, *self.probabilities][::-1]
+        stack = [*self.inputs, *self.outputs.predictions, *self.outputs.probabilities][::-1]
         while stack:
             if waiting := [each for each in stack[-1].operands if each not in done]:
                 stack += waiting[::-1]
@@ -139,6 +150,11 @@ def absolute(x: Expression) -> Expression:
 def exp(x: Expression) -> Expression:
     """Return the exponential."""
     return _apply("exp", x)
+
+
+def log(x: Expression) -> Expression:
+    """Return the natural logarithm of a positive number."""
+    return _apply("log", x)
 
 
 def asinh(x: Expression) -> Expression:
@@ -232,6 +248,28 @@ def clip(x: Expression, low: float, high: float) -> Expression:
     """Limit x to a range; a missing value stays missing."""
     below = x if high == math.inf else if_less(high, x, high, x)
     return below if low == -math.inf else if_less(x, low, low, below)
+
+
+def argmax(scores: Sequence[Expression]) -> Expression:
+    """Return the index of the first largest score."""
+    return index_of(maximum(scores), scores)
+
+
+def normalize(weights: Sequence[Expression]) -> list[Expression]:
+    """Divide non-negative weights by their sum."""
+    total = clip(reduce(add, weights), 1e-300, math.inf)
+    return [each / total for each in weights]
+
+
+def softmax(scores: Sequence[Expression]) -> list[Expression]:
+    """Turn the scores of all classes into probabilities."""
+    largest = maximum(scores)
+    return normalize([exp(score - largest) for score in scores])
+
+
+def sigmoid(x: Expression) -> Expression:
+    """Turn log-odds into a probability."""
+    return constant(1.0) / (exp(x * -1.0) + 1.0)
 
 
 def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:

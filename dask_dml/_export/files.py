@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import Any
 
 from dask_dml._export.dialects import DIALECTS
-from dask_dml._export.models import translate_pipeline
+from dask_dml._export.pipelines import translate_pipeline
 from dask_dml._export.to_onnx import to_onnx
 from dask_dml._export.to_sql import to_sql
 from dask_dml._utils.paths import atomic_path, without_secrets
@@ -32,7 +32,9 @@ def export(
         It may have a `TableVectorizer`, scalers, `SimpleImputer`, `OneHotEncoder`,
         `OrdinalEncoder`, `TargetEncoder` and `PCA`, also in a `ColumnTransformer`. The last step is
         a linear model, boosted trees, a forest, `KMeans` or `PCA`. The models of `dask_dml.privacy`
-        are exported by themselves.
+        are exported by themselves. The model or the pipeline may be inside scikit-learn's
+        `CalibratedClassifierCV`, `FixedThresholdClassifier`, `TunedThresholdClassifierCV` or
+        `TransformedTargetRegressor`.
     path : str or Path
         A path or URL that ends in ``.onnx`` or ``.sql``. An existing file is replaced once the new
         one is complete.

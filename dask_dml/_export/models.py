@@ -1,4 +1,4 @@
-"""A fitted pipeline as a graph, and the models with which it may end."""
+"""The models with which an exported pipeline may end, as expressions."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from operator import add
 from typing import Any
 
 import numpy as np
-from sklearn.base import BaseEstimator, is_classifier
-from sklearn.preprocessing import FunctionTransformer
-from sklearn.utils.validation import check_is_fitted
+from sklearn.base import is_classifier
 
-from dask_dml._data.dtypes import default_names, read_codes
+from dask_dml._data.dtypes import read_codes
 from dask_dml._export.expressions import (
     Expression,
-    Graph,
     Nodes,
+    Outputs,
     Split,
+    argmax,
     clip,
     constant,
     dot,
@@ -28,16 +27,15 @@ from dask_dml._export.expressions import (
     finite,
     if_less,
     if_missing,
-    index_of,
     lookup,
-    maximum,
+    normalize,
+    sigmoid,
+    softmax,
     tree,
 )
 from dask_dml._export.features import (
     CannotExportError,
     Features,
-    RawColumn,
-    RawTable,
     as_number,
     map_categories,
     nan_if_negative,
@@ -45,55 +43,23 @@ from dask_dml._export.features import (
 from dask_dml._export.spellings import list_spellings
 from dask_dml._export.transformers import (
     PROJECTIONS,
-    blaming,
     check_precision,
     multiply_centered,
     transform,
 )
 from dask_dml._matrix.categorical import NO_CATEGORY
-from dask_dml._utils.pipelines import iter_steps
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import RandomForestRegressor
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.ensemble._predictor import Ensemble
 from dask_dml.linear_model import SGDClassifier
 from dask_dml.linear_model._predict import FittedLinearModel
-from dask_dml.preprocessing import TableVectorizer
 from dask_dml.privacy._estimators import PrivateModel
 from dask_dml.privacy._schema import Range
 
 
-def translate_pipeline(pipeline: Any) -> Graph:
-    """Return the graph of a fitted estimator, pipeline or search."""
-    steps = [*iter_steps(pipeline)]
-    for step in steps:
-        if not isinstance(step, BaseEstimator):
-            raise TypeError(
-                f"export takes a fitted estimator or pipeline, but found {step!r:.60}: for a saved "
-                "model, pass dask_dml.load_model(path)"
-            )
-        check_is_fitted(step)
-    steps = [s for s in steps if type(s) is not FunctionTransformer or s.func] or steps
-    table, names = RawTable(), _list_columns(steps[0])
-    features = Features(table, [RawColumn(table, name) for name in names])
-    *transformers, model = steps
-    for step in transformers:
-        features = transform(step, features)
-    with blaming(model):
-        outputs = _translate_model(model, features)
-    return Graph([table.inputs[name] for name in names if name in table.inputs], *outputs)
-
-
-def _list_columns(step: Any) -> list[str]:
-    if isinstance(step, TableVectorizer):
-        return [each.column for each in step._choices]
-    # A step that has neither attribute, such as a text vectorizer, is refused later.
-    unnamed = default_names(getattr(step, "n_features_in_", 0))
-    return [*map(str, getattr(step, "feature_names_in_", unnamed))]
-
-
-def _translate_model(model: Any, features: Features) -> tuple[Any, ...]:
-    """Return the fields of the `Graph` that follow its inputs."""
+def translate_model(model: Any, features: Features) -> Outputs:
+    """Return the outputs of one of our fitted models."""
 
     def checked(scores: Sequence[Expression]) -> list[Expression]:
         checks = features.table.checks
@@ -112,10 +78,10 @@ def _translate_model(model: Any, features: Features) -> tuple[Any, ...]:
             f"{len(features.columns)}: fit the pipeline as a whole"
         )
     if isinstance(model, PROJECTIONS):
-        return checked(transform(model, features).as_numbers()), True
+        return Outputs(checked(transform(model, features).as_numbers()), is_matrix=True)
     if isinstance(model, KMeans):
         scores = checked(_score_clusters(model, features))
-        return [_argmax(scores)], False, np.arange(len(scores), dtype=np.int32)
+        return Outputs([argmax(scores)], labels=np.arange(len(scores), dtype=np.int32))
     if isinstance(model, TreeEstimator):
         return _finish_trees(model, checked(_score_trees(model, features)))
     if isinstance(model, PrivateModel):
@@ -124,20 +90,6 @@ def _translate_model(model: Any, features: Features) -> tuple[Any, ...]:
     numbers, coef = features.as_numbers(), np.atleast_2d(model.coef_)
     rows = zip(coef, np.broadcast_to(model.intercept_, len(coef)), strict=True)
     return _finish_linear(model, checked([finite(dot(numbers, w) + b) for w, b in rows]))
-
-
-def _argmax(scores: Sequence[Expression]) -> Expression:
-    return index_of(maximum(scores), scores)
-
-
-def _normalise(weights: Sequence[Expression]) -> list[Expression]:
-    total = clip(reduce(add, weights), 1e-300, math.inf)
-    return [each / total for each in weights]
-
-
-def _softmax(scores: Sequence[Expression]) -> list[Expression]:
-    largest = maximum(scores)
-    return _normalise([exp(score - largest) for score in scores])
 
 
 def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
@@ -153,30 +105,34 @@ def _score_clusters(model: KMeans, features: Features) -> list[Expression]:
     return [x - 0.5 * center @ center for x, center in zip(products, centers, strict=True)]
 
 
-def _finish_linear(model: Any, scores: Sequence[Expression]) -> tuple[Any, ...]:
+def _finish_linear(model: Any, scores: Sequence[Expression]) -> Outputs:
     if not is_classifier(model):
         is_log = hasattr(model, "_deviance") and model._deviance().link == "log"
-        return [*map(exp, scores)] if is_log else scores, np.ndim(model.coef_) == 2
+        means = [*map(exp, scores)] if is_log else scores
+        return Outputs(means, is_matrix=np.ndim(model.coef_) == 2)
     probabilities: Sequence[Expression] = ()
     if isinstance(model, SGDClassifier) and hasattr(model, "predict_proba"):
-        probabilities = _one_versus_rest(model.loss, scores)
+        to_share = sigmoid if model.loss == "log_loss" else _modified_huber_share
+        probabilities = one_versus_rest([*map(to_share, scores)])
     elif hasattr(model, "predict_proba"):
-        probabilities = _softmax(_for_each_class(scores))
-    return [_argmax(_for_each_class(scores))], False, model.classes_, probabilities
+        probabilities = softmax(_for_each_class(scores))
+    index = argmax(_for_each_class(scores))
+    return Outputs([index], labels=model.classes_, probabilities=probabilities, scores=scores)
 
 
-def _one_versus_rest(loss: str, scores: Sequence[Expression]) -> Sequence[Expression]:
-    if loss == "log_loss":
-        shares = [constant(1.0) / (exp(score * -1.0) + 1.0) for score in scores]
-    else:
-        shares = [(clip(score, -1.0, 1.0) + 1.0) * 0.5 for score in scores]
+def _modified_huber_share(score: Expression) -> Expression:
+    return (clip(score, -1.0, 1.0) + 1.0) * 0.5
+
+
+def one_versus_rest(shares: Sequence[Expression]) -> list[Expression]:
+    """Turn each class's own probability, or that of the second of two, into a distribution."""
     if len(shares) == 1:
         return [constant(1.0) - shares[0], shares[0]]
     total = reduce(add, shares)
-    return _normalise([if_less(total, 1e-300, 1.0, share) for share in shares])
+    return normalize([if_less(total, 1e-300, 1.0, share) for share in shares])
 
 
-def _translate_private(model: PrivateModel, features: Features) -> tuple[Any, ...]:
+def _translate_private(model: PrivateModel, features: Features) -> Outputs:
     columns = []
     for raw, column in zip(features.columns, model._columns.values(), strict=True):
         if isinstance(column, Range):
@@ -195,27 +151,32 @@ def _translate_private(model: PrivateModel, features: Features) -> tuple[Any, ..
     terms, coef = terms or [if_missing(columns[0], 0.0, 0.0)], np.ravel(model.coef_).tolist()
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
     if isinstance(target := model._target, Range):
-        return ([clip(score, target.low, target.high)],)
+        return Outputs([clip(score, target.low, target.high)])
     return _finish_linear(model, [score])
 
 
 # -- trees ----------------------------------------------------------------------------------------
 
 
-def _finish_trees(model: Any, scores: Sequence[Expression]) -> tuple[Any, ...]:
+def _finish_trees(model: Any, scores: Sequence[Expression]) -> Outputs:
     if isinstance(model, RandomForestRegressor):
-        return ([clip(scores[0], model._target_range.lowest, model._target_range.highest)],)
+        return Outputs([clip(scores[0], model._target_range.lowest, model._target_range.highest)])
     if not is_classifier(model):
-        return ([exp(scores[0]) if model._link == "log" else scores[0]],)
+        return Outputs([exp(scores[0]) if model._link == "log" else scores[0]])
     if len(model.classes_) == 1:
         probabilities = [scores[0] * 0.0 + 1.0]
     elif model._link == "logit":
-        probabilities = _softmax(_for_each_class(scores))
+        probabilities = softmax(_for_each_class(scores))
     else:
         votes = [clip(score, 0.0, 1.0) for score in scores]
         is_binary = len(votes) == 1
-        probabilities = [constant(1.0) - votes[0], *votes] if is_binary else _normalise(votes)
-    return [_argmax(probabilities)], False, model.classes_, probabilities
+        probabilities = [constant(1.0) - votes[0], *votes] if is_binary else normalize(votes)
+    return Outputs(
+        [argmax(probabilities)],
+        labels=model.classes_,
+        probabilities=probabilities,
+        scores=scores if hasattr(model, "decision_function") else (),
+    )
 
 
 def _score_trees(model: TreeEstimator, features: Features) -> list[Expression]:

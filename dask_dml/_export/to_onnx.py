@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._export.expressions import Expression, Graph, LookupTable, Nodes, Split
+from dask_dml._export.expressions import Expression, Graph, LookupTable, Nodes, Outputs, Split
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError
@@ -19,7 +19,7 @@ _IR_VERSION, _OPSETS = 10, {"": 21, _ML: 5}
 _AT_MOST, _MEMBER = 0, 6  # modes of the splits of a TreeEnsemble
 _OPERATORS = {
     "add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div",
-    "floor": "Floor", "absolute": "Abs", "exp": "Exp", "maximum": "Max",
+    "floor": "Floor", "absolute": "Abs", "exp": "Exp", "log": "Log", "maximum": "Max",
 }  # fmt: skip
 _OUTPUTS = "prediction", "probabilities"
 
@@ -35,18 +35,7 @@ def to_onnx(graph: Graph) -> bytes:
     writer = _Writer("_" * (1 + max(len(name) - len(name.lstrip("_")) for name in names)))
     for expression in graph.topological_order():
         writer.tensors[expression] = writer.translate(expression)
-    prediction, dtype, shape = writer.tensors[graph.predictions[0]], onnx.TensorProto.DOUBLE, ["n"]
-    if graph.is_matrix:
-        prediction, shape = writer.stack(graph.predictions), ["n", len(graph.predictions)]  # type: ignore[list-item]
-    elif graph.labels is not None:
-        labels = np.array(graph.labels.tolist()) if graph.labels.dtype == object else graph.labels
-        known = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
-        dtype = writer.constants[-1].data_type
-        prediction = writer.add("Gather", known, writer.cast(prediction, np.int64))
-    outputs = [writer.output(prediction, _OUTPUTS[0], dtype, shape)]
-    if graph.probabilities:
-        matrix, width = writer.stack(graph.probabilities), len(graph.probabilities)
-        outputs.append(writer.output(matrix, _OUTPUTS[1], onnx.TensorProto.DOUBLE, ["n", width]))
+    outputs = _declare_outputs(writer, graph.outputs)
     inputs = [_declare_input(*each.parameter) for each in graph.inputs]
     model = onnx.helper.make_model(
         onnx.helper.make_graph(writer.nodes, "pipeline", inputs, outputs, writer.constants),
@@ -66,6 +55,30 @@ def _declare_input(name: str, kind: str) -> Any:
     onnx = _import_onnx()
     dtype = onnx.TensorProto.STRING if kind == "text" else onnx.TensorProto.DOUBLE
     return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
+
+
+def _declare_outputs(writer: _Writer, outputs: Outputs) -> list[Any]:
+    double = _import_onnx().TensorProto.DOUBLE
+    prediction = writer.tensors[outputs.predictions[0]]
+    dtype = double
+    shape: list[str | int] = ["n"]
+    if outputs.is_matrix:
+        prediction = writer.stack(outputs.predictions)
+        shape.append(len(outputs.predictions))
+    elif (labels := outputs.labels) is not None:
+        labels = np.array(labels.tolist()) if labels.dtype == object else labels
+        known = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
+        dtype = writer.constants[-1].data_type
+        # A label cannot be missing in ONNX, so that case gives the first one.
+        is_missing = writer.add("IsNaN", prediction)
+        index = writer.add("Where", is_missing, writer.constant(0.0), prediction)
+        prediction = writer.add("Gather", known, writer.cast(index, np.int64))
+    declared = [writer.output(prediction, _OUTPUTS[0], dtype, shape)]
+    if outputs.probabilities:
+        matrix = writer.stack(outputs.probabilities)
+        shape = ["n", len(outputs.probabilities)]
+        declared.append(writer.output(matrix, _OUTPUTS[1], double, shape))
+    return declared
 
 
 class _Writer:
@@ -140,7 +153,7 @@ class _Writer:
             case "dot":
                 weights = self.constant(np.reshape(parameter, (-1, 1)))
                 return self.flatten(self.add("MatMul", self.stack(operands), weights))
-            case "index_of":  # A label cannot be missing in ONNX, so that case gives 0.
+            case "index_of":  # A missing index is 0, as in `_declare_outputs`.
                 is_equal = self.add("Equal", self.stack(operands[1:]), self.stack(operands[:1]))
                 matches = self.cast(is_equal, np.int32)
                 return self.cast(self.add("ArgMax", matches, axis=1, keepdims=0))

@@ -27,7 +27,7 @@ _MAX_COST, _COST, _WIDE_COST = 200, 25, 100
 _GROUP = 50
 _FLOAT32_LIMIT = 2.0**128 - 2.0**103  # Larger numbers round to infinity.
 _OPERATORS = {"add": "+", "subtract": "-", "multiply": "*", "divide": "/"}
-_FUNCTIONS = {"floor": "FLOOR", "absolute": "ABS", "asinh": "ASINH"}
+_FUNCTIONS = {"floor": "FLOOR", "absolute": "ABS", "asinh": "ASINH", "log": "LN"}
 # The SQL for these operations repeats their operands.
 _REPEATING = ("tree", "lookup", "float32", "exp")
 
@@ -37,7 +37,7 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
     writer = _Writer(dialect)
     expressions = graph.topological_order()
     _check_size(expressions)
-    roots = [*graph.predictions, *graph.probabilities]
+    roots = [*graph.outputs.predictions, *graph.outputs.probabilities]
     n_uses = Counter([*roots, *roots])
     for each in expressions:
         n_uses.update(each.operands * (1 + (each.operation in _REPEATING)))
@@ -50,8 +50,8 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
             writer.done[each] = writer.define(sql) if is_column else sql
     results = [*kept, *(writer.done[each] for each in roots)]
     texts = [each.text for each in results]
-    if graph.labels is not None:
-        labels = [_write_label(label, dialect) for label in graph.labels.tolist()]
+    if graph.outputs.labels is not None:
+        labels = [_write_label(label, dialect) for label in graph.outputs.labels.tolist()]
         cases = " ".join(f"WHEN {k} THEN {label}" for k, label in enumerate(labels))
         texts[len(keep)] = f"CASE {texts[len(keep)]} {cases} END"
     names = _name_outputs(graph, keep, dialect)
@@ -72,10 +72,10 @@ def _check_size(expressions: Sequence[Expression]) -> None:
 
 def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[str]:
     names = [*keep, "prediction"]
-    if graph.is_matrix:
-        names[-1:] = [f"prediction_{k}" for k in range(len(graph.predictions))]
-    if graph.labels is not None and graph.probabilities:
-        names += [f"probability_{label}" for label in graph.labels.tolist()]
+    if graph.outputs.is_matrix:
+        names[-1:] = [f"prediction_{k}" for k in range(len(graph.outputs.predictions))]
+    if graph.outputs.labels is not None and graph.outputs.probabilities:
+        names += [f"probability_{label}" for label in graph.outputs.labels.tolist()]
     n_named = Counter(map(dialect.fold_name, names))
     if repeated := [name for name in keep if n_named[dialect.fold_name(name)] > 1]:
         raise IncompatibleError(

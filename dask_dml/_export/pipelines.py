@@ -1,0 +1,227 @@
+"""A fitted pipeline as a graph, including scikit-learn's meta-estimators around its model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import reduce
+from operator import add
+
+import numpy as np
+import scipy.special
+import sklearn.preprocessing
+from sklearn.base import BaseEstimator
+from sklearn.calibration import CalibratedClassifierCV
+from sklearn.compose import TransformedTargetRegressor
+from sklearn.frozen import FrozenEstimator
+from sklearn.isotonic import IsotonicRegression
+from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
+from sklearn.preprocessing import FunctionTransformer
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml import preprocessing
+from dask_dml._compat.sklearn import TARGET_NDIM_ATTRIBUTE, get_tuned_pos_label
+from dask_dml._data.dtypes import default_names
+from dask_dml._export.expressions import (
+    Expression,
+    Graph,
+    Outputs,
+    argmax,
+    clip,
+    exp,
+    if_less,
+    if_missing,
+    log,
+    sigmoid,
+    softmax,
+    step_function,
+)
+from dask_dml._export.features import CannotExportError, Features, RawColumn, RawTable
+from dask_dml._export.models import one_versus_rest, translate_model
+from dask_dml._export.transformers import blaming, transform
+from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped, iter_steps
+from dask_dml.wrappers import ParallelPostFit
+
+# Temperature scaling adds this to a probability before it takes the logarithm.
+_TEMPERATURE_EPSILON = 1e-12
+
+
+def translate_pipeline(pipeline: BaseEstimator) -> Graph:
+    """Return the graph of a fitted estimator, pipeline or search."""
+    names = list_columns(pipeline)
+    table = RawTable()
+    outputs = _translate(pipeline, Features(table, [RawColumn(table, name) for name in names]))
+    return Graph([table.inputs[name] for name in names if name in table.inputs], outputs)
+
+
+def list_columns(pipeline: BaseEstimator) -> list[str]:
+    """Return the names of all columns that a pipeline was fitted on, or else x0, x1 and so on."""
+    first = _list_steps(pipeline)[0]
+    if wrapped := get_wrapped(first):
+        return list_columns(wrapped[0])
+    if isinstance(first, preprocessing.TableVectorizer):
+        return [each.column for each in first._choices]
+    # A step that has neither attribute, such as a text vectorizer, is refused later.
+    unnamed = default_names(getattr(first, "n_features_in_", 0))
+    return [*map(str, getattr(first, "feature_names_in_", unnamed))]
+
+
+def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
+    """List the fitted steps that have an effect on the predictions."""
+    steps = []
+    for step in iter_steps(pipeline):
+        if not isinstance(step, BaseEstimator):
+            raise TypeError(
+                f"export takes a fitted estimator or pipeline, but found {step!r:.60}: for a saved "
+                "model, pass dask_dml.load_model(path)"
+            )
+        if type(step) in (FrozenEstimator, ParallelPostFit):
+            steps += _list_steps(step.estimator)
+            continue
+        if type(step) is not FixedThresholdClassifier:  # Its estimator may have been fitted before.
+            check_is_fitted(step)
+        steps.append(step)
+    return [s for s in steps if type(s) is not FunctionTransformer or s.func] or steps
+
+
+def _translate(pipeline: BaseEstimator, features: Features) -> Outputs:
+    *transformers, model = _list_steps(pipeline)
+    for step in transformers:
+        features = transform(step, features)
+    translate = _META_ESTIMATORS.get(type(model), translate_model)
+    with blaming(model):
+        return translate(model, features)
+
+
+# -- calibration ----------------------------------------------------------------------------------
+
+
+def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> Outputs:
+    by_fold = []
+    for fold in model.calibrated_classifiers_:
+        outputs = _translate(fold.estimator, features)
+        if len(fold.estimator.classes_) != len(model.classes_):
+            raise CannotExportError(
+                "one of its classifiers was fitted on other classes than it was calibrated on: "
+                "fit again with stratified splits"
+            )
+        if fold.method == "temperature":
+            by_fold.append(_scale_temperature(float(fold.calibrators[0].beta_), outputs))
+        else:
+            responses = outputs.scores or outputs.probabilities[-len(fold.calibrators) :]
+            by_fold.append(one_versus_rest([*map(_calibrate, fold.calibrators, responses)]))
+    probabilities = [reduce(add, each) / len(by_fold) for each in zip(*by_fold, strict=True)]
+    return Outputs([argmax(probabilities)], labels=model.classes_, probabilities=probabilities)
+
+
+def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
+    if not isinstance(calibrator, IsotonicRegression):
+        return sigmoid((response * calibrator.a_ + calibrator.b_) * -1.0)
+    knots = calibrator.X_thresholds_
+    heights = calibrator.y_thresholds_
+    slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]
+    x = clip(response, knots[0], knots[-1])
+    slope, knot, height = (step_function(x, knots[1:], each) for each in (slopes, knots, heights))
+    return slope * (x - knot) + height
+
+
+def _scale_temperature(inverse_temperature: float, outputs: Outputs) -> list[Expression]:
+    logits = outputs.scores or [log(each + _TEMPERATURE_EPSILON) for each in outputs.probabilities]
+    if len(logits) == 1:
+        logits = [logits[0] * -1.0, logits[0]]
+    return softmax([each * inverse_temperature for each in logits])
+
+
+# -- decision thresholds --------------------------------------------------------------------------
+
+
+def _translate_fixed_threshold(model: FixedThresholdClassifier, features: Features) -> Outputs:
+    return _apply_threshold(model, features, model.threshold, model.pos_label)
+
+
+def _translate_tuned_threshold(model: TunedThresholdClassifierCV, features: Features) -> Outputs:
+    return _apply_threshold(model, features, model.best_threshold_, get_tuned_pos_label(model))
+
+
+def _apply_threshold(
+    model: BaseEstimator, features: Features, threshold: float | str, pos_label: object
+) -> Outputs:
+    (classifier,) = get_wrapped(model)
+    outputs = _translate(classifier, features)
+    classes = classifier.classes_.tolist()
+    if len(classes) != 2 or pos_label not in (None, *classes):
+        raise CannotExportError(
+            f"it has pos_label={pos_label!r} and the classes {classes!r:.80}: give it a binary "
+            "classifier, and one of the two classes"
+        )
+    positive = 1 if pos_label is None else classes.index(pos_label)
+    if outputs.probabilities and model.response_method != "decision_function":
+        response = outputs.probabilities[positive]
+        default = 0.5
+    elif outputs.scores and model.response_method != "predict_proba":
+        response = outputs.scores[0] if positive == 1 else outputs.scores[0] * -1.0
+        default = 0.0
+    else:
+        raise CannotExportError(
+            f"its estimator has no {model.response_method}: use response_method='auto'"
+        )
+    cutoff = default if threshold == "auto" else float(threshold)
+    index = if_less(response, cutoff, 1 - positive, positive)
+    return replace(outputs, predictions=[if_missing(response, math.nan, index)])
+
+
+# -- transformed targets --------------------------------------------------------------------------
+
+_INVERSE_FUNCTIONS: dict[object, Callable[[Expression], Expression]] = {
+    None: lambda x: x,
+    np.exp: exp,
+    np.expm1: lambda x: exp(x) - 1.0,
+    np.exp2: lambda x: exp(x * math.log(2.0)),
+    scipy.special.exp10: lambda x: exp(x * math.log(10.0)),
+}
+
+
+def _translate_transformed_target(model: TransformedTargetRegressor, features: Features) -> Outputs:
+    targets = _translate(model.regressor_, features).predictions
+    for step in reversed(flatten_pipeline(model.transformer_)):
+        restored = _inverse_transform(step, targets)
+        if restored is None:
+            argument = "inverse_func" if model.transformer is None else "transformer"
+            raise CannotExportError(
+                f"{argument}={getattr(model, argument)!r:.80} has no translation: use a scaler, or "
+                "a logarithm such as func=np.log1p, inverse_func=np.expm1"
+            )
+        targets = restored
+    return Outputs(targets, is_matrix=getattr(model, TARGET_NDIM_ATTRIBUTE) == 2)
+
+
+def _inverse_transform(
+    step: BaseEstimator, targets: Sequence[Expression]
+) -> list[Expression] | None:
+    """Undo a transformation of the target, or return None if it is not supported."""
+    if type(step) is FunctionTransformer:
+        inverse = _INVERSE_FUNCTIONS.get(step.inverse_func)
+        return None if inverse is None or step.inv_kw_args else [*map(inverse, targets)]
+    if type(step) in (preprocessing.StandardScaler, sklearn.preprocessing.StandardScaler):
+        scales = step.scale_ if step.with_std else 1.0
+        shifts = step.mean_ if step.with_mean else 0.0
+    elif type(step) in (preprocessing.RobustScaler, sklearn.preprocessing.RobustScaler):
+        scales = step.scale_ if step.with_scaling else 1.0
+        shifts = step.center_ if step.with_centering else 0.0
+    elif type(step) in (preprocessing.MinMaxScaler, sklearn.preprocessing.MinMaxScaler):
+        scales = 1.0 / step.scale_.astype(np.float64)
+        shifts = -step.min_ * scales
+    else:
+        return None
+    scales = np.broadcast_to(scales, len(targets))
+    shifts = np.broadcast_to(shifts, len(targets))
+    return [x * scales[k] + shifts[k] for k, x in enumerate(targets)]
+
+
+_META_ESTIMATORS: dict[type, Callable[[BaseEstimator, Features], Outputs]] = {
+    CalibratedClassifierCV: _translate_calibrated,
+    FixedThresholdClassifier: _translate_fixed_threshold,
+    TunedThresholdClassifierCV: _translate_tuned_threshold,
+    TransformedTargetRegressor: _translate_transformed_target,
+}
