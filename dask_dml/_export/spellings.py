@@ -33,20 +33,42 @@ _WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
 
 def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     """Map the categories to themselves, and their values and other spellings to their category."""
-    values = _list_values(categories)
-    texts = {name: name for name in categories}
+    spellings = _list_unpadded(categories)
+    padded: dict[Spelling, str] = {
+        text: spellings.get(text.strip(), text) for text in _pad(spellings)
+    }
+    return padded | spellings
+
+
+def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
+    """Like `list_spellings`, for an encoder that compares text exactly.
+
+    It gets values only if all its categories have one, since their column may then not be text.
+    """
+    if not all(_read_values(name) or name in _BOOLEANS for name in categories):
+        return {name: name for name in categories}
+    spellings = _list_unpadded(categories)
+    unseen: dict[Spelling, str] = {text: text for text in _pad(spellings)}
+    return unseen | spellings
+
+
+def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
+    spellings: dict[Spelling, str] = {name: name for name in categories}
     for name in categories:
         for text in _BOOLEANS.get(name, ()):
-            texts.setdefault(text, name)
-    for value, name in values.items():
+            spellings.setdefault(text, name)
+    for value, name in _list_values(categories).items():
+        spellings[value] = name
         for text in _spell(value, name):
-            texts.setdefault(text, name)
-    # CSV files pad their fields.
-    padded = (text for each in texts for text in (f" {each}", f"{each} "))
-    spellings: dict[Spelling, str] = {text: texts.get(text.strip(), text) for text in padded}
-    spellings.update(texts.items())
-    spellings.update(values.items())
+            spellings.setdefault(text, name)
     return spellings
+
+
+def _pad(spellings: Collection[Spelling]) -> Iterator[str]:
+    """Yield each text with a space before or after it, as in the fields of some CSV files."""
+    for text in spellings:
+        if isinstance(text, str):
+            yield from (f" {text}", f"{text} ")
 
 
 def read_number(text: str) -> CategoryValue | None:
@@ -71,19 +93,19 @@ def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
     return values
 
 
-def _read_values(name: str) -> set[CategoryValue]:
+def _read_values(name: str) -> list[CategoryValue]:
     if (number := read_number(name)) and not _WRITTEN_NUMBER.match(name):
         widened = float(np.float32(number.value))
-        if category_name(widened) == name:
-            return {number, CategoryValue("number", widened)}
-        return {number}
+        if widened != number.value and category_name(widened) == name:
+            return [number, CategoryValue("number", widened)]
+        return [number]
     with suppress(ValueError, OverflowError):  # such as 30 February
         if _TIME.fullmatch(name):
             time = pd.Timestamp(name).to_datetime64().astype("M8[us]")
-            return {CategoryValue("time", float(time.astype(np.int64)))}
+            return [CategoryValue("time", float(time.astype(np.int64)))]
         if _DURATION.fullmatch(name):
-            return {CategoryValue("duration", pd.Timedelta(name) // pd.Timedelta(1, "us"))}
-    return set()
+            return [CategoryValue("duration", pd.Timedelta(name) // pd.Timedelta(1, "us"))]
+    return []
 
 
 def _spell(value: CategoryValue, name: str) -> Iterator[str]:

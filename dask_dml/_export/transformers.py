@@ -6,6 +6,8 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
+from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
 from numbers import Integral, Real
@@ -38,7 +40,7 @@ from dask_dml._export.features import (
     as_number,
     map_categories,
 )
-from dask_dml._export.spellings import Spelling
+from dask_dml._export.spellings import Spelling, list_strict_spellings
 from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._utils.pipelines import flatten_pipeline
@@ -215,6 +217,8 @@ def _translate_encoder(step: Any, features: Features) -> Features:
 
     This leaves the rules for dropped, infrequent and unknown categories to the encoder itself.
     """
+    step = copy(step)
+    step.categories_ = [*map(_name_times, step.categories_)]
     accepts_unseen = getattr(step, "handle_unknown", "") != "error"
     encoded, sources = _encode_all_categories(step, accepts_unseen), np.array(step._sources)
     outputs: list[Feature] = []
@@ -233,13 +237,20 @@ def _translate_encoder(step: Any, features: Features) -> Features:
     return Features(features.table, outputs, encoded.dtype == np.float32)
 
 
+def _name_times(categories: NDArray[Any]) -> NDArray[Any]:
+    """Replace dates and durations by their names, as a fit on Dask data does."""
+    if categories.dtype.kind not in "mM" and not isinstance(categories[0], date | timedelta):
+        return categories
+    if categories.dtype.kind in "mM" and np.isnat(categories).any():
+        raise CannotExportError(
+            "it has NaT as a category, which scikit-learn does not treat as missing: convert that "
+            "column to text or to numbers"
+        )
+    return np.array([np.nan if pd.isna(x) else str(x) for x in pd.Index(categories)], object)
+
+
 def _has_text(categories: Any) -> bool:
-    return not all(_is_number(each) or pd.isna(each) for each in categories)
-
-
-def _is_number(value: object) -> bool:
-    # NumPy counts a timedelta as an integer.
-    return isinstance(value, Real | Decimal | np.bool_) and not isinstance(value, np.timedelta64)
+    return not all(isinstance(x, Real | Decimal | np.bool_) or pd.isna(x) for x in categories)
 
 
 def _encode_all_categories(step: Any, accepts_unseen: bool) -> Any:
@@ -284,8 +295,8 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
         # An imputer does not take None for NaN in a column of objects, so None has got this far.
         feature = feature._replace(imputed=tuple(p for p in feature.imputed if p[0] is not None))
     indices = known | {None: missing}
-    names: dict[Spelling, str] = {str(each): str(each) for each in known}
-    return map_categories(feature, names, lambda v: [indices.get(x, unseen) for x in v])
+    spellings = list_strict_spellings([*map(str, known)])
+    return map_categories(feature, spellings, lambda v: [indices.get(x, unseen) for x in v])
 
 
 # -- projections ----------------------------------------------------------------------------------

@@ -181,6 +181,9 @@ def _encode_number(encoder: NumberEncoder, x: Expression) -> _Encoded:
         edges = np.array(encoder.edges, np.float32).tolist()
         return numbers, [fill(step_function(float32(x), edges, range(len(edges) + 1)), missing)]
     known = dict(zip(*(each.tolist() for each in encoder._codes), strict=True))
+    if encoder.form == DURATION:  # Programs round a fraction of a second in different ways.
+        known = {math.floor(s * 1e6 + 0.5): code for code, s in enumerate(encoder.categories)}
+        x = floor(x * 1e6 + 0.5)
     return numbers, [lookup(x, known, NO_CATEGORY, missing)]
 
 

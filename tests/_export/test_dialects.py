@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from decimal import Decimal
 
+import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
@@ -89,12 +90,20 @@ def test_categories_of_any_type_are_recognized(assert_query_agrees, tmp_path, us
     assert measure_difference(outputs, predict(model, table)) < 1e-12
 
 
-def test_an_encoder_tells_case_and_decimals_apart(assert_query_agrees):
-    table = pd.DataFrame(
-        {"code": ["us", "US", "us "] * 80, "rate": [Decimal("0.10"), Decimal(2)] * 120}
-    )
-    model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, Y)
-    assert_query_agrees(model, table, {"code": "text", "rate": "decimal(4, 2)"})
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_an_encoder_recognizes_categories_of_any_type(assert_query_agrees, is_lazy):
+    names = ["decimals", "days", "dates", "instants", "durations", "names"]
+    table = pd.DataFrame({name: ([*CATEGORIES[name][0]] * len(Y))[: len(Y)] for name in names})
+    encoder = OneHotEncoder(handle_unknown="ignore")
+    encoder.fit(dd.from_pandas(table, npartitions=2) if is_lazy else table)
+    model = make_pipeline(encoder, Ridge().fit(encoder.transform(table), Y))
+    assert_query_agrees(model, table, {name: CATEGORIES[name][1] for name in names})
+
+
+def test_few_durations_keep_their_own_features(assert_query_agrees):
+    table = pd.DataFrame({"delay": pd.to_timedelta([-1, 9, 1118] * 80, "ms")})
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(table, Y)
+    assert_query_agrees(model, table, {"delay": "interval"})
 
 
 def test_the_missing_integer_of_r_is_missing(assert_query_agrees):

@@ -149,8 +149,8 @@ REFUSED = {
         lambda: fit(TABLE[["size"]], sklearn.linear_model.Ridge()),
         "sklearn's Ridge cannot be exported: the last step must be",
     ),
-    "durations in an encoder": (
-        lambda: fit(pd.DataFrame({"x": pd.to_timedelta(Y.round(), "h")}), OneHotEncoder(), Ridge()),
+    "intervals in an encoder": (
+        lambda: fit(pd.DataFrame({"x": pd.cut(Y, 3)}), OneHotEncoder(), Ridge()),
         "OneHotEncoder cannot .* categories such as .* convert them",
     ),
     "no model": (lambda: TableVectorizer().fit(TABLE), "the last step must be"),
