@@ -30,6 +30,12 @@ from dask_dml.inspection._report import write_report
 @click.option("--dialect", type=click.Choice([*DIALECTS]), help="For SQL, the database.")
 @click.option("--table", metavar="NAME", help="For SQL, the table or view with the raw columns.")
 @columns_option("--keep", "For SQL, a column to copy to the result.")
+@click.option(
+    "--check",
+    metavar="FILE",
+    help="Raw rows in CSV or Parquet, on which the export must predict what the model does.",
+)
+@click.option("--connection", metavar="URL", help="The PostgreSQL server that runs --check.")
 @overwrite_option
 @json_option
 def export_command(model: str, out: str, overwrite: bool, **options: Any) -> None:
@@ -39,6 +45,9 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
     """
     if out.lower().endswith(".sql") and None in (options["dialect"], options["table"]):
         raise click.UsageError("SQL needs --dialect and --table")
+    needs_server = options["dialect"] == "postgresql" and options["check"] is not None
+    if needs_server != (options["connection"] is not None):
+        raise click.UsageError("--connection goes together with --check and --dialect postgresql")
     check_output_free(out, overwrite)
     export(load_model(model), out, **options)
     print_result({"exported": without_secrets(out)})

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import PurePath
 from typing import Any
 
+from sklearn.base import BaseEstimator
+
+from dask_dml._export.check import check_export
 from dask_dml._export.dialects import DIALECTS
+from dask_dml._export.expressions import Graph
 from dask_dml._export.pipelines import translate_pipeline
+from dask_dml._export.runtimes import Connection, run_onnx, run_sql
 from dask_dml._export.to_onnx import to_onnx
 from dask_dml._export.to_sql import to_sql
 from dask_dml._utils.paths import atomic_path, without_secrets
@@ -23,6 +29,8 @@ def export(
     dialect: str | None = None,
     table: str | Sequence[str] | None = None,
     keep: Sequence[str] = (),
+    check: object = None,
+    connection: Connection | str | None = None,
 ) -> None:
     """Write a fitted pipeline, from raw columns to predictions, as an ONNX graph or an SQL query.
 
@@ -45,16 +53,25 @@ def export(
         If a name contains a dot, pass the parts as a tuple.
     keep : sequence of str
         For SQL, the columns to copy to the result, such as the primary key.
+    check : DataFrame, array of shape (n, p), or the path of table files, optional
+        Raw rows on which the export is run before it is written, in ONNX Runtime or in the database
+        of ``dialect``. Labels must equal those of `predict`, and numbers and probabilities must
+        agree to 1e-6 of their size. The rows are loaded into memory, and other columns are ignored.
+    connection : psycopg connection or str, optional
+        The PostgreSQL server on which to run ``check``, or its URL. Nothing is written to it.
 
     Raises
     ------
     IncompatibleError
         If a step or a column cannot be reproduced exactly, if the model is too large for the
-        database, or if the arguments do not suit the format.
+        database, if the arguments do not suit the format, or if the export fails its ``check``.
+    DataError
+        If ``check`` lacks columns, or has rows that the model cannot predict.
     sklearn.exceptions.NotFittedError
         If a step is not fitted.
     ModuleNotFoundError
-        If the format is ONNX, and the onnx package is not installed.
+        If the extra ``onnx`` is not installed for ONNX, or the extra ``sql`` for a ``check`` in
+        DuckDB or PostgreSQL.
 
     Notes
     -----
@@ -77,8 +94,9 @@ def export(
     >>> orders = pd.DataFrame({"country": ["NL", "DE"] * 10})
     >>> model = make_pipeline(TableVectorizer(), LogisticRegression()).fit(orders, [0, 1] * 10)
     >>> with tempfile.TemporaryDirectory() as folder:
-    ...     dml.export(model, f"{folder}/model.sql", dialect="sqlite", table="orders")
-    ...     query = pathlib.Path(folder, "model.sql").read_text(encoding="utf-8")
+    ...     path = pathlib.Path(folder, "model.sql")
+    ...     dml.export(model, path, dialect="sqlite", table="orders", check=orders)
+    ...     query = path.read_text(encoding="utf-8")
     >>> database = sqlite3.connect(":memory:")
     >>> _ = orders.head(2).to_sql("orders", database)
     >>> pd.read_sql(query, database).round(2)
@@ -91,20 +109,45 @@ def export(
     from dask_dml._data.zarr.overwrite import check_output_file
 
     suffix = PurePath(os.fspath(path)).suffix.lower()
-    if suffix == ".sql":
-        content = _write_sql(pipeline, dialect, table, keep).encode()
-    elif suffix != ".onnx":
+    if suffix not in (".onnx", ".sql"):
         raise IncompatibleError(f"path must end in .onnx or .sql, found {without_secrets(path)!r}")
+    _check_connection(connection, is_needed=dialect == "postgresql" and check is not None)
+    check_output_file(path)
+    graph = translate_pipeline(pipeline)
+    if suffix == ".sql":
+        content = _write_sql(pipeline, graph, dialect=dialect, table=table, keep=keep).encode()
+        run = partial(run_sql, str(dialect), connection)
     elif dialect is not None or table is not None or len(keep):
         raise IncompatibleError("dialect, table and keep are for SQL: leave them out for ONNX")
     else:
-        content = to_onnx(translate_pipeline(pipeline))
-    check_output_file(path)
+        content = to_onnx(graph)
+        run = partial(run_onnx, content)
+    if check is not None:
+        check_export(pipeline, graph, check, run)
     with atomic_path(path) as temporary:
         temporary.write_bytes(content)
 
 
-def _write_sql(pipeline: Any, dialect: Any, table: Any, keep: Sequence[str]) -> str:
+def _check_connection(connection: object, is_needed: bool) -> None:
+    if is_needed and not (isinstance(connection, str) or hasattr(connection, "cursor")):
+        raise IncompatibleError(
+            "check runs on a PostgreSQL server for this dialect, so connection must be a psycopg "
+            f"connection or a URL like 'postgresql://user@host/database', found "
+            f"{None if connection is None else type(connection).__name__}"
+        )
+    if connection is not None and not is_needed:
+        raise IncompatibleError(
+            "connection is used only with dialect='postgresql' and check=rows: leave it out"
+        )
+
+
+def _write_sql(
+    pipeline: BaseEstimator,
+    graph: Graph,
+    dialect: str | None,
+    table: str | Sequence[str] | None,
+    keep: Sequence[str],
+) -> str:
     if not (isinstance(dialect, str) and dialect in DIALECTS):
         raise IncompatibleError(
             f"dialect must be one of {', '.join(map(repr, DIALECTS))} for SQL, found {dialect!r}"
@@ -115,11 +158,9 @@ def _write_sql(pipeline: Any, dialect: Any, table: Any, keep: Sequence[str]) -> 
             f"table must name the table with the raw columns for SQL, found {table!r}: pass "
             "table='orders', for example"
         )
-    graph = translate_pipeline(pipeline)
+    kept = [keep] if isinstance(keep, str) else [*map(str, keep)]
     try:
-        return to_sql(
-            graph, DIALECTS[dialect], parts, [keep] if isinstance(keep, str) else [*map(str, keep)]
-        )
+        return to_sql(graph, DIALECTS[dialect], parts, kept)
     except IncompatibleError as error:
         *_, model = iter_steps(pipeline)
         message = f"{type(model).__name__} cannot be exported to {dialect}: {error}"

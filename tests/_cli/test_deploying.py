@@ -66,6 +66,14 @@ def test_a_report_is_written_for_a_saved_model(folder):
     assert "<title>Pets" in (folder / "r.html").read_text()
 
 
+def test_an_export_is_checked_on_a_file(folder):
+    TABLE.drop(columns="km").to_csv("short.csv")
+    result = call("export", "m.zip", "checked.onnx", "--check", "short.csv", status=1)
+    assert "check lacks columns that the model reads: 'km'" in result.stderr
+    assert not (folder / "checked.onnx").exists()
+    call("export", "m.zip", "checked.onnx", "--check", "rows.parquet")
+
+
 def test_drift_can_stop_a_job():
     TABLE.assign(pet="owl", y=Y).to_parquet("new.parquet")
     arguments = "compare", "rows.parquet", "new.parquet", "--fail-on", "large"
@@ -81,6 +89,7 @@ def test_drift_can_stop_a_job():
         ("export absent.zip m.onnx", 1, "there is no file absent.zip"),
         ("export m.zip m.sql", 2, "needs --dialect and --table"),
         ("export m.zip m.sql --dialect oracle", 2, "'oracle' is not one of"),
+        ("export m.zip m.sql --dialect postgresql --table t --check a.csv", 2, "--connection"),
         ("fit rows.parquet --model n.zip --estimator RandomForestRegressor --splines", 2, "linear"),
     ],
 )

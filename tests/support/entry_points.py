@@ -36,7 +36,7 @@ ROWS = TABLE[FEATURES]
 
 # For each module, the names that are settings, results, base classes, or functions of such.
 READS_NO_DATA = {
-    "": "Checkpoint FaultPolicy Job JoinedRows OwnedDataset ProgressBar Runtime export jobs "
+    "": "Checkpoint FaultPolicy Job JoinedRows OwnedDataset ProgressBar Runtime jobs "
     "load_model save",
     "callbacks": "*",
     "chaos": "*",
@@ -470,6 +470,13 @@ def profile(source):
 @entry("compare")
 def compare(source):
     return dml.compare(source.X, source.X + 0.1).columns
+
+
+@entry("export")
+def export(source):
+    path = source.new_path(".sql")
+    dml.export(fit_here(Ridge()), path, dialect="sqlite", table="rows", check=source.X)
+    return path.stat().st_size
 
 
 @entry("write_report")

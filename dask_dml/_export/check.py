@@ -1,0 +1,99 @@
+"""Compares what an exported model outputs for some rows with what Python predicts for them."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator
+
+from dask_dml._base.interop import to_memory
+from dask_dml._data.inputs import open_rows
+from dask_dml._data.io.read_frame import are_table_files, open_for_model
+from dask_dml._export.expressions import Graph
+from dask_dml._export.pipelines import list_columns
+from dask_dml._export.runtimes import Results
+from dask_dml._matrix.operations import as_dense
+from dask_dml.errors import DataError, IncompatibleError
+
+# Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.
+_RELATIVE_TOLERANCE = 1e-6
+_ABSOLUTE_TOLERANCE = 1e-14
+
+
+def check_export(
+    pipeline: BaseEstimator, graph: Graph, X: object, run: Callable[[Graph, pd.DataFrame], Results]
+) -> None:
+    """Raise IncompatibleError unless ``run`` gives the pipeline's results for the rows of X."""
+    rows = _load_rows(pipeline, graph, X)
+    expected = _predict(pipeline, graph, rows)
+    rows = rows.rename(columns=str)[[each.parameter.name for each in graph.inputs]]
+    for (method, in_python), exported in zip(expected.items(), run(graph, rows), strict=True):
+        exported = exported.reshape(in_python.shape)
+        if method == "predict" and graph.outputs.labels is not None:
+            agrees = exported == in_python
+        else:
+            agrees = _are_close(exported.astype(np.float64), in_python)
+        differing = np.flatnonzero(~agrees.reshape(len(rows), -1).all(axis=1))
+        if len(differing):
+            first = differing[0]
+            (values,) = rows.iloc[[first]].to_dict("records")
+            raise IncompatibleError(
+                f"the export differs from {method} in {len(differing):,} of the {len(rows):,} rows "
+                f"in check, and was not written. It gives {exported[first]} instead of "
+                f"{in_python[first]} for row {first}: {values!r:.500}. Give the columns the dtypes "
+                "and spellings that they had in fit, or predict in Python"
+            )
+
+
+def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame:
+    """Return those columns of X that the pipeline was fitted on, in the same order."""
+    if are_table_files(X):
+        X = open_for_model(pipeline, X).frame
+    opened = open_rows(X, argument="check")
+    opened.require_poolable("export(check=...)")
+    (loaded,) = to_memory(opened.X)
+    if np.ndim(loaded) != 2 or not np.shape(loaded)[0]:
+        raise DataError(
+            f"check must be a table with at least one row, found {type(X).__name__} of shape "
+            f"{np.shape(loaded)}: pass some raw rows, such as check=X_test.head(1000)"
+        )
+    rows = loaded if isinstance(loaded, pd.DataFrame) else pd.DataFrame(as_dense(loaded))
+    fitted_names = list_columns(pipeline)
+    is_unnamed = rows.columns.tolist() == [*range(len(fitted_names))]
+    if is_unnamed and fitted_names != [*map(str, rows.columns)]:
+        rows = rows.set_axis(fitted_names, axis=1)
+    labels = {str(label): label for label in rows.columns}
+    needed = (each.parameter.name for each in graph.inputs)
+    if absent := [name for name in needed if name not in labels]:
+        raise DataError(
+            f"check lacks columns that the model reads: {', '.join(map(repr, absent)):.500}; pass "
+            "raw rows, as for predict"
+        )
+    return rows[[labels[name] for name in fitted_names if name in labels]]
+
+
+def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[str, NDArray[Any]]:
+    methods = ["predict" if hasattr(pipeline, "predict") else "transform"]
+    if graph.outputs.probabilities:
+        methods.append("predict_proba")
+    with warnings.catch_warnings():
+        # A model that was fitted on an array is exported with the names x0, x1 and so on.
+        warnings.filterwarnings("ignore", "X has feature names")
+        try:
+            return {method: np.asarray(getattr(pipeline, method)(rows)) for method in methods}
+        except (TypeError, ValueError) as error:
+            raise DataError(f"the model cannot predict the rows in check: {error}") from error
+
+
+def _are_close(exported: NDArray[np.float64], expected: NDArray[Any]) -> NDArray[np.bool_]:
+    """Compare numbers. One that is nearly zero may err as much as a typical one."""
+    sizes = np.abs(expected[np.isfinite(expected)])
+    typical_size = float(np.median(sizes)) if len(sizes) else 0.0
+    tolerance = _RELATIVE_TOLERANCE * typical_size + _ABSOLUTE_TOLERANCE
+    close = np.isclose(exported, expected, rtol=_RELATIVE_TOLERANCE, atol=tolerance, equal_nan=True)
+    return np.asarray(close)
