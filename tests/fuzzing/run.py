@@ -4,7 +4,8 @@ python tests/fuzzing/run.py NAME [--seconds 600] [--seed 0]
 
 NAME is a module beside this file. Its function ``attempt(random, folder)`` makes one attempt with
 a random generator, in an empty folder. An exception is a failure, such as an AssertionError. So is
-an attempt that does not end within three minutes.
+an attempt that does not end within three minutes. If the module counts its ``OUTCOMES``, they are
+printed at the end.
 """
 
 from __future__ import annotations
@@ -57,14 +58,16 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="of the first attempt; then it rises")
     given = parser.parse_args()
     sys.path.append(str(Path(__file__).parents[1]))  # for `support`
-    attempt = import_module(given.name).attempt
+    module = import_module(given.name)
     signal.signal(signal.SIGALRM, raise_timeout)
     seed, failed, end_s = given.seed, [], time.monotonic() + given.seconds
     while seed == given.seed or time.monotonic() < end_s:
-        if not is_right(attempt, seed):
+        if not is_right(module.attempt, seed):
             failed.append(seed)
         seed += 1
     print(f"\n{given.name}: {seed - given.seed} attempts, {len(failed)} failures")
+    for outcome, count in sorted(getattr(module, "OUTCOMES", {}).items()):
+        print(f"{count:7,} {outcome}")
     if failed:
         print(f"Repeat one with: python {sys.argv[0]} {given.name} --seconds 0 --seed {failed[0]}")
     return int(bool(failed))

@@ -43,8 +43,16 @@ def as_inputs(session, table):
                 column = column.astype(object)  # pandas would round long ids if one is missing.
             inputs[each.name] = column.astype("str").to_numpy(object, na_value="")
             continue
-        if column.dtype.kind == "M" or isinstance(column.dtype, pd.StringDtype):
-            column = pd.to_datetime(column, utc=True, format="ISO8601") - pd.Timestamp(0, tz="UTC")
+        if column.dtype == "category":
+            column = column.astype(object).infer_objects()
+        if column.dtype.kind == "M" or pd.api.types.infer_dtype(column.dropna()) in (
+            "string",
+            "date",
+        ):
+            times = pd.to_datetime(
+                column.astype("str").str.strip(), utc=True, format="ISO8601", errors="coerce"
+            )
+            column = times.dt.as_unit("us") - pd.Timestamp("1970-01-01", tz="UTC")
         if column.dtype.kind == "m":
             column = column / pd.Timedelta(seconds=1)
         inputs[each.name] = column.to_numpy(np.float64, na_value=np.nan)
