@@ -45,6 +45,7 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import (
     as_partition_argument,
     as_predictions,
+    is_dask_frame,
     is_of_frame,
     map_frame,
     open_blocks,
@@ -58,7 +59,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._utils.param_validation import no_effect, with_parameters
-from dask_dml._utils.pipelines import check_can_predict
+from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
 from dask_dml.preprocessing import TableVectorizer
@@ -230,7 +231,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
     def _block_names(self, X: Any) -> list[str] | None:
         """Return the feature names if X is a dataset and the estimator was fitted with names."""
-        return _dataset_names(X) if hasattr(self._model, "feature_names_in_") else None
+        receivers = [self._model, *get_wrapped(self._model)]
+        has_names = any(hasattr(each, "feature_names_in_") for each in receivers)
+        return _dataset_names(X) if has_names else None
 
     def _map(self, method: str, X: Any) -> Any:
         """Apply a method of the estimator to all blocks."""
@@ -240,13 +243,15 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         check_coordinates(self, X)
         if not rows.is_lazy:
             return getattr(model, method)(widen_and_fill(X))
+        with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
+            model = deepcopy(model)  # so that refitting does not change lazy results
+        if model is not self._model and is_dask_frame(rows.X):
+            _check_whole_frame(model, rows.X)
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
         names = self._block_names(X)
-        empty = self._infer_meta(method, blocks, frame, names)
-        with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
-            model = deepcopy(model)  # so that refitting does not change lazy results
+        empty = self._infer_meta(model, method, blocks, frame, names)
         apply = partial(_apply, model, method, names, empty)
         if hasattr(empty, "iloc"):
             import dask.dataframe as dd
@@ -264,9 +269,11 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return da.Array(result.dask, result.name, result.chunks, meta=empty)
         return result
 
-    def _infer_meta(self, method: str, blocks: da.Array, frame: Any, names: Any) -> Any:
+    def _infer_meta(
+        self, model: BaseEstimator, method: str, blocks: da.Array, frame: Any, names: Any
+    ) -> Any:
         """Return an empty result of a method, which Dask uses as ``meta``."""
-        model, given = self._model, getattr(self, f"{method}_meta", None)
+        given = getattr(self, f"{method}_meta", None)
         if given is not None:
             return given[:0]
         if frame is not None:
@@ -437,6 +444,18 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         arrays = {name: array.blocks[order.tolist() or [0]] for name, array in arrays.items()}
         source = dask_source(arrays["X"], arrays["y"], arrays.get("sample_weight"), None)
         return replace(source, min_parts=0), classes
+
+
+def _check_whole_frame(copied_model: BaseEstimator, frame: Any) -> None:
+    """Let a leading `TableVectorizer` raise for a mismatch of all rows, and not of one partition.
+
+    A column may well be empty in one partition of sorted rows.
+    """
+    steps = list_first_steps(copied_model)
+    if isinstance(steps[0], TableVectorizer) and steps[0].on_mismatch == "raise":
+        steps[0].transform(frame)
+        for step in steps:
+            step.set_params(on_mismatch="warn")
 
 
 def _are_files(X: Any) -> bool:

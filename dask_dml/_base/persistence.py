@@ -212,7 +212,8 @@ def _describe(model: Any) -> dict[str, Any]:
             "kind": WHOLE,
             "estimator": type(model).__name__,
             "is_custom": True,
-        } | model._state()
+            **model._state(),
+        }
     state = _get_estimator_state(model)
     name = getattr(type(model), "_saved_prefix", "") + type(model).__name__
     return {"kind": WHOLE, "estimator": name} | (
@@ -415,7 +416,7 @@ def _build_estimator(cls: Any, /, **state: Any) -> Any:
 
 def _get_class(name: str) -> Callable[..., Any]:
     """Return a constructor for the class ``name``, which raises LookupError if not allowed."""
-    if name == np.ufunc.__name__:
+    if name == "ufunc":
         return saved_wrappers.get_logarithm
     if name == "Index":
         return _build_index

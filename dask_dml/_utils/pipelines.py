@@ -88,6 +88,12 @@ def iter_unwrapped_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:
             yield step
 
 
+def list_first_steps(model: BaseEstimator) -> list[BaseEstimator]:
+    """List the steps that receive a model's input: one, or one for each model of a wrapper."""
+    first = next(iter_steps(model))
+    return [step for each in get_wrapped(first) for step in list_first_steps(each)] or [first]
+
+
 def walk_steps(model: Any) -> Iterator[Any]:
     """Yield the steps of a fitted model, including those in a `ColumnTransformer` or a wrapper."""
     for step in iter_steps(model):

@@ -198,6 +198,29 @@ def test_the_error_for_lazy_rows_says_what_to_do():
         fit("log").predict(frame[[*X]])
 
 
+@pytest.mark.slow
+def test_a_mismatch_is_an_error_only_if_it_is_one_for_the_whole_frame():
+    strict = make_pipeline(TableVectorizer(on_mismatch="raise"), LogisticRegression())
+    model = ParallelPostFit(calibrated(strict)).fit(X, LABELS)
+    half_empty = X.assign(age=X["age"].where(X.index >= 100))
+    with pytest.warns(UserWarning, match="empty in all 100 rows"):
+        lazy = model.predict_proba(dd.from_pandas(half_empty, npartitions=2)).compute()
+    np.testing.assert_allclose(lazy, model.predict_proba(half_empty))
+    with pytest.raises(DataError, match="empty in all 200 rows"):
+        model.predict(dd.from_pandas(X.assign(age=np.nan), npartitions=2))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:(?s).*decimal")
+def test_a_wrongly_guessed_decimal_separator_is_corrected_as_without_a_wrapper(tmp_path):
+    X.assign(age=1000 * X["age"]).to_csv(tmp_path / "past.csv", sep=";", decimal=",", index=False)
+    model = ParallelPostFit(clone(fit("log"))).fit(dml.read_frame(tmp_path / "past.csv"), AMOUNTS)
+    (tmp_path / "new.csv").write_text("age;code\n1.001;x\n")
+    with pytest.warns(UserWarning, match="multiplies the values by 1000"):
+        lazy = model.predict(dml.read_frame(tmp_path / "new.csv")).compute()
+    np.testing.assert_allclose(lazy, model.predict(pd.DataFrame({"age": [1001], "code": ["x"]})))
+
+
 def call(command):
     done = CliRunner().invoke(main, command.split())
     assert done.exit_code == 0, done.output
