@@ -430,11 +430,10 @@ def _get_class(name: str) -> Callable[..., Any]:
 def _build_index(data: list[object], dtype: str) -> object:
     import pandas as pd
 
-    # These dtypes can have any width, and no real index has them.
     parsed = pd.api.types.pandas_dtype(dtype)
-    require(
-        not (isinstance(parsed, np.dtype) and parsed.kind in "SUV" and parsed.itemsize), "dtype"
-    )
+    # No real index has such a dtype, which could be of any width.
+    is_fixed_width = dtype != "str" and isinstance(parsed, np.dtype) and parsed.kind in "SUV"
+    require(not is_fixed_width, "dtype")
     return pd.Index(data, dtype=dtype)
 
 
