@@ -30,6 +30,7 @@ from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.metrics._evaluate import compute_metrics, score_rows
+from dask_dml.metrics._outputs import describe_outputs
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._plot import plot_history, plot_roc, require_matplotlib
 from dask_dml.preprocessing import TableVectorizer
@@ -95,7 +96,8 @@ def run(
     reference = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)
     reference_s = time.perf_counter() - started
     save(pipeline, folder / "model.zarr", overwrite=is_ours)
-    model, metrics = pipeline[-1], compute_metrics(pipeline, scored)
+    model = pipeline[-1]
+    metrics = compute_metrics(describe_outputs(pipeline), scored)
     _draw(folder / "flights.png", model, undisturbed[-1], scored)
     difference = np.abs(reference.coef_ - model.coef_).max() / np.abs(model.coef_).max()
     lost = model.faults_[model.faults_["worker"] == worker]

@@ -16,7 +16,7 @@ from dask_dml._cli.common import (
     print_result,
     use_cluster,
 )
-from dask_dml._cli.model_commands import open_inputs
+from dask_dml._cli.model_commands import open_inputs, parse_pos_label, pos_label_option
 from dask_dml._data.io.read_frame import are_table_files
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export
@@ -59,6 +59,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
 @click.option("--out", required=True, metavar="FILE", help="Output file or URL, in HTML.")
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @click.option("--title", help="Title of the report.")
+@pos_label_option
 @cluster_options
 @overwrite_option
 @json_option
@@ -68,6 +69,7 @@ def report_command(
     out: str,
     target: str | None,
     title: str | None,
+    pos_label: str | None,
     overwrite: bool,
 ) -> None:
     """Write a report on a saved MODEL, with its metrics, important columns and errors.
@@ -76,6 +78,7 @@ def report_command(
     """
     check_output_free(out, overwrite)
     fitted = load_model(model)
+    label = parse_pos_label(pos_label, fitted)
     use_cluster()
     if are_table_files(sources):
         X, y = open_inputs(sources, target, fitted=fitted)
@@ -83,5 +86,5 @@ def report_command(
         X, y = sources[0], None
     else:
         raise click.UsageError("give files with --target, or one dataset, which has its own target")
-    write_report(fitted, out, X, y, title=title)
+    write_report(fitted, out, X, y, title=title, pos_label=label)
     print_result({"report": without_secrets(out)})

@@ -68,6 +68,8 @@ from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import OWN_SOLVERS
 from dask_dml.metrics._evaluate import evaluate
+from dask_dml.metrics._labels import Label
+from dask_dml.metrics._outputs import describe_outputs
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
 from dask_dml.wrappers import ParallelPostFit
@@ -646,21 +648,52 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
                 bar.update(1)
 
 
+pos_label_option = click.option(
+    "--pos-label",
+    metavar="CLASS",
+    help="For two classes, the one to which precision and recall refer; by default that of the "
+    "model's threshold, or else the greater label.",
+)
+
+
+def parse_pos_label(text: str | None, model: BaseEstimator) -> Label | None:
+    """Return the class that --pos-label names, which may be a number or a Boolean."""
+    if text is None:
+        return None
+    label: Label = text
+    classes = describe_outputs(model).classes
+    if classes is not None and not isinstance(classes[0], str):
+        with suppress(ValueError, SyntaxError):
+            label = ast.literal_eval(text.capitalize())
+    try:
+        return describe_outputs(model, label).pos_label
+    except ValueError as error:
+        raise click.UsageError(str(error).replace("pos_label=", "--pos-label ", 1)) from error
+
+
 @click.command("evaluate")
 @click.argument("model")
 @stores_argument
 @cluster_options
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
+@pos_label_option
 @json_option
-def evaluate_command(model: str, stores: tuple[str, ...], target: str | None) -> None:
+def evaluate_command(
+    model: str, stores: tuple[str, ...], target: str | None, pos_label: str | None
+) -> None:
     """Evaluate a model on a dataset or on files with a known target.
 
     Classification metrics include log loss, accuracy, F1 and, for two classes, ROC AUC. Regression
-    metrics include R2, RMSE and mean absolute error. The dataset's sample weights are used.
+    metrics include R2, RMSE and mean absolute error, or the pinball loss and the coverage for a
+    quantile. The dataset's sample weights are used.
     """
     fitted = load_model(model)
+    label = parse_pos_label(pos_label, fitted)
     use_cluster()
     X, y = open_inputs(stores, target, fitted=fitted)
-    metrics = evaluate(fitted, X, y)
+    metrics = evaluate(fitted, X, y, pos_label=label)
     _, weight = open_rows(X, y).target_and_weight(fitted)
-    print_result(metrics | {"weighted": weight is not None})
+    result: dict[str, object] = {**metrics, "weighted": weight is not None}
+    if (positive := describe_outputs(fitted, label).pos_label) is not None:
+        result["pos_label"] = str(positive)
+    print_result(result)

@@ -132,7 +132,16 @@ def get_metric(scorer: Any) -> Callable[..., Any] | None:
     """Return the metric of a scorer from `make_scorer`, or None for any other scorer."""
     from sklearn.metrics._scorer import _Scorer
 
-    return scorer._score_func if type(scorer) is _Scorer else None
+    # A subclass from another package may compute its score in any way.
+    is_ours = isinstance(scorer, _Scorer) and type(scorer).__module__.startswith("dask_dml.")
+    return scorer._score_func if is_ours or type(scorer) is _Scorer else None
+
+
+def get_scorer_base() -> Any:
+    """Return the class of the scorers from `make_scorer`, whose hook is `_score`."""
+    from sklearn.metrics._scorer import _Scorer
+
+    return _Scorer
 
 
 def with_metric(scorer: Any, metric: Callable[..., Any]) -> Any:

@@ -293,13 +293,19 @@ class Estimator(FitsNearWorkers, Storable):
         return diagnose(self.history_, self.faults_, self._supports_plan)
 
     def report(
-        self, path: str | PathLike[str], X: Any = None, y: Any = None, sample_weight: Any = None
+        self,
+        path: str | PathLike[str],
+        X: Any = None,
+        y: Any = None,
+        sample_weight: Any = None,
+        *,
+        pos_label: str | float | None = None,
     ) -> None:
         """Write an HTML report on this model and its last fit; see `dask_dml.write_report`."""
         # Imported lazily, because most fits never write a report.
         from dask_dml.inspection._report import write_report
 
-        write_report(self, path, X, y, sample_weight)
+        write_report(self, path, X, y, sample_weight, pos_label=pos_label)
 
     def __getstate__(self) -> dict[str, Any]:
         # Drop lazy attributes such as `labels_`, whose task graphs hold training data or futures.

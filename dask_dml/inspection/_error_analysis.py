@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
-from scipy.special import expit, softmax
 
 from dask_dml._utils.typing import Array
+from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
+from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples
-from dask_dml.metrics._ranking import Tables, compute_quantiles
+from dask_dml.metrics._ranking import Tables, compute_quantiles, tabulate
 from dask_dml.metrics._reductions import compute_target_moments, tabulate_errors
 from dask_dml.metrics._summary import (
     check_totals,
@@ -24,12 +24,6 @@ from dask_dml.metrics._summary import (
 
 # The bins of the plots are chosen from a random sample of about this many rows.
 _SAMPLE_ROWS, _SAMPLE_SEED = 100_000, 0x1F6C9D42
-_MAX_GROUPS = 12
-# A category is reported as biased if its mean residual exceeds this many standard errors.
-_Z_THRESHOLD = 4.0
-# A category with fewer rows than this is never reported as biased, because its standard error is
-# unreliable.
-_MIN_GROUP_ROWS = 33
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
 _MAX_PERIODS = 60
@@ -49,54 +43,13 @@ _METRICS = {
     "average_precision": ("average precision", "precision over all thresholds; 1 is best"),
     "log_loss": ("log loss", "penalises confident but wrong predictions; 0 is best"),
     "brier": ("Brier score", "mean squared error of the probabilities; 0 is best"),
+    "pinball_loss": ("pinball loss", "the error of a quantile, in the target's units; 0 is best"),
+    "coverage": ("coverage", "fraction of targets at or below the prediction"),
     "mae": ("mean absolute error", "in the units of the target"),
     "rmse": ("root mean squared error", "in the same units, but more sensitive to large errors"),
     "r2": ("R²", "fraction of the target's variance that is explained; 1 is best"),
 }
 _PROBABILITY_METRICS = ("log_loss", "brier")
-
-
-class Outputs(NamedTuple):
-    """What a model's raw predictions mean. ``classes`` is None for a regressor."""
-
-    classes: NDArray[Any] | None
-    has_probabilities: bool
-
-    def convert(self, scores: Array) -> Array:
-        """Convert raw predictions to probabilities; a regressor's predictions are only reshaped.
-
-        The result has shape (n, K). For binary classification, K is 1 and the column refers to the
-        positive class. If the classifier has no `predict_proba`, the predicted class gets 1 and the
-        others get 0.
-        """
-        if self.classes is None:
-            return scores.reshape(len(scores), -1)
-        is_binary, outputs = scores.ndim == 1, np.zeros((len(scores), *scores.shape[1:]))
-        if self.has_probabilities:
-            outputs[:] = expit(scores) if is_binary else softmax(scores, axis=1)
-        elif is_binary:
-            outputs[:] = scores > 0.0
-        else:
-            outputs[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
-        return outputs[:, None] if is_binary else outputs
-
-    def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
-        """Return a predicted and an actual value for each row.
-
-        If the model is well calibrated, the two have the same mean. They are:
-
-        - Regression: the prediction and the target.
-        - Two classes: the probability of the positive class, and the 0/1 label.
-        - Multiclass: the predicted class's probability, and 1 if that class is correct, else 0.
-        """
-        y, outputs = scored.y, self.convert(scored.scores)
-        if self.classes is None:
-            return outputs[:, 0], y.astype(np.float64)
-        classes = self.classes
-        if len(classes) == 2:
-            return outputs[:, 0], (y == classes[1]).astype(np.float64)
-        predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
-        return outputs[np.arange(len(y)), predicted], (classes[predicted] == y).astype(np.float64)
 
 
 def analyse_predictions(
@@ -105,16 +58,16 @@ def analyse_predictions(
     """Compute the test set results that `report.html` displays, except for feature importance.
 
     ``blocks`` holds the `ScoredSamples` of each part of the test set. ``overview`` is a dict with
-    the counts of excluded rows ("missing", "unknown") and the tables of sums by "groups" and
-    "times". The result is None if no rows are left. All metrics and counts are exact.
+    the counts of excluded rows ("missing", "unknown", "uncompared") and the tables of sums by
+    "groups" and "times". The result is None if no rows are left. All metrics and counts are exact.
     """
-    totals = plan.apply(_check, sum_metrics(plan, blocks, outputs.classes), outputs)
+    totals = plan.apply(_check, sum_metrics(plan, blocks, outputs), outputs)
     samples = [plan.apply(_sample, block, n, totals, outputs) for n, block in enumerate(blocks)]
     bins = plan.apply(_choose_bins, plan.sum(samples), totals, outputs)
     counts = plan.sum(plan.map(_count_in_bins, blocks, bins, outputs))
     baseline = within = None
     if outputs.classes is None:
-        baseline = sum_metrics(plan, plan.map(_predict_mean, blocks, totals), None)
+        baseline = _evaluate_constant(plan, blocks, totals, outputs)
         within = compute_quantiles(plan, plan.map(_tabulate_errors, blocks), [0.5, 0.9])
     results = plan.apply(_describe_metrics, totals, baseline, overview, outputs, target)
     return plan.apply(_add_plots, results, totals, bins, counts, within, overview, outputs)
@@ -125,9 +78,35 @@ def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
     return totals
 
 
-def _predict_mean(scored: ScoredSamples, totals: dict[Any, Any]) -> ScoredSamples:
+class _Constant(NamedTuple):
+    """A regressor's baseline: a value for each target, and its result of `sum_metrics`."""
+
+    values: Array
+    totals: dict[Any, Any]
+
+
+def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outputs) -> Any:
+    """Return the `_Constant` that always predicts the mean, or the quantile, of the targets."""
+    quantiles = None
+    if outputs.quantile is not None:
+        quantiles = compute_quantiles(plan, plan.map(_tabulate_targets, blocks), [outputs.quantile])
+    values = plan.apply(_choose_constant, totals, quantiles)
+    predictions = plan.map(_predict_constant, blocks, values)
+    return plan.apply(_Constant, values, sum_metrics(plan, predictions, outputs))
+
+
+def _tabulate_targets(scored: ScoredSamples) -> Tables:
+    targets = scored.y.reshape(len(scored.y), -1).T
+    return {n: tabulate(target, scored.weight[:, None]) for n, target in enumerate(targets)}
+
+
+def _choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
     mean, _ = compute_target_moments(totals)
-    return scored._replace(scores=np.zeros(scored.y.shape) + mean)
+    return mean if quantiles is None else np.ravel([*quantiles.values()])
+
+
+def _predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
+    return scored._replace(scores=np.zeros(scored.y.shape) + values)
 
 
 def _tabulate_errors(scored: ScoredSamples) -> Tables:
@@ -135,43 +114,56 @@ def _tabulate_errors(scored: ScoredSamples) -> Tables:
 
 
 def _describe_metrics(
-    totals: dict[Any, Any], of_mean: Any, overview: dict[str, Any], outputs: Outputs, target: str
+    totals: dict[Any, Any], constant: Any, overview: dict[str, Any], outputs: Outputs, target: str
 ) -> dict[str, Any]:
-    metrics, baseline = _compare_with_baseline(totals, of_mean, outputs)
+    metrics, baseline = _compare_with_baseline(totals, constant, outputs)
     loss, is_worse = _compare_losses(metrics)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
     return {
         "target": target,
-        "answer": _name_predicted_quantity(outputs.classes, target),
-        "summary": _summarise(metrics, baseline, totals["n_rows"]),
+        "answer": _name_predicted_quantity(outputs, target),
+        "summary": _summarise(metrics, baseline, totals["n_rows"], outputs),
+        "statistic": _name_statistic(outputs),
         "metrics": metrics,
         "constant": baseline,
         "rows": totals["n_rows"],
         "missing": overview["missing"],
         "unknown": unknown.most_common(),
+        "uncompared": overview["uncompared"],
         "loss": loss,
         "is_worse": is_worse,
     }
 
 
-def _name_predicted_quantity(classes: NDArray[Any] | None, target: str) -> str:
+def _name_predicted_quantity(outputs: Outputs, target: str) -> str:
     """Return the label of the predicted quantity, for use in captions and on axes."""
-    if classes is None:
+    if outputs.classes is None:
         return target
-    return f"{target} = {classes[1]}" if len(classes) == 2 else "correct predictions"
+    if outputs.pos_label is None:
+        return "correct predictions"
+    return f"{target} = {outputs.classes[outputs.positive_index]}"
+
+
+def _name_statistic(outputs: Outputs) -> str:
+    """Return the name of the statistic of the targets that the baseline predicts."""
+    if outputs.classes is not None:
+        return "class frequencies"
+    if outputs.quantile is None:
+        return "mean"
+    return "median" if outputs.quantile == 0.5 else f"{outputs.quantile:g} quantile"
 
 
 def _compare_with_baseline(
-    totals: dict[Any, Any], of_mean: Any, outputs: Outputs
+    totals: dict[Any, Any], constant: Any, outputs: Outputs
 ) -> tuple[list[Any], str]:
     """Compare the model with the best constant prediction, which is the baseline.
 
-    ``totals`` is the model's result of `sum_metrics`. For a regressor, ``of_mean`` is the result
-    for always predicting the mean. Returns one row per metric (name, description, the model's
+    ``totals`` is the model's result of `sum_metrics`. For a regressor, ``constant`` is the result
+    of `_evaluate_constant`. Returns one row per metric (name, description, the model's
     value, the baseline's value) and a description of the baseline.
     """
     classes = outputs.classes
-    own = finish_metrics(totals, classes)
+    own = finish_metrics(totals, outputs)
     if classes is not None:
         _, counts, _ = totals["by_class"]
         # The baseline predicts the same for every row, so one weighted row per class is enough to
@@ -181,18 +173,19 @@ def _compare_with_baseline(
         baseline_scores = (
             baseline_scores[:, 1] - baseline_scores[:, 0] if len(classes) == 2 else baseline_scores
         )
-        baseline = classification_metrics(classes, classes, baseline_scores, counts)
+        baseline = classification_metrics(
+            classes, classes, baseline_scores, counts, positive_index=outputs.positive_index
+        )
         description = f"always {classes[counts.argmax()]}"
         if not outputs.has_probabilities:
             own = {name: value for name, value in own.items() if name not in _PROBABILITY_METRICS}
     else:
-        mean, _ = compute_target_moments(totals)
-        baseline = finish_metrics(of_mean, None)
+        baseline = finish_metrics(constant.totals, outputs)
         # The R2 of the mean is 0, and should not be displayed as a rounding error such as -2e-16.
-        baseline["r2"] = round(baseline["r2"], 9) + 0.0
-        description = (
-            f"always the mean, {_format(float(mean[0]))}" if len(mean) == 1 else "always the means"
-        )
+        if "r2" in baseline:
+            baseline["r2"] = round(baseline["r2"], 9) + 0.0
+        description = f"always the {_name_statistic(outputs)}"
+        description += f", {_format(constant.values[0])}" if len(constant.values) == 1 else "s"
     rows = [[*_METRICS[name], own[name], baseline[name]] for name in _METRICS if name in own]
     return rows, description
 
@@ -204,7 +197,8 @@ def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
     that the test target is constant. In that case the model is never reported as worse.
     """
     values = {name: np.array([own, baseline]) for name, _, own, baseline in metrics}
-    names = [_METRICS[key][0] for key in ("log_loss", "rmse") if _METRICS[key][0] in values]
+    losses = ("log_loss", "pinball_loss", "rmse")
+    names = [_METRICS[key][0] for key in losses if _METRICS[key][0] in values]
     own, baseline = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
     return names[0] if names else "error rate", bool(own > baseline > 1e-12)
 
@@ -215,58 +209,31 @@ def _format(number: float) -> str:
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
-def _summarise(metrics: list[Any], baseline: str, n_rows: int) -> str:
-    """Summarise the model's performance against the baseline in one sentence."""
-    _, _, own, other = metrics[0]
-    if metrics[0][0] == "accuracy":
+def _summarise(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs) -> str:
+    """Summarise the model's performance against the baseline in words."""
+    name, _, own, other = metrics[0]
+    if name == "accuracy":
         return (
             f"Its accuracy is {100 * own:.1f} % on a test set of {n_rows:,} rows, "
             f"compared with {100 * other:.1f} % for the baseline “{baseline}”."
         )
-    return (
-        f"Its mean absolute error is {_format(own)} on a test set of {n_rows:,} rows, "
+    summary = (
+        f"Its {name} is {_format(own)} on a test set of {n_rows:,} rows, "
         f"compared with {_format(other)} for the baseline “{baseline}”."
     )
+    if outputs.quantile is not None:
+        _, _, coverage, _ = metrics[1]
+        summary += (
+            f" Its coverage is {_format(100 * coverage)} %, where {100 * outputs.quantile:g} % is "
+            "expected."
+        )
+    return summary
 
 
 # -- error analysis -----------------------------------------------------------------------------
 
 
-def _average(sums: pd.DataFrame) -> pd.DataFrame:
-    weight = sums["weight"].where(sums["weight"] > 0.0)
-    return sums[["predicted", "actual", "squares"]].div(weight, axis=0)
-
-
-def _detect_biased_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
-    """Find the categories whose mean prediction differs significantly from their mean target.
-
-    The result lists those with the largest differences.
-    """
-    biased: list[list[Any]] = []
-    groups = {column: sums for column, sums in groups.items() if len(sums) > 1}
-    for column, sums in groups.items():
-        means = _average(sums)
-        gap = means["predicted"] - means["actual"]
-        is_significant = gap.abs() > _Z_THRESHOLD * (means["squares"] / sums["rows"]) ** 0.5
-        is_significant &= sums["rows"] >= _MIN_GROUP_ROWS
-        biased += [
-            [
-                f"{column} = {category}",
-                sums["rows"][category],
-                *means.loc[category, ["predicted", "actual"]],
-            ]
-            for category in sums.index[is_significant]
-        ]
-    biased.sort(key=lambda row: -abs(row[2] - row[3]))
-    return {
-        "columns": [*groups],
-        "worst": biased[:_MAX_GROUPS],
-        "count": len(biased),
-        "fewest": _MIN_GROUP_ROWS,
-    }
-
-
-def _average_by_period(by_hour: pd.DataFrame) -> dict[str, Any]:
+def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any]:
     """Return the mean prediction and mean target per hour, day or longer period."""
     known = by_hour[by_hour.index.notna()]
     hours = pd.DatetimeIndex(known.index)
@@ -279,13 +246,13 @@ def _average_by_period(by_hour: pd.DataFrame) -> dict[str, Any]:
     )
     sums = known.groupby(hours.to_period(unit).start_time).sum()
     starts = pd.DatetimeIndex(sums.index).to_numpy("M8[h]").astype(np.int64) / 24
-    means = _average(sums)
+    means = average_terms(sums, outputs)
     return {
         "period": period,
         "days": starts,
         "predicted": means["predicted"].to_numpy(),
         "actual": means["actual"].to_numpy(),
-        "rows": sums["rows"].to_numpy(),
+        "rows": sums["rows"].to_numpy(np.int64),
     }
 
 
@@ -298,10 +265,10 @@ def has_one_target(scored: ScoredSamples, outputs: Outputs) -> bool:
 
 
 def _compare_for_plots(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Array]:
-    """Like `Outputs.compare`, but a binary classifier without probabilities keeps its scores."""
-    predicted, actual = outputs.compare(scored)
+    """Like `compare_outputs`, but a binary classifier without probabilities keeps its scores."""
+    predicted, actual = compare_outputs(scored, outputs)
     keeps_scores = scored.scores.ndim == 1 and not outputs.has_probabilities
-    return scored.scores if keeps_scores else predicted, actual
+    return outputs.orient(scored.scores) if keeps_scores else predicted, actual
 
 
 def _sample(scored: ScoredSamples, number: int, totals: dict[Any, Any], outputs: Outputs) -> Any:
@@ -321,10 +288,7 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
         low, high = np.quantile(errors, [0.005, 0.995])
         edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], 40)
         parts = np.array_split(np.argsort(predicted, kind="stable"), min(20, len(errors)))
-        curve = [
-            [predicted[part].mean(), actual[part].mean(), *np.quantile(actual[part], [0.1, 0.9])]
-            for part in parts
-        ]
+        curve = [_describe_bin(predicted[part], actual[part], outputs) for part in parts]
         return {"edges": edges, "curve": np.array(curve)}
     if len(outputs.classes) > 2:
         counts = totals["by_class"][1:].max(axis=0)
@@ -333,7 +297,30 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
     quantiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
     round_values = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
     thresholds = np.unique([float(f"{each:.3g}") for each in np.append(quantiles, round_values)])
+    if (own := _convert_threshold(outputs)) is not None:
+        thresholds = np.union1d(thresholds, [own])
     return {"thresholds": thresholds, "deciles": quantiles[10:100:10]}
+
+
+def _describe_bin(predicted: Array, actual: Array, outputs: Outputs) -> list[float]:
+    """Return a bin's mean prediction, its actual counterpart, and the spread of its targets."""
+    counterpart = actual.mean()
+    if outputs.quantile is not None:
+        # The quantile of the targets themselves would also reflect the width of the bin.
+        counterpart = predicted.mean() + np.quantile(actual - predicted, outputs.quantile)
+    return [predicted.mean(), counterpart, *np.quantile(actual, [0.1, 0.9])]
+
+
+def _convert_threshold(outputs: Outputs) -> float | None:
+    """Return the model's threshold on the scale of the plots, or None if it has another scale."""
+    threshold = outputs.threshold
+    if threshold is None:
+        return 0.5 if outputs.has_probabilities else 0.0
+    if threshold.is_probability != outputs.has_probabilities:
+        return None
+    if threshold.index == outputs.positive_index:
+        return threshold.value
+    return 1.0 - threshold.value if threshold.is_probability else -threshold.value
 
 
 def _count_in_bins(scored: ScoredSamples, bins: Any, outputs: Outputs) -> dict[str, Any] | None:
@@ -374,9 +361,9 @@ def _add_plots(
         return results
     plots: dict[str, Any] = {}
     if "groups" in overview:
-        plots["groups"] = _detect_biased_groups(overview["groups"])
+        plots["groups"] = detect_biased_groups(overview["groups"], outputs)
     for column, by_hour in [*overview.get("times", {}).items()][:1]:
-        plots["times"] = {"column": column, **_average_by_period(by_hour)}
+        plots["times"] = {"column": column, **_average_by_period(by_hour, outputs)}
     if outputs.classes is None:
         plots["errors"] = bins | {"counts": counts["residuals"], "within": within[0]}
     elif len(outputs.classes) > 2:
@@ -392,13 +379,19 @@ def _add_plots(
     else:
         # The first entry counts all rows, and the others those at or above each threshold.
         flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
+        own_hits, _, own_flagged = totals["by_class"][:, outputs.positive_index]
         plots["thresholds"] = {
             "at": bins["thresholds"],
             "flagged": flagged[1:],
             "hits": hits[1:],
             "all": flagged[0],
             "cases": hits[0],
-            "usual": 0.5 if outputs.has_probabilities else 0.0,
+        }
+        plots["decision"] = {
+            "scale": "probability" if outputs.has_probabilities else "score",
+            "at": _convert_threshold(outputs),
+            "flagged": own_flagged,
+            "hits": own_hits,
         }
         n_rows, predicted, actual = counts["by_decile"][:, counts["by_decile"][0] > 0]
         if outputs.has_probabilities and 0.0 < actual.sum() < n_rows.sum():

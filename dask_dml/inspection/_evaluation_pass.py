@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from copy import copy, deepcopy
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import call, getitem
@@ -23,8 +23,7 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier
 from sklearn.utils import check_consistent_length
 
-from dask_dml._base.coordinates import check_coordinates
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.interop import as_standard
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.columns.category_codes import as_table
 from dask_dml._data.columns.encoders import NamedBlock
@@ -42,25 +41,27 @@ from dask_dml._data.dtypes import (
     read_floats,
     read_times,
 )
-from dask_dml._data.inputs import Rows, open_rows, open_with_target
+from dask_dml._data.inputs import Rows
 from dask_dml._data.integer_features import widen_integers
-from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
-from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
-from dask_dml.inspection._error_analysis import Outputs, analyse_predictions, has_one_target
+from dask_dml.inspection._error_analysis import analyse_predictions, has_one_target
+from dask_dml.inspection._group_errors import compute_terms
 from dask_dml.metrics._evaluate import (
     compute_scores,
     flatten_labels,
-    get_classes,
+    open_test_set,
     predict_labels,
     score_rows,
 )
+from dask_dml.metrics._labels import Label
+from dask_dml.metrics._nested_models import copy_for_blocks, get_first_step, split_model
+from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
 from dask_dml.metrics._summary import is_known_class, unknown_classes_error
 
@@ -74,9 +75,6 @@ _MAX_CATEGORIES, _MAX_NUMERIC_VALUES = 1_000, 20
 # the feature importance and the error analysis by category.
 _MAX_COLUMNS = 2_000
 MISSING = "missing"
-# The sums kept for each group of rows: the row count, the total sample weight, and the weighted
-# sums of the predictions, the targets and the squared errors.
-SUMS = ("rows", "weight", "predicted", "actual", "squares")
 
 
 class FittedSteps:
@@ -85,12 +83,22 @@ class FittedSteps:
     The steps are copies that can be sent to other processes.
     """
 
-    def __init__(self, model: Any) -> None:
-        *self.first, self.last = map(_copy_for_workers, iter_steps(model))
+    def __init__(self, model: Any, pos_label: Label | None = None) -> None:
+        self.outputs = describe_outputs(model, pos_label)
+        transformers, predictor, threshold_classifier = split_model(model)
+        self.first = copy_for_blocks(transformers)
+        self.last = copy_for_blocks(predictor)
         self.is_classifier: bool = is_classifier(self.last)
-        self.outputs = Outputs(get_classes(self.last), hasattr(self.last, "predict_proba"))
+        # The estimator that predicts labels from the encoded features.
+        self.decider = self.last
+        if threshold_classifier is not None:
+            self.decider = copy(threshold_classifier)
+            self.decider.estimator = self.last
+            self.decider.estimator_ = self.last
+        first_step = get_first_step(model)
+        self._fitted_columns = getattr(first_step, "feature_names_in_", None)
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
-        encoder = getattr(self.first[0] if self.first else None, "_encoder", None)
+        encoder = getattr(first_step, "_encoder", None)
         self._encoders = {each.column: each for each in getattr(encoder, "encoders", ())}
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
@@ -99,12 +107,14 @@ class FittedSteps:
         If the model recorded no column names, or if some of them are not in ``columns``, all of
         ``columns`` are returned.
         """
-        first, columns = self.first[0] if self.first else self.last, [*columns]
-        fitted_columns = [*getattr(first, "feature_names_in_", columns)]
+        columns = [*columns]
+        fitted_columns = columns if self._fitted_columns is None else [*self._fitted_columns]
         return fitted_columns if {*fitted_columns} <= {*columns} else columns
 
     def encode(self, X: Any) -> Any:
         """Apply the transformers, and return the input of the last step."""
+        if self._fitted_columns is None:
+            X = as_standard(X)
         for step in self.first:
             X = step.transform(X)
         return X
@@ -126,26 +136,6 @@ class FittedSteps:
         return read_floats(column) if kind_of(column) == NUMBER else None
 
 
-def _copy_for_workers(step: Any) -> Any:
-    """Return a copy of a fitted step that can be sent to workers.
-
-    The copy has no callbacks, checkpoint or history, and any refit of it runs without a cluster.
-    """
-    copied = deepcopy(step) if hasattr(step, "transformers_") else copy(step)
-    for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
-        if name in vars(copied):
-            setattr(copied, name, value)
-    for each in walk_steps(copied):
-        # Turn off the checks that compare the fractions of missing and rare values with the
-        # training data. They would raise false alarms on a single partition, or when partial
-        # dependence sets a column to a constant.
-        if hasattr(each, "_schema"):
-            each._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in each._schema.items()}
-    if "runtime" in vars(copied):
-        copied.runtime = Runtime(client="local")
-    return copied
-
-
 class EvaluationSample(NamedTuple):
     """A random sample of the test set, as a DataFrame, with its targets."""
 
@@ -163,7 +153,7 @@ class EvaluationData(NamedTuple):
 
 @dataclass(frozen=True)
 class _GroupSums(SizedByAttributes):
-    """A table with one row per category or hour, and the columns that `SUMS` lists.
+    """A table with one row per category or hour, and a column for each term of `compute_terms`.
 
     The table is None if it would have more than ``max_rows`` rows. ``+`` merges two parts.
     """
@@ -201,15 +191,21 @@ _Outcome = tuple[ScoredSamples | None, dict[str, Any]]
 
 
 def run_test_pass(
-    model: Any, X: Any, y: Any = None, sample_weight: Any = None, target_name: str = "y"
+    model: Any,
+    X: Any,
+    y: Any = None,
+    sample_weight: Any = None,
+    target_name: str = "y",
+    pos_label: Label | None = None,
 ) -> EvaluationData:
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
-    check_coordinates(model, X)
-    X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
-    opened = open_rows(X, y, sample_weight)
+    opened = open_test_set(model, X, y, sample_weight)
+    y = opened.y
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
-    steps, names, plan = FittedSteps(model), _get_column_names(opened), Plan()
+    steps = FittedSteps(model, pos_label)
+    names = _get_column_names(opened)
+    plan = Plan()
     test = partial(_test_part, steps, names)
     outcomes: list[Any]
     if opened.is_pinned or isinstance(opened.dataset, OwnedDataset):
@@ -234,6 +230,7 @@ def run_test_pass(
 def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
     """Return the overview that `analyse_predictions` takes."""
     overview = {name: summary[name] for name in ("missing", "unknown")}
+    overview["uncompared"] = summary.get("uncompared", 0)
     for name in summary.keys() & {"groups", "times"}:
         tables = {column: sums.table for column, sums in summary[name].items()}
         overview[name] = {column: table for column, table in tables.items() if table is not None}
@@ -323,17 +320,15 @@ def _test_part(
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
     scores = np.asarray(compute_scores(steps.last, encoded))
-    scored = ScoredSamples(y, scores, weight, predict_labels(steps.last, encoded))
+    scored = ScoredSamples(y, scores, weight, predict_labels(steps.decider, encoded))
     table = _as_table(X, names) if has_one_target(scored, steps.outputs) else None
     if table is None:
         return scored, summary
     groups: dict[str, _GroupSums] = {}
     times: dict[str, _GroupSums] = {}
-    predicted, actual = steps.outputs.compare(scored)
-    terms = [predicted, actual, (predicted - actual) ** 2]
-    add = partial(
-        _sum_by_code, [None, weight, *(t if weight is None else weight * t for t in terms)]
-    )
+    terms = compute_terms(scored, steps.outputs)
+    summary["uncompared"] = len(y) - int(terms["rows"].sum())
+    add = partial(_sum_by_code, terms)
     chosen = steps.select_columns(table.columns)
     for name in table.columns:
         column = table[name]
@@ -359,7 +354,7 @@ def _test_part(
 def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
     """Sum the predictions, targets and errors by category; return None if there are too many.
 
-    The result has one row per category of ``column``, and the columns listed in `SUMS`.
+    The result has one row per category of ``column``, and a column for each term.
     """
     is_number = kind_of(column) == NUMBER
     if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
@@ -371,16 +366,13 @@ def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
     return sums[sums["rows"] > 0]
 
 
-def _sum_by_code(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
+def _sum_by_code(terms: dict[str, Array], codes: Any, names: Any) -> pd.DataFrame:
     """Sum per-row values by group, and return a table with one row per group.
 
     ``codes`` holds each row's group index, and ``names`` the labels of the groups. ``terms`` has
-    one array of per-row values for each column in `SUMS`. An entry of None stands for all ones.
+    one array of per-row values for each column of the table.
     """
-    sums = {
-        name: np.bincount(codes, values, len(names))
-        for name, values in zip(SUMS, terms, strict=True)
-    }
+    sums = {name: np.bincount(codes, values, len(names)) for name, values in terms.items()}
     return pd.DataFrame(sums, index=pd.Index(names)).groupby(level=0).sum()
 
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from scipy.special import logsumexp
 from sklearn.base import clone
 from sklearn.inspection import permutation_importance
+from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
@@ -25,7 +26,7 @@ from dask_dml._data.dtypes import category_name, default_names, factorise
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
 from dask_dml.metrics._evaluate import compute_scores
-from dask_dml.metrics._summary import compute_class_indices
+from dask_dml.metrics._nested_models import iter_layers
 
 # Numbers of sampled rows used for permutation importance, partial dependence and SHAP values.
 # Partial dependence uses few, because it needs a prediction for every row at every grid value.
@@ -143,12 +144,14 @@ def _correlate(column: pd.Series[Any], predicted: Array) -> float:
 
 
 def _compute_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
-    """Return the RMSE, the log loss, or the error rate for a classifier without probabilities."""
+    """Return the pinball loss, RMSE or log loss; without probabilities, the error rate."""
+    if steps.outputs.quantile is not None:
+        return float(mean_pinball_loss(y, scores, alpha=steps.outputs.quantile))
     if not steps.is_classifier:
         return float(np.sqrt(np.mean((y - scores) ** 2)))
     if not hasattr(steps.last, "predict_proba"):
         classes = steps.last.classes_
-        return float(np.mean(classes[compute_class_indices(classes, scores)] != y))
+        return float(np.mean(classes[steps.outputs.classify(scores)] != y))
     by_class = np.column_stack([np.zeros(len(y)), scores]) if scores.ndim == 1 else scores
     codes = np.searchsorted(steps.last.classes_, y)
     return float(np.mean(logsumexp(by_class, axis=1) - by_class[np.arange(len(y)), codes]))
@@ -307,10 +310,13 @@ def _make_replicates(
 
     Returns a list of (model, factor) pairs, and a caption that describes the method. Multiplying
     the standard deviation of the models' predictions by ``factor`` gives the standard error. The
-    list and the caption are empty for tree models, or if too few bootstrap fits succeed.
+    list and the caption are empty for trees, calibrated models and transformed targets, or if too
+    few bootstrap fits succeed.
     """
     last = steps.last
-    if hasattr(last, "feature_importances_"):
+    # A meta-estimator may hold a frozen model, or cross-validate, which duplicate rows would spoil.
+    is_meta_estimator = len([*iter_layers(last)]) > 1
+    if is_meta_estimator or hasattr(last, "feature_importances_"):
         return [], ""
     if drawn := _draw_coefficients(last):
         return [(each, 1.0) for each in drawn], "two standard errors"
@@ -410,6 +416,9 @@ def _explain_trees(
         classes, counts = np.unique(sample.y, return_counts=True)
         label = classes[counts.argmax()]
         values = values[:, :, np.flatnonzero(last.classes_ == label)[0]]
+    elif steps.outputs.pos_label is not None:
+        label = str(steps.outputs.pos_label)
+        values = steps.outputs.orient(values)
     features = getattr(last, "feature_names_in_", default_names(values.shape[1]))
     sources = np.array(
         [_infer_source_column(str(each), [*map(str, table.columns)]) for each in features]

@@ -18,11 +18,13 @@ from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import atomic_path
-from dask_dml._utils.pipelines import iter_steps
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
 from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
 from dask_dml.inspection._importance import compute_feature_importance
+from dask_dml.metrics._labels import Label
+from dask_dml.metrics._nested_models import iter_layers, split_model
+from dask_dml.metrics._outputs import Outputs
 
 # The attributes in which a fitted model may store a weight for each feature. Each maps to the title
 # of the report's feature table and the heading of that table's value column.
@@ -40,6 +42,8 @@ def write_report(
     y: Any = None,
     sample_weight: Any = None,
     title: str | None = None,
+    *,
+    pos_label: Label | None = None,
 ) -> None:
     """Write a report on a fitted model or pipeline as a single HTML file.
 
@@ -48,6 +52,9 @@ def write_report(
     classification, it helps you choose a decision threshold from the costs of false positives and
     false negatives. For models of this package, it ends with details of the solver, the workers and
     any faults. The file works offline and can be printed.
+
+    A quantile regressor is judged by its pinball loss and its coverage, and a classifier with a
+    decision threshold of its own is judged at that threshold.
 
     Parameters
     ----------
@@ -64,6 +71,10 @@ def write_report(
     sample_weight : array-like of shape (n,), optional
     title : str, optional
         Title of the report.
+    pos_label : str, int, float or bool, optional
+        The positive class of a binary classifier, to which precision and recall refer. By default,
+        it is the ``pos_label`` of the model's decision threshold, if it has one, and otherwise the
+        greater label, such as 1 or True. The report names it.
 
     Raises
     ------
@@ -71,6 +82,8 @@ def write_report(
         If X has no target, or lacks columns that the model was fitted on.
     FileNotFoundError
         If the parent folder of `path` does not exist.
+    ValueError
+        If `pos_label` is not one of the two classes of a binary classifier.
 
     Notes
     -----
@@ -94,26 +107,27 @@ def write_report(
     from dask_dml._data.zarr.overwrite import check_output_file
 
     check_output_file(path)
-    check_is_fitted(model)
-    steps = FittedSteps(model)
-    *_, last = iter_steps(model)
+    last = split_model(model).predictor
+    check_is_fitted(last)
+    steps = FittedSteps(model, pos_label)
     history, board = getattr(last, "_history", None), Board()
     n_fitted = None
     if history is not None:
         board.record("", history.describe())
         n_fitted = getattr(history.run, "n_rows", None)
-    name = type(last).__name__
+    name = " of a ".join(type(layer.predictor).__name__ for layer in iter_layers(model))
     report: dict[str, Any] = {
         "model": name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
         "chosen": {name: str(v) for name, v in getattr(model, "best_params_", {}).items()},
+        **_describe_predictions(steps.outputs),
         "features": _select_top_features(steps),
         "version": __version__,
     }
     if X is not None:
         target = y if isinstance(y, str) else getattr(y, "name", None)
         report["results"] = _test_model(
-            _Subject(model, str(target or "y"), n_fitted), X, y, sample_weight
+            _Subject(model, str(target or "y"), n_fitted, pos_label), X, y, sample_weight
         )
         title = title or (f"Predictions of {target}" if target else None)
     elif y is not None:
@@ -125,6 +139,29 @@ def write_report(
         temporary.write_text(fill_page((), data, report["title"], template), encoding="utf-8")
 
 
+def _describe_predictions(outputs: Outputs) -> dict[str, Any]:
+    """Return what the reader must know about the predictions, with or without a test set."""
+    if outputs.classes is None:
+        return {"quantile": outputs.quantile, "is_transformed": bool(outputs.target_transformers)}
+    if outputs.pos_label is None:
+        return {}
+    names = [str(label) for label in outputs.classes]
+    description: dict[str, Any] = {
+        "positive": {
+            "name": names[outputs.positive_index],
+            "other": names[1 - outputs.positive_index],
+            "is_guessed": outputs.is_positive_guessed,
+        }
+    }
+    if (threshold := outputs.threshold) is not None:
+        description["threshold"] = {
+            "name": names[threshold.index],
+            "scale": "probability" if threshold.is_probability else "score",
+            "at": threshold.value,
+        }
+    return description
+
+
 @dataclass(frozen=True)
 class _Subject:
     """The model of a report. It is wrapped so that its runtime does not decide where to test it."""
@@ -132,19 +169,22 @@ class _Subject:
     model: Any
     target: str  # the name of the target
     n_fitted: int | None  # the number of training samples, if known
+    pos_label: Label | None
 
 
 @near_workers
 def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
     """Return the report's results on the test set."""
-    results, sample = run_test_pass(subject.model, X, y, sample_weight, subject.target)
+    results, sample = run_test_pass(
+        subject.model, X, y, sample_weight, subject.target, subject.pos_label
+    )
     if sample is None:
         return results
     # `run_test_pass` has already warned about the data, and warnings from the bootstrap refits
     # behind the error bands say nothing about the user's model.
     with warnings.catch_warnings(action="ignore"):
         importance = compute_feature_importance(
-            FittedSteps(subject.model), sample, subject.n_fitted
+            FittedSteps(subject.model, subject.pos_label), sample, subject.n_fitted
         )
     return results if importance is None else results | {"drivers": importance}
 
@@ -172,6 +212,9 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
     title, kind = _ATTRIBUTES[attribute]
     weights = getattr(model, attribute)
     weights = np.atleast_2d(as_dense(weights))
+    if attribute == "coef_" and steps.outputs.pos_label is not None and len(weights) == 1:
+        title = f"{title} for class {steps.outputs.pos_label}"
+        weights = steps.outputs.orient(weights)
     names = _get_feature_names(steps)
     if names is None or len(names) != weights.shape[1]:
         names = default_names(weights.shape[1])

@@ -14,16 +14,23 @@ from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.runtime import default_runtime, get_runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.conversion import compute_known_columns
-from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.inputs import Rows, open_rows, open_with_target
+from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._blockwise import adapt_to_input
+from dask_dml.metrics._labels import Label, warn_of_guess
+from dask_dml.metrics._nested_models import get_first_step
+from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns, reduce_columns
 from dask_dml.metrics._summary import finish_metrics, sum_metrics
 
 
 @supervised
-def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> dict[str, float]:
+def evaluate(
+    model: Any, X: Any, y: Any = None, sample_weight: Any = None, *, pos_label: Label | None = None
+) -> dict[str, float]:
     """Compute all the common metrics of a fitted model in one pass over the data.
 
     Lazy data is reduced on the workers, and only the metrics are sent to this process.
@@ -31,12 +38,17 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
     Parameters
     ----------
     model : estimator or pipeline
-        A fitted classifier or regressor.
+        A fitted classifier or regressor. If it cannot take lazy data, like scikit-learn's
+        ``CalibratedClassifierCV``, it is applied block by block.
     X : array-like, dask array, dask DataFrame, Dataset, path or URL
         The test set.
-    y : array-like of shape (n,), optional
-        The true targets. Omit them for a dataset, which has its own target.
+    y : array-like of shape (n,) or str, optional
+        The target, or the name of its column in X. Omit it for a dataset, which has its own target.
     sample_weight : array-like of shape (n,), optional
+    pos_label : str, int, float or bool, optional
+        The positive class of a binary classifier, to which precision and recall refer. By default,
+        it is the ``pos_label`` of the model's decision threshold, if it has one, and otherwise the
+        greater label, such as 1 or True.
 
     Returns
     -------
@@ -50,10 +62,21 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
         For a regressor, they are ``r2``, ``rmse``, ``mae``, ``mape``, ``poisson_deviance`` and
         ``gamma_deviance``.
 
+        A quantile regressor has its ``quantile``, its ``pinball_loss`` and its ``coverage``
+        instead, which is the fraction of targets at or below the prediction. A model of the median,
+        such as one with ``loss="absolute_error"``, has both sets of metrics.
+
     Raises
     ------
     DataError
         If there is no target, or if it contains labels that the model was not trained on.
+    ValueError
+        If `pos_label` is not one of the two classes of a binary classifier.
+
+    Warns
+    -----
+    UserWarning
+        If there are two text labels, and neither `pos_label` nor the model says which is positive.
 
     Examples
     --------
@@ -63,13 +86,26 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
     >>> evaluate(LogisticRegression().fit(X, y), X, y)["accuracy"]
     1.0
     """
+    outputs = describe_outputs(model, pos_label)
+    columns = _open_scores(model, open_test_set(model, X, y, sample_weight))
+    if can_reduce(columns):
+        totals = reduce_columns(columns, partial(sum_metrics, outputs=outputs))
+        metrics = finish_metrics(totals, outputs)
+    else:
+        metrics = compute_metrics(outputs, _collect_scores(model, columns))
+    if outputs.is_positive_guessed:
+        warn_of_guess(model.classes_, stacklevel=3)
+    return metrics
+
+
+def open_test_set(model: Any, X: Any, y: Any, sample_weight: Any) -> Rows:
+    """Open the data arguments of `evaluate`. Files are parsed like the model's training data."""
+    first_step = get_first_step(model)
     check_coordinates(model, X)
-    rows = open_rows(X, y, sample_weight)
-    columns = _open_scores(model, rows)
-    if not can_reduce(columns):
-        return compute_metrics(model, _collect_scores(model, columns))
-    totals = reduce_columns(columns, partial(sum_metrics, classes=get_classes(model)))
-    return _finish(model, totals)
+    check_coordinates(first_step, X)
+    if are_table_files(X):
+        X = open_for_model(first_step, X).frame
+    return open_rows(*open_with_target(X, y), sample_weight)
 
 
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredSamples:
@@ -85,8 +121,9 @@ def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
     if not isinstance(rows.dataset, OwnedDataset):
         rows.require_poolable("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
-    scores = compute_scores(model, rows.X)
-    predicted_labels = predict_labels(model, rows.X)
+    adapted = adapt_to_input(model, rows.X, y)
+    scores = compute_scores(adapted, rows.X)
+    predicted_labels = predict_labels(adapted, rows.X)
     if rows.parties is not None:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
@@ -104,11 +141,6 @@ def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
 def _collect_scores(model: Any, columns: dict[str, Any]) -> ScoredSamples:
     columns = compute_known_columns(**columns)
     return ScoredSamples(**columns | {"y": flatten_labels(model, columns["y"])})
-
-
-def get_classes(model: Any) -> NDArray[Any] | None:
-    """Return the sorted labels of a classifier, or None for a regressor."""
-    return model.classes_ if is_classifier(model) else None
 
 
 def flatten_labels(model: Any, y: NDArray[Any]) -> NDArray[Any]:
@@ -155,14 +187,8 @@ def _returns_log_odds(model: Any) -> bool:
     return bool(getattr(model, "_has_log_odds", False))
 
 
-def compute_metrics(model: Any, scored: ScoredSamples) -> dict[str, float]:
+def compute_metrics(outputs: Outputs, scored: ScoredSamples) -> dict[str, float]:
     """Compute the metrics from the result of `score_rows`; see `evaluate`."""
-    plan, blocks = Plan(), [scored if len(scored.y) else None]
-    return _finish(model, plan.compute(sum_metrics(plan, blocks, get_classes(model))))
-
-
-def _finish(model: Any, totals: dict[Any, Any]) -> dict[str, float]:
-    metrics = finish_metrics(totals, get_classes(model))
-    if is_classifier(model) and not hasattr(model, "predict_proba"):
-        return metrics | {"log_loss": np.nan, "brier": np.nan}
-    return metrics
+    plan = Plan()
+    blocks = [scored if len(scored.y) else None]
+    return finish_metrics(plan.compute(sum_metrics(plan, blocks, outputs)), outputs)

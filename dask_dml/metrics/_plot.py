@@ -12,6 +12,7 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._data.conversion import compute_known_columns
+from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -131,17 +132,21 @@ def calibration_points(y: NDArray[Any], probability: NDArray[Any]) -> NDArray[np
     return np.column_stack([predicted, observed])
 
 
-def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
+def plot_roc(
+    y_true: Any, score: Any, ax: Axes | None = None, *, pos_label: Label | None = None
+) -> Axes:
     """Plot the ROC curve of a binary classifier, with the AUC in the legend.
 
     Parameters
     ----------
     y_true : array-like of shape (n,)
-        True binary labels. The greater label is the positive class.
+        True binary labels.
     score : array-like of shape (n,)
         Scores of the positive class, from `decision_function` or `predict_proba`.
     ax : matplotlib Axes, optional
         Axes to draw on. By default, a new figure is created.
+    pos_label : str, int, float or bool, optional
+        The positive class. By default it is the greater label, with a warning if that is text.
 
     Returns
     -------
@@ -152,7 +157,7 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
     ModuleNotFoundError
         If matplotlib is not installed.
     ValueError
-        If y_true does not have two classes.
+        If y_true does not have two classes, or `pos_label` is not one of them.
 
     Examples
     --------
@@ -165,7 +170,7 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
     classes = np.unique(y)
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
-    positive = y == classes[1]
+    positive = _is_positive(y, pos_label)
     labels = {"xlabel": "false positive rate", "ylabel": "true positive rate"}
     ax = _plot_unit_square(ax, "chance, AUC 0.5", title="ROC curve", **labels)
     area = roc_auc_score(positive, score)
@@ -174,17 +179,21 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
     return ax
 
 
-def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> Axes:
+def plot_calibration(
+    y_true: Any, probability: Any, ax: Axes | None = None, *, pos_label: Label | None = None
+) -> Axes:
     """Plot the calibration curve of a binary classifier, using ten quantile bins.
 
     Parameters
     ----------
     y_true : array-like of shape (n,)
-        True binary labels. The greater label is the positive class.
+        True binary labels.
     probability : array-like of shape (n,)
         Predicted probability of the positive class, a column of `predict_proba`.
     ax : matplotlib Axes, optional
         Axes to draw on. By default, a new figure is created.
+    pos_label : str, int, float or bool, optional
+        The positive class. By default it is the greater label, with a warning if that is text.
 
     Returns
     -------
@@ -195,7 +204,7 @@ def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> A
     ModuleNotFoundError
         If matplotlib is not installed.
     ValueError
-        If `probability` has values outside [0, 1].
+        If `probability` has values outside [0, 1], or `pos_label` is not one of two classes.
 
     Examples
     --------
@@ -205,13 +214,20 @@ def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> A
     """
     rows = compute_known_columns(y_true=y_true, probability=probability)
     y, probability = rows["y_true"], rows["probability"]
-    classes = np.unique(y)
-    points = calibration_points(y == classes[-1], probability)
+    points = calibration_points(_is_positive(y, pos_label), probability)
     labels = {"xlabel": "predicted probability", "ylabel": "fraction of positives"}
     ax = _plot_unit_square(ax, "calibrated", title="Calibration", **labels)
     ax.plot(*points.T, color=LINE, marker="o", markersize=5, label="model")
     ax.legend(loc="upper left", frameon=False)
     return ax
+
+
+def _is_positive(y: NDArray[Any], pos_label: Label | None) -> NDArray[np.bool_]:
+    classes = np.unique(y)
+    if is_guess(classes, pos_label):
+        warn_of_guess(classes, stacklevel=3)
+    index = -1 if pos_label is None else get_positive_index(classes, pos_label)
+    return np.asarray(y == classes[index])
 
 
 def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
@@ -265,7 +281,8 @@ def plot_comparison(
     comparison : DataFrame
         Result of `dask_dml.compare_models`.
     metric : str, optional
-        Column to plot. The default is the log loss for classifiers and R2 for regressors.
+        Column to plot. The default is the log loss for classifiers, R2 for regressors, and the
+        pinball loss for quantiles other than the median.
     ax : matplotlib Axes, optional
         Axes to draw on. By default, a new figure is created.
 
@@ -295,6 +312,8 @@ def plot_comparison(
     ax.set_yticks(positions, labels=[f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits])
     ax.set_ylim(-0.6, len(comparison) - 0.4)
     direction = "higher" if metric in _HIGHER_IS_BETTER else "lower"
+    if metric == "coverage":
+        direction = "closer to the quantile"
     ax.set(title="Cross-validation", xlabel=f"{metric.replace('_', ' ')} ({direction} is better)")
     _tidy(ax)
     return ax

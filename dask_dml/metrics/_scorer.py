@@ -18,6 +18,7 @@ from dask_dml._base.interop import to_memory
 from dask_dml._compat.sklearn import (
     ScorerWrapper,
     get_metric,
+    get_scorer_base,
     get_scorers,
     is_passthrough_scorer,
     with_metric,
@@ -112,8 +113,22 @@ def get_scorer(scoring: Any) -> Any:
     """
     scorer = sklearn.metrics.get_scorer(scoring)
     if isinstance(scoring, str) and (metric := get_metric(scorer)) is not None:
-        return with_metric(scorer, accept_lazy_inputs(metric))
+        return _LazyScorer(with_metric(scorer, accept_lazy_inputs(metric)))
     return scorer
+
+
+class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
+    """A scorer that predicts block by block if the estimator cannot take lazy data."""
+
+    def __init__(self, scorer: Any) -> None:
+        self.__dict__.update(vars(scorer))
+
+    def _score(self, method_caller: Any, estimator: Any, X: Any, y_true: Any, **kwargs: Any) -> Any:
+        # Imported here because scikit-learn's meta-estimators are slow to import.
+        from dask_dml.metrics._blockwise import adapt_to_input
+
+        adapted = adapt_to_input(estimator, X, y_true)
+        return super()._score(method_caller, adapted, X, y_true, **kwargs)
 
 
 def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) -> Any:

@@ -12,6 +12,7 @@ from scipy.special import expit, logsumexp, softmax
 from sklearn import metrics
 
 from dask_dml.errors import DataError
+from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, add_summaries
 from dask_dml.metrics._ranking import Tables, compute_areas, divide, tabulate_scores
 from dask_dml.metrics._reductions import compute_r2, compute_target_moments, sum_errors, sum_squares
@@ -22,24 +23,27 @@ Array = NDArray[np.float64]
 _MAX_NAMED = 5
 
 
-def sum_metrics(plan: Plan, blocks: list[Any], classes: NDArray[Any] | None) -> Any:
-    """Reduce blocks of `ScoredSamples` to the totals that `finish_metrics` needs.
-
-    ``classes`` holds the sorted labels of a classifier, and is None for a regressor.
-    """
+def sum_metrics(plan: Plan, blocks: list[Any], outputs: Outputs) -> Any:
+    """Reduce blocks of `ScoredSamples` to the totals that `finish_metrics` needs."""
+    classes = outputs.classes
     if classes is None:
-        return plan.sum(plan.map(_sum_regression, blocks))
+        return plan.sum(plan.map(_sum_regression, blocks, outputs.quantile))
     totals = plan.sum(plan.map(_sum_classification, blocks, classes))
     if len(classes) > 2:
         return totals
-    areas = compute_areas(plan, plan.map(_tabulate_binary, blocks, classes))
+    areas = compute_areas(plan, plan.map(_tabulate_binary, blocks, classes, outputs))
     return plan.apply(add_summaries, totals, areas)
 
 
-def finish_metrics(totals: dict[Any, Any], classes: NDArray[Any] | None) -> dict[str, float]:
-    """Return the metrics by name; see `classification_metrics` and `regression_metrics`."""
-    check_totals(totals, classes)
-    values = _finish_regression(totals) if classes is None else _finish_classification(totals)
+def finish_metrics(totals: dict[Any, Any], outputs: Outputs) -> dict[str, float]:
+    """Return the metrics by name; see `evaluate`."""
+    check_totals(totals, outputs.classes)
+    if outputs.classes is None:
+        values = _finish_regression(totals, outputs.quantile)
+    else:
+        values = _finish_classification(totals, outputs.positive_index)
+        if not outputs.has_probabilities:
+            values |= {"log_loss": np.nan, "brier": np.nan}
     return {"n_rows": totals["n_rows"]} | {name: float(value) for name, value in values.items()}
 
 
@@ -57,6 +61,7 @@ def classification_metrics(
     scores: Array,
     sample_weight: Array | None = None,
     predicted_labels: NDArray[Any] | None = None,
+    positive_index: int = 1,
 ) -> dict[str, float]:
     """Compute the metrics of a classifier whose sorted labels are ``classes``.
 
@@ -68,7 +73,8 @@ def classification_metrics(
     also has roc_auc and average_precision, which are NaN if y contains only one class.
     """
     rows = ScoredSamples(y, scores, sample_weight, predicted_labels)
-    return finish_metrics(sum_metrics(Plan(), [rows], classes), classes)
+    outputs = Outputs(classes, has_probabilities=True, positive_index=positive_index)
+    return finish_metrics(sum_metrics(Plan(), [rows], outputs), outputs)
 
 
 def _select_counted(rows: ScoredSamples) -> ScoredSamples:
@@ -103,18 +109,19 @@ def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str
     }
 
 
-def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any]) -> Tables:
+def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outputs) -> Tables:
     rows = _select_counted(block)
     if rows.scores.ndim > 1:
         return {}
-    return {"areas": tabulate_scores(rows.scores, rows.y == classes[1], rows.weight)}
+    is_positive = rows.y == classes[outputs.positive_index]
+    return {"areas": tabulate_scores(outputs.orient(rows.scores), is_positive, rows.weight)}
 
 
-def _finish_classification(totals: dict[str, Any]) -> dict[str, Any]:
+def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[str, Any]:
     (true_positives, support, n_predicted), areas = totals["by_class"], totals.get("areas")
     precision, recall = divide(true_positives, n_predicted), divide(true_positives, support)
     f1 = divide(2.0 * true_positives, support + n_predicted)
-    chosen = support + n_predicted > 0.0 if areas is None else np.array([False, True])
+    chosen = support + n_predicted > 0.0 if areas is None else [positive_index]
     values = {
         "log_loss": totals["log_loss"] / totals["weight"],
         "brier": totals["brier"] / totals["weight"],
@@ -187,10 +194,11 @@ def regression_metrics(
     Poisson and gamma deviances. R2 is NaN if y is constant, and a deviance is NaN if any target or
     prediction is outside its domain.
     """
-    return finish_metrics(_sum_regression(ScoredSamples(y, predicted, sample_weight)), None)
+    totals = _sum_regression(ScoredSamples(y, predicted, sample_weight), quantile=None)
+    return finish_metrics(totals, Outputs())
 
 
-def _sum_regression(rows: ScoredSamples) -> dict[Any, Any]:
+def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, Any]:
     sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()} | sum_squares(rows)
     y, add = rows.y.astype(np.float64, copy=False), partial(sum_errors, rows)
     has_deviance = len(sums["squares"]) == 1 and np.all(rows.scores > 0.0)
@@ -205,12 +213,28 @@ def _sum_regression(rows: ScoredSamples) -> dict[Any, Any]:
         name: add(mean) if is_defined else np.nan
         for name, (mean, is_defined) in definitions.items()
     }
+    if quantile is not None:
+        sums["pinball_loss"] = add(partial(metrics.mean_pinball_loss, alpha=quantile))
+        sums["coverage"] = add(_compute_coverage)
     return sums | {"errors": errors}
 
 
-def _finish_regression(totals: dict[Any, Any]) -> dict[str, Any]:
+def _compute_coverage(y: Array, predicted: Array, sample_weight: Array | None = None) -> float:
+    return float(np.average(y <= predicted, axis=0, weights=sample_weight).mean())
+
+
+def _finish_regression(totals: dict[Any, Any], quantile: float | None) -> dict[str, Any]:
     _, scatter = compute_target_moments(totals)
-    return {
+    of_center = {
         "r2": compute_r2(totals).mean() if scatter.any() else np.nan,
         "rmse": np.sqrt(totals["squares"] / totals["weight"]).mean(),
     } | {name: total / totals["weight"] for name, total in totals["errors"].items()}
+    if quantile is None:
+        return of_center
+    of_quantile = {
+        "quantile": quantile,
+        "pinball_loss": totals["pinball_loss"] / totals["weight"],
+        "coverage": totals["coverage"] / totals["weight"],
+    }
+    # A median is also a point prediction, which people compare with those of other models.
+    return of_center | of_quantile if quantile == 0.5 else of_quantile

@@ -22,6 +22,7 @@ from dask_dml._jobs.placement import near_workers
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
+from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 from dask_dml.metrics._summary import is_known_class
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._joblib_backend import as_indices
@@ -30,7 +31,13 @@ from dask_dml.wrappers import ParallelPostFit
 
 @near_workers
 def compare_models(
-    models: Mapping[str, Any], X: Any, y: Any = None, *, cv: Any = 5, groups: Any = None
+    models: Mapping[str, Any],
+    X: Any,
+    y: Any = None,
+    *,
+    cv: Any = 5,
+    groups: Any = None,
+    pos_label: Label | None = None,
 ) -> pd.DataFrame:
     """Compare the validation metrics and fit times of several models by cross-validation.
 
@@ -54,6 +61,9 @@ def compare_models(
     groups : array-like of shape (n,) or str, optional
         Group labels, such as patient ids, or the name of their column in X; see ``GroupKFold``.
         If `cv` is an integer, all samples of a group are put in the same fold.
+    pos_label : str, int, float or bool, optional
+        For two classes, the one to which the precision and recall of all models refer. By default
+        it is the greater label, with a warning if that is text.
 
     Returns
     -------
@@ -61,8 +71,8 @@ def compare_models(
         One row per model, with these columns:
 
         - The metrics of `dask_dml.metrics.evaluate`, such as ``roc_auc``, averaged over the folds.
-        - ``log_loss_behind`` (``rmse_behind`` for regressors): the model's loss minus the best
-          model's loss.
+        - ``log_loss_behind`` (``rmse_behind`` for regressors, ``pinball_loss_behind`` for
+          quantiles other than the median): the model's loss minus the best model's loss.
         - The standard error of each column above, such as ``roc_auc_se``.
         - ``fit_s``: the median fit time in seconds.
 
@@ -74,7 +84,10 @@ def compare_models(
     Raises
     ------
     IncompatibleError
-        If some models are classifiers and others regressors.
+        If some models are classifiers and others regressors, or if they predict different
+        quantiles.
+    ValueError
+        If `pos_label` is not one of two classes.
 
     Warns
     -----
@@ -112,17 +125,29 @@ def compare_models(
     if groups is not None and isinstance(cv, Integral):
         cv = (StratifiedGroupKFold if is_classification else GroupKFold)(cv)
     with cache_data(X, y, groups) as (X, y, groups):
-        return _compare(models, X, y, groups, cv=cv, is_classification=is_classification)
+        return _compare(
+            models, X, y, groups, cv=cv, pos_label=pos_label, is_classification=is_classification
+        )
 
 
 def _compare(
-    models: Any, X: Any, y: Any, groups: Any, *, cv: Any, is_classification: bool
+    models: Any,
+    X: Any,
+    y: Any,
+    groups: Any,
+    *,
+    cv: Any,
+    pos_label: Label | None,
+    is_classification: bool,
 ) -> pd.DataFrame:
-    main_metric = "log_loss" if is_classification else "rmse"
     rows = open_rows(X, y)
     first = next(iter(models.values()))
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])
+    classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
+    get_positive_index(classes, pos_label)  # An invalid label is refused before any fit.
+    if classes is not None and is_guess(classes, pos_label):
+        warn_of_guess(classes, stacklevel=4)
     splitter = check_cv(cv, labels, classifier=is_classification)
     by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
     splits = [(*map(as_indices, split),) for split in splitter.split(X, labels, **by_group)]
@@ -140,23 +165,40 @@ def _compare(
                 indices = (*map(np.sort, split),)
             elif rows.is_lazy:
                 model = ParallelPostFit(model)
-            parts = [
+            train, test = [
                 (safe_indexing(X, part), None if y is None else safe_indexing(y, part))
                 for part in indices
             ]
             try:
-                scores[name].append(_fit_and_evaluate(clone(model), *parts))
+                scores[name].append(_fit_and_evaluate(clone(model), train, test, pos_label))
             except Exception as error:  # noqa: BLE001 - other libraries may raise anything
                 errors[name] = error
                 if len(errors) == len(models):
                     raise errors[next(iter(models))] from None
                 message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
                 warnings.warn(message, FitFailedWarning, stacklevel=4)
+        _check_same_quantile(scores)
     succeeded = {
         name: pd.DataFrame(records) for name, records in scores.items() if name not in errors
     }
     folds = pd.concat(succeeded, names=["model", "fold"])
+    folds = folds.drop(columns="quantile", errors="ignore")
+    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in folds)
     return _summarise(folds, splits, main_metric).reindex([*models])
+
+
+def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
+    """Refuse models that have no loss in common. Means may be compared with medians."""
+    quantiles = {name: folds[-1].get("quantile") for name, folds in scores.items() if folds}
+    if len({round(quantile or 0.5, 12) for quantile in quantiles.values()}) > 1:
+        listed = ", ".join(
+            f"{name!r} predicts the " + ("mean" if quantile is None else f"{quantile:g} quantile")
+            for name, quantile in quantiles.items()
+        )
+        raise IncompatibleError(
+            f"compare_models: {listed}: compare the models of each quantile separately, with "
+            "DummyRegressor(strategy='quantile', quantile=...) as a baseline"
+        )
 
 
 def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
@@ -205,12 +247,14 @@ def _check_models(models: Any) -> bool:
 
 
 def _fit_and_evaluate(
-    model: Any, train: tuple[Any, Any], test: tuple[Any, Any]
+    model: Any, train: tuple[Any, Any], test: tuple[Any, Any], pos_label: Label | None
 ) -> dict[str, float]:
     started = time.perf_counter()
     model.fit(*train)
     seconds = time.perf_counter() - started
-    metrics = evaluate(model, *test)
+    if pos_label is None and is_classifier(model) and len(model.classes_) == 2:
+        pos_label = model.classes_[1]  # the same for all models, whatever their thresholds refer to
+    metrics = evaluate(model, *test, pos_label=pos_label)
     del metrics["n_rows"]
     return metrics | {"fit_s": seconds}
 

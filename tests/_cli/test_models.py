@@ -105,7 +105,7 @@ class TestFit:
         found = pd.read_csv(out)
         np.testing.assert_array_equal(found["prediction"], expected.predict(X))
         np.testing.assert_allclose(found["proba_late"], expected.predict_proba(X)[:, 0])
-        measured = call_json("evaluate", model, rows, "--target", "late")
+        measured = call_json("evaluate", model, rows, "--target", "late", "--pos-label", "late")
         assert measured["accuracy"] == pytest.approx(expected.score(X, late))
 
     @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ class TestOwners:
         expected = LogisticRegression().fit(X[:500], late[:500])
         assert (found["n_rows"], found["n_features"]) == (500, 4)
         np.testing.assert_allclose(dml.load_model(model).coef_, expected.coef_, rtol=1e-8)
-        accuracy = call_json("evaluate", model, *owned)["accuracy"]
+        accuracy = call_json("evaluate", model, *owned, "--pos-label", "late")["accuracy"]
         assert accuracy == expected.score(X[:500], late[:500])
         call("predict", model, *owned, "--out", out)
         frame = pd.read_csv(out)
@@ -286,8 +286,10 @@ class TestPredict:
 
 
 class TestEvaluate:
-    def evaluate(self, stores, name):
-        return call_json("evaluate", stores / f"{name}-model.zarr", stores / f"{name}.zarr")
+    def evaluate(self, stores, name, *options):
+        return call_json(
+            "evaluate", stores / f"{name}-model.zarr", stores / f"{name}.zarr", *options
+        )
 
     def test_two_classes(self, stores, data):
         model = dml.load_model(stores / "two-model.zarr")
@@ -299,7 +301,7 @@ class TestEvaluate:
             "roc_auc": metrics.roc_auc_score(data[1] == "on time", proba[:, 1]),
             "weighted": False,
         }
-        found = self.evaluate(stores, "two")
+        found = self.evaluate(stores, "two", "--pos-label", "on time")
         assert {name: found[name] for name in expected} == pytest.approx(expected)
 
     def test_three_classes(self, stores, data):
@@ -323,6 +325,32 @@ class TestEvaluate:
         assert found["mae"] == pytest.approx(
             metrics.mean_absolute_error(data[3], predicted, sample_weight=weight)
         )
+
+    @pytest.mark.filterwarnings("default:.*taken as the positive class")
+    def test_a_guessed_positive_class_is_named(self, stores):
+        result = call("evaluate", stores / "two-model.zarr", stores / "two.zarr", "--json")
+        assert "use --pos-label late or --pos-label 'on time'" in result.stderr
+        assert json.loads(result.stdout)["pos_label"] == "on time"
+
+    @pytest.mark.parametrize(
+        ("labels", "text"), [(["bad", "good"], "bad"), ([0.0, 1.0], "0"), ([False, True], "false")]
+    )
+    def test_pos_label_is_parsed_like_the_classes(self, labels, text, tmp_path):
+        table = pd.DataFrame({"x": [0.0, 1.0] * 5, "y": np.repeat(labels, [2, 8])})
+        table.to_parquet(tmp_path / "t.parquet")
+        dml.save(LogisticRegression().fit(table[["x"]], table["y"]), tmp_path / "m.zarr")
+        arguments = [tmp_path / "m.zarr", tmp_path / "t.parquet", "--target", "y"]
+        assert call_json("evaluate", *arguments, "--pos-label", text)["recall"] == 0.0
+
+    @pytest.mark.slow
+    def test_a_report_takes_a_pos_label_that_is_a_class(self, stores, tmp_path):
+        out = tmp_path / "report.html"
+        command = ["report", stores / "two-model.zarr", stores / "two.zarr", "--out", out]
+        failed = call(*command, "--pos-label", "early", status=2)
+        assert "--pos-label 'early' is not one of the classes" in failed.stderr
+        assert not [*tmp_path.iterdir()]
+        call(*command, "--pos-label", "late")
+        assert '"y = late"' in out.read_text("utf-8")
 
     def test_labels_that_the_model_does_not_know(self, stores):
         failed = call("evaluate", stores / "two-model.zarr", stores / "three.zarr", status=1)

@@ -69,7 +69,8 @@ def test_from_files_to_predictions(files, orders, kind):
     found = call_json("fit", train, *options, "--missing", "drop")
     assert found["classes"] == ["no", "yes"]
     assert found["n_rows"] >= 0.8 * N_ROWS - 2
-    assert call_json("evaluate", model, test, "--target", "returned")["roc_auc"] > 0.7
+    metrics = call_json("evaluate", model, test, "--target", "returned", "--pos-label", "yes")
+    assert metrics["roc_auc"] > 0.7
     out = files / "scored.parquet"
     found = call_json("predict", model, test, "--keep", "order_id", "--proba", "--out", out)
     scored = pd.read_parquet(out)

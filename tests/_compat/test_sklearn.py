@@ -213,6 +213,7 @@ def test_metric_of_a_scorer():
     assert compat.with_metric(scorer, max_error)(model, X, Y) == -0.5
     assert compat.get_metric(scorer) is mean_squared_error
     assert compat.get_metric(check_scoring(model)) is None
+    assert type(scorer) is compat.get_scorer_base()
 
 
 def test_scorers_of_a_multi_metric_scorer():

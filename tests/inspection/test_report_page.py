@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.model_selection import FixedThresholdClassifier
 from sklearn.pipeline import make_pipeline
 from support.browser import open_page
 
@@ -104,3 +105,17 @@ def test_the_page_tells_what_its_figures_leave_out(tmp_path):
         "Not shown: 38 features of equal or lower importance. Not measured: the 2 features" in text
     )
     assert "use the sample weights" in text
+
+
+@pytest.mark.slow
+def test_the_positive_class_and_the_threshold_are_named(table, tmp_path):
+    X = table[["km"]]
+    y = np.where(table["country_of_the_customer"] == "France", "bad", "good")
+    fitted = LogisticRegression(C=np.inf).fit(X, y)
+    model = FixedThresholdClassifier(fitted, threshold=0.123, pos_label="bad")
+    dml.write_report(model, tmp_path / "report.html", X, y)
+    with open_page() as page:
+        page.goto((tmp_path / "report.html").as_uri())
+        assert "The positive class is “bad”" in page.inner_text("main")
+        assert "For “bad”, its recall is 100" in page.inner_text("main")
+        assert "0.123" in page.locator("tr", has_text="s threshold").inner_text()

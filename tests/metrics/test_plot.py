@@ -69,7 +69,7 @@ def test_the_roc_curve_has_the_area_in_its_legend(ax):
     rng = np.random.default_rng(0)
     y = rng.choice(["a", "b"], 200)
     score = rng.normal(size=200) + (y == "b")
-    assert plot_roc(y, score, ax) is ax
+    assert plot_roc(y, score, ax, pos_label="b") is ax
     legend = [text.get_text() for text in ax.get_legend().get_texts()]
     assert legend[1] == f"model, AUC {roc_auc_score(y == 'b', score):.4f}"
     curve = ax.lines[1].get_xydata()
@@ -85,7 +85,12 @@ def test_the_roc_curve_needs_two_classes(ax):
 def test_calibrated_probabilities_are_on_the_diagonal(ax):
     rng = np.random.default_rng(0)
     probability = rng.random(20_000)
-    plot_calibration(np.where(rng.random(20_000) < probability, "late", "in time"), probability, ax)
+    plot_calibration(
+        np.where(rng.random(20_000) < probability, "late", "in time"),
+        probability,
+        ax,
+        pos_label="late",
+    )
     points = ax.lines[1].get_xydata()
     assert len(points) == 10
     np.testing.assert_allclose(points[:, 0], points[:, 1], atol=0.05)

@@ -45,7 +45,9 @@ def test_models_of_both_packages_have_the_scores_of_scikit_learn(orders, is_lazy
         "theirs": theirs,
         "without probabilities": make_pipeline(TableVectorizer(), LinearSVC()),
     }
-    found = dml.compare_models(models, rows[["amount", "shop"]], rows["returned"], cv=3)
+    found = dml.compare_models(
+        models, rows[["amount", "shop"]], rows["returned"], cv=3, pos_label="yes"
+    )
     assert [*found.index] == [*models]
     for name, scoring in {"log_loss": "neg_log_loss", "roc_auc": "roc_auc"}.items():
         scores = cross_val_score(
@@ -75,7 +77,7 @@ def test_scores_that_are_no_odds_give_no_log_loss_of_their_own(orders):
     X, y = orders[["amount"]], orders["returned"]
     splits = [*StratifiedKFold(2).split(X, y)]
     model = AdaBoostClassifier(n_estimators=5, random_state=0)
-    found = dml.compare_models({"boosted": model}, X, y, cv=splits)
+    found = dml.compare_models({"boosted": model}, X, y, cv=splits, pos_label="yes")
     scores = cross_val_score(model, X, y, cv=splits, scoring="neg_log_loss")
     assert found.loc["boosted", "log_loss"] == pytest.approx(-scores.mean())
 
@@ -97,11 +99,11 @@ def test_a_model_that_fails_has_an_empty_row(orders):
         "vectorised": make_pipeline(TableVectorizer(), LogisticRegression()),
     }
     with pytest.warns(FitFailedWarning, match="text failed.*could not convert string to float"):
-        found = dml.compare_models(models, X, y, cv=2)
+        found = dml.compare_models(models, X, y, cv=2, pos_label="yes")
     assert found.loc["text"].isna().all()
     assert found.loc["vectorised"].notna().all()
     with pytest.raises(ValueError, match="could not convert string to float"):
-        dml.compare_models({"text": models["text"]}, X, y, cv=2)
+        dml.compare_models({"text": models["text"]}, X, y, cv=2, pos_label="yes")
 
 
 @pytest.mark.parametrize(

@@ -325,8 +325,10 @@ class Program:
         self.assert_same(ours, theirs)
 
     def evaluate(self):
-        ours = OURS.evaluate(self.model, self.X, self.y)
-        theirs = OURS.evaluate(self.model, *self.take(self.rows)[:2])
+        classes = getattr(self.model, "classes_", ())
+        pos_label = classes[0] if len(classes) == 2 else None
+        ours = OURS.evaluate(self.model, self.X, self.y, pos_label=pos_label)
+        theirs = OURS.evaluate(self.model, *self.take(self.rows)[:2], pos_label=pos_label)
         assert_allclose([*ours.values()], [*theirs.values()], atol=0.01)
 
     def restore(self):

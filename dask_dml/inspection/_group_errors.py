@@ -1,0 +1,241 @@
+"""Tests whether the predictions for groups of rows are off by more than chance explains.
+
+The tests use the variance that the model predicts. The residuals alone would not do: a group
+without events has tiny residuals that all have the same sign. And since a few events are far from
+normally distributed, their p-values come from the binomial and Poisson distributions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+from scipy.special import betainc, gammainc, gammaincc, ndtr
+
+from dask_dml._utils.typing import Array
+from dask_dml.inspection._effects import SIGNIFICANCE
+from dask_dml.metrics._outputs import Outputs
+from dask_dml.metrics._plan import ScoredSamples
+from dask_dml.metrics._summary import compute_class_indices
+
+_MAX_GROUPS = 12
+# A difference must be at least as unlikely as four standard errors, however few groups there are.
+# This leaves some room for the estimation error that every fitted model has.
+_MAX_P_VALUE = float(ndtr(-4.0))
+# A group with fewer rows than this is not tested, because its dispersion is unreliable.
+_MIN_GROUP_ROWS = 33
+
+# Maps the name of a term of `compute_terms` to its sum in each group.
+_Sums = Mapping[str, Array]
+
+
+def compare_outputs(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Array]:
+    """Return a predicted and an actual value for each row.
+
+    - Regression: the prediction and the target.
+    - Two classes: the probability of the positive class, and the 0/1 label.
+    - Multiclass: the predicted class's probability, and 1 if that class is correct, else 0.
+    """
+    y = scored.y
+    classes = outputs.classes
+    converted = outputs.convert(scored.scores).astype(np.float64, copy=False)
+    if classes is None:
+        return converted[:, 0], y.astype(np.float64)
+    if len(classes) == 2:
+        return converted[:, 0], (y == classes[outputs.positive_index]).astype(np.float64)
+    predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
+    return converted[np.arange(len(y)), predicted], (classes[predicted] == y).astype(np.float64)
+
+
+# -- what is summed by group --------------------------------------------------------------------
+
+
+def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
+    """Return the values of each row that must be summed by group, each of shape (n,).
+
+    If the model is right, "predicted" and "actual" have the same expectation. For a quantile model,
+    they are the nominal and the actual coverage. "rows" is 0 for a row that cannot be compared.
+    """
+    predicted, actual = compare_outputs(scored, outputs)
+    weight = scored.weight
+    terms = {"rows": np.ones(len(actual))}
+    if outputs.target_transformers:
+        transformed = np.array([_transform_target(each, outputs) for each in (predicted, actual)])
+        is_defined = np.isfinite(transformed).all(axis=0)
+        predicted, actual = np.where(is_defined, transformed, 0.0)
+        weight = np.where(is_defined, weight, 0.0)
+        terms["rows"] = np.where(is_defined, 1.0, 0.0)
+    if outputs.quantile is not None:
+        is_covered = actual <= predicted
+        is_tied = _is_tied(predicted, actual)
+        terms["least_actual"] = np.where(is_covered & ~is_tied, weight, 0.0)
+        terms["most_actual"] = np.where(is_covered | is_tied, weight, 0.0)
+        predicted = np.full(len(actual), outputs.quantile)
+        actual = is_covered.astype(np.float64)
+    residuals = actual - predicted
+    if _predicts_rates(outputs):
+        variance = predicted * (1.0 - predicted)
+        terms["squares"] = weight * residuals**2
+    else:
+        variance = np.abs(predicted) ** (outputs.variance_power or 1.0)
+        terms["zeros"] = np.where(actual == 0.0, weight, 0.0)
+        terms["predicted_squares_w2"] = (weight * predicted) ** 2
+        terms["products_w2"] = weight**2 * predicted * residuals
+    # The suffix "w2" marks terms that are multiplied by the square of the weight.
+    return terms | {
+        "weight": weight,
+        "predicted": weight * predicted,
+        "actual": weight * actual,
+        "variance": weight * variance,
+        "variance_w2": weight**2 * variance,
+        "squares_w2": (weight * residuals) ** 2,
+    }
+
+
+def _predicts_rates(outputs: Outputs) -> bool:
+    return outputs.has_probabilities or outputs.quantile is not None
+
+
+def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
+    """Whether a target equals the predicted quantile. A fit may give 1.99 for a count of 2."""
+    is_equal = np.isclose(predicted, actual, rtol=1e-7, atol=0.0)
+    return np.asarray(is_equal | (np.round(predicted) == actual))
+
+
+def _transform_target(values: Array, outputs: Outputs) -> Array:
+    """Transform values of the target; those outside the transformation's domain are not finite."""
+    values = values.copy()
+    for transformer in outputs.target_transformers:
+        if getattr(transformer, "method", None) == "box-cox":  # It would raise an error.
+            values[values <= 0.0] = np.nan
+        values = _apply_to_finite(transformer.transform, values)
+    return values
+
+
+def _apply_to_finite(function: Callable[[Array], Any], values: Array) -> Array:
+    result = np.full(len(values), np.nan)
+    is_finite = np.isfinite(values)
+    if is_finite.any():
+        with np.errstate(all="ignore"):
+            result[is_finite] = np.ravel(function(values[is_finite, None]))
+    return result
+
+
+def average_terms(sums: pd.DataFrame, outputs: Outputs) -> pd.DataFrame:
+    """Return the "predicted" and the "actual" mean of each group, in the units of the target."""
+    weight = sums["weight"].where(sums["weight"] > 0.0)
+    means = sums[["predicted", "actual"]].div(weight, axis=0)
+    for transformer in reversed(outputs.target_transformers):
+        for name in means.columns:
+            means[name] = _apply_to_finite(transformer.inverse_transform, means[name].to_numpy())
+    return means
+
+
+# -- the tests ----------------------------------------------------------------------------------
+
+
+def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> dict[str, Any]:
+    """List the categories whose predictions differ most from their targets, if significantly.
+
+    ``groups`` maps each column to the sums of `compute_terms` by category.
+    """
+    tested = {
+        column: sums[(sums["rows"] >= _MIN_GROUP_ROWS) & (sums["weight"] > 0.0)]
+        for column, sums in groups.items()
+        if len(sums) > 1
+    }
+    n_tails = 2 * sum(map(len, tested.values()))
+    max_p_value = min(_MAX_P_VALUE, SIGNIFICANCE / max(n_tails, 1))  # Bonferroni's correction
+    biased: list[list[Any]] = []
+    for column, sums in tested.items():
+        significant = sums[_compute_p_values(sums, outputs) < max_p_value]
+        for category, predicted, actual in average_terms(significant, outputs).itertuples():
+            n_rows = int(significant["rows"][category])
+            biased.append([f"{column} = {category}", n_rows, predicted, actual])
+    biased.sort(key=lambda row: -abs(row[2] - row[3]))
+    return {
+        "columns": [*tested],
+        "worst": biased[:_MAX_GROUPS],
+        "count": len(biased),
+        "fewest": _MIN_GROUP_ROWS,
+    }
+
+
+def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
+    """Return a one-sided p-value for each category of a column; it may be NaN without errors."""
+    sums = {name: table[name].to_numpy() for name in table.columns}
+    with np.errstate(divide="ignore", invalid="ignore"):
+        if _predicts_rates(outputs):
+            return _test_rates(sums)
+        if outputs.variance_power != 1.0 and not sums["actual"].any():
+            return np.ones(len(table))  # Unless events are counted, nothing tells their size.
+        as_amounts = _test_amounts(sums)
+        as_means = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / np.sqrt(sums["squares_w2"]))
+    if outputs.variance_power > 0.0:
+        return np.where(np.isnan(as_amounts), as_means, as_amounts)
+    # This model says nothing about the variance, but a target that is mostly 0 has rare events.
+    is_mostly_zero = sums["zeros"] > 0.5 * sums["weight"]
+    return np.asarray(np.where(is_mostly_zero, np.fmax(as_amounts, as_means), as_means))
+
+
+def _test_rates(sums: _Sums) -> Array:
+    """Test outcomes of 0 or 1 against their predicted probabilities."""
+    expected = sums["predicted"]
+    actual = sums["actual"]
+    if "least_actual" in sums:  # A target that equals its quantile may count on either side.
+        actual = np.clip(expected, sums["least_actual"], sums["most_actual"])
+    # Weights are converted to counts by the typical weight of a surprising outcome. Surprises that
+    # were expected but did not occur get the weights of the rows in which they were expected.
+    absent_fraction = np.fmax(1.0 - sums["squares"] / sums["variance"], 0.0)
+    surprises_w2 = sums["squares_w2"] + absent_fraction * sums["variance_w2"]
+    unit = surprises_w2 / np.maximum(sums["squares"], sums["variance"])
+
+    n_events = actual / unit
+    n_others = np.maximum(sums["weight"] - actual, 0.0) / unit
+    rate = np.clip(expected / sums["weight"], 0.0, 1.0)
+    binomial = np.where(
+        actual > expected,
+        betainc(n_events, n_others + 1.0, rate),
+        betainc(n_others, n_events + 1.0, 1.0 - rate),
+    )
+    # The binomial tail is exact for equal probabilities, and otherwise too large (Hoeffding 1956).
+    # If they differ widely, the tail of a Poisson count with the same variance is tighter.
+    variance = sums["variance"] / unit
+    poisson = gammainc(variance + np.abs(actual - expected) / unit, variance)
+    return np.where(actual == expected, 1.0, np.fmin(binomial, poisson))
+
+
+def _test_amounts(sums: _Sums) -> Array:
+    """Test totals of counts or amounts as multiples of a Poisson count (Bohm & Zech 2014).
+
+    The multiple is estimated, which allows for overdispersion. The result is NaN for a group with
+    a negative total.
+    """
+    actual = sums["actual"]
+    # For a group without events, a linear model may predict slightly less than nothing.
+    expected = np.where(actual == 0.0, np.abs(sums["predicted"]), sums["predicted"])
+    ratio = actual / expected
+    has_events = (actual > 0.0) & (expected > 0.0)
+    # Residuals are measured from rescaled predictions, so that a bias does not pass for noise.
+    excess = ratio - 1.0
+    correction = excess**2 * sums["predicted_squares_w2"] - 2.0 * excess * sums["products_w2"]
+    scatter = np.maximum(sums["squares_w2"] + correction, 0.0)
+    variance = np.where(has_events, scatter / ratio, 0.0)
+    # A group with few events borrows the dispersion of all groups. The first variance is right if
+    # the weights are exposures, and the second if they are sampling weights.
+    for predicted_variance in (sums["variance"], sums["variance_w2"]):
+        dispersion = 1.0
+        if has_events.any():
+            dispersion = scatter[has_events].sum() / (ratio * predicted_variance)[has_events].sum()
+        variance = np.maximum(variance, dispersion * predicted_variance)
+
+    unit = variance / expected
+    p_values = np.where(
+        actual > expected,
+        gammainc(actual / unit, expected / unit),
+        gammaincc(actual / unit + 1.0, expected / unit),
+    )
+    return np.where((actual >= 0.0) & (expected > 0.0), p_values, np.nan)

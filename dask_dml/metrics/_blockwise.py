@@ -1,0 +1,97 @@
+"""Lazy predictions of models that cannot take Dask data themselves, such as calibrated ones."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, is_classifier, is_regressor
+
+from dask_dml._base.interop import as_standard, takes_lazy_data
+from dask_dml._data.columns.encoders import NamedBlock
+from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_frames import is_dask_frame, is_of_frame, map_frame, open_blocks
+from dask_dml._data.inputs import open_rows
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._utils.pipelines import is_wrapper, iter_steps
+from dask_dml.metrics._nested_models import copy_for_blocks, get_first_step
+
+_METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function")
+
+
+def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
+    """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X."""
+    *_, last = iter_steps(model)
+    # Inside `ParallelPostFit`, an encoder would compare each partition with its training data.
+    wraps_encoder = is_wrapper(last) and hasattr(get_first_step(last), "_schema")
+    is_natively_lazy = takes_lazy_data(last) and not wraps_encoder
+    if is_natively_lazy or not open_rows(X).is_lazy:
+        return model
+    first_step = get_first_step(model)
+    if is_dask_frame(X) and getattr(first_step, "on_mismatch", None) == "raise":
+        first_step.transform(X)  # The checks that `copy_for_blocks` turns off need the whole frame.
+    target_shape = np.shape(y)[1:]
+    if target_shape == (1,):
+        target_shape = ()
+    has_known_shapes = is_regressor(model) or (is_classifier(model) and not target_shape)
+    return _BlockwiseModel(model, target_shape) if has_known_shapes else model
+
+
+class _BlockwiseModel:
+    """A view of a fitted model, whose prediction methods take and return lazy data.
+
+    Unlike `ParallelPostFit`, it has the target at hand, and so needs no trial prediction to learn
+    the shapes of the results.
+    """
+
+    def __init__(self, model: BaseEstimator, target_shape: tuple[int, ...]) -> None:
+        self._fitted = copy_for_blocks(model)
+        self._target_shape = target_shape
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self._fitted, name)
+        if name not in _METHODS:
+            return value
+
+        def predict_lazily(X: Any) -> Any:
+            return self._map(name, X)
+
+        predict_lazily.__name__ = name  # Scorers tell the methods apart by their names.
+        return predict_lazily
+
+    def _map(self, method: str, X: Any) -> Any:
+        rows = open_rows(X)
+        expects_names = hasattr(get_first_step(self._fitted), "feature_names_in_")
+        names = rows.names if expects_names and rows.dataset is not None else None
+        features = rows.collections("an estimator of another package").X
+        empty = self._make_empty_result(method)
+        predict = partial(_predict, self._fitted, method, names, empty)
+        if is_of_frame(features):
+            columns = range(empty.shape[1]) if empty.ndim == 2 else None
+            return map_frame(predict, open_blocks(features), empty.dtype, columns)
+        return map_rows(predict, open_blocks(features), empty.dtype, empty.shape[1:])
+
+    def _make_empty_result(self, method: str) -> NDArray[Any]:
+        if not is_classifier(self._fitted):
+            return np.empty((0, *self._target_shape))
+        classes = np.asarray(self._fitted.classes_)
+        if method == "predict":
+            return classes[:0]
+        is_one_score = method == "decision_function" and len(classes) == 2
+        return np.empty(0 if is_one_score else (0, len(classes)))
+
+
+def _predict(
+    model: BaseEstimator, method: str, names: list[str] | None, empty: NDArray[Any], X: Any
+) -> NDArray[Any]:
+    if not X.shape[0]:  # scikit-learn rejects empty input
+        return empty
+    if isinstance(X, CategoricalBlock) and names and takes_lazy_data(get_first_step(model)):
+        X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
+    else:
+        X = as_standard(X, names)
+    result = np.asarray(getattr(model, method)(X))
+    return result.reshape(len(result), *empty.shape[1:])

@@ -1,0 +1,47 @@
+"""The choice of the positive class in binary classification."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Label: TypeAlias = str | int | float | bool
+
+
+def get_positive_index(classes: NDArray[Any] | None, pos_label: Label | None) -> int:
+    """Return the index of ``pos_label`` among two sorted classes; by default it is the last.
+
+    ``classes`` is None for a regressor.
+    """
+    if pos_label is None:
+        return 1
+    if classes is None or len(classes) != 2:
+        actual = "the model is not a classifier" if classes is None else f"found {len(classes)}"
+        raise ValueError(f"pos_label={pos_label!r} needs two classes, but {actual}: leave it out")
+    labels: list[Label] = classes.tolist()
+    if np.ndim(pos_label) != 0 or pos_label not in labels:
+        raise ValueError(
+            f"pos_label={pos_label!r} is not one of the classes: use {labels[0]!r} or {labels[1]!r}"
+        )
+    return labels.index(pos_label)
+
+
+def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:
+    """Whether only the alphabet decides on the positive class, unlike for 0 and 1 or Booleans."""
+    if pos_label is not None or classes is None or len(classes) != 2:
+        return False
+    return isinstance(classes[1], str | bytes)
+
+
+def warn_of_guess(classes: NDArray[Any], stacklevel: int) -> None:
+    """Warn that the last of two labels was chosen. ``stacklevel`` counts from the caller."""
+    first, last = classes.tolist()
+    warnings.warn(
+        f"{last!r} is taken as the positive class, only because it sorts after {first!r}: pass "
+        f"pos_label={first!r} or pos_label={last!r} to say which class you want to detect",
+        UserWarning,
+        stacklevel=stacklevel + 1,
+    )

@@ -1,0 +1,108 @@
+"""Looks inside pipelines, searches and meta-estimators for the parts that an evaluation needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import copy, deepcopy
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from sklearn.base import BaseEstimator
+from sklearn.frozen import FrozenEstimator
+from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
+
+from dask_dml._base.runtime import Runtime
+from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped
+
+_THRESHOLD_CLASSIFIERS = (FixedThresholdClassifier, TunedThresholdClassifierCV)
+# The attributes in which meta-estimators keep other estimators.
+_NESTING_ATTRIBUTES = frozenset(
+    {
+        "best_estimator_",
+        "calibrated_classifiers_",
+        "estimator",
+        "estimator_",
+        "regressor",
+        "regressor_",
+        "steps",
+        "transformers_",
+    }
+)
+
+
+class SplitModel(NamedTuple):
+    """A model as a chain: transformers, the estimator that scores, and an optional threshold."""
+
+    transformers: list[BaseEstimator]
+    predictor: BaseEstimator
+    threshold_classifier: BaseEstimator | None
+
+
+def split_model(model: BaseEstimator) -> SplitModel:
+    """Take off all layers of a model that pass on its scores unchanged.
+
+    Calibration and a transformed target change the scores, so these remain as the predictor.
+    """
+    *transformers, last = flatten_pipeline(model) or [model]
+    is_thresholded = isinstance(last, _THRESHOLD_CLASSIFIERS)
+    is_our_wrapper = hasattr(type(last), "_coordinates") and hasattr(type(last), "_model")
+    if is_thresholded or is_our_wrapper or isinstance(last, FrozenEstimator):
+        inner = split_model(vars(last).get("estimator_", last.estimator))
+    elif hasattr(last, "best_estimator_"):
+        inner = split_model(last.best_estimator_)
+    else:
+        return SplitModel(transformers, last, None)
+    return SplitModel(
+        transformers=[*transformers, *inner.transformers],
+        predictor=inner.predictor,
+        threshold_classifier=last if is_thresholded else inner.threshold_classifier,
+    )
+
+
+def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
+    """Yield `split_model` of a fitted model, then of the model inside its predictor, and so on.
+
+    The first of the classifiers that `CalibratedClassifierCV` averages stands for all of them.
+    """
+    layer = split_model(model)
+    yield layer
+    if wrapped := get_wrapped(layer.predictor):
+        yield from iter_layers(wrapped[0])
+
+
+def get_first_step(model: BaseEstimator) -> BaseEstimator:
+    """Return the innermost estimator that receives the input of a fitted model unchanged."""
+    for layer in iter_layers(model):
+        if layer.transformers:
+            return get_first_step(layer.transformers[0])
+    return layer.predictor
+
+
+def copy_for_blocks(model: Any) -> Any:
+    """Return a copy of a fitted model, or of a list of steps, for workers to apply to blocks.
+
+    The copy has no callbacks, checkpoint or history, and any refit of it runs without a cluster.
+    """
+    if type(model) in (list, tuple):
+        return type(model)(map(copy_for_blocks, model))
+    if not any(hasattr(model, method) for method in ("fit", "predict", "predict_proba")):
+        return model
+    copied = deepcopy(model) if hasattr(model, "transformers_") else copy(model)
+    state = vars(copied)
+    for name in _NESTING_ATTRIBUTES & state.keys():
+        state[name] = copy_for_blocks(state[name])
+    resets = {
+        "callbacks": (),
+        "checkpoint": None,
+        "_history": None,
+        "runtime": Runtime(client="local"),
+    }
+    state.update({name: value for name, value in resets.items() if name in state})
+    # Turn off the checks that compare the fractions of missing and rare values with the training
+    # data. They would raise false alarms on a single partition, or when partial dependence sets a
+    # column to a constant.
+    if "_schema" in state:
+        copied._schema = {
+            name: replace(column, missing=1.0, rare=1.0) for name, column in copied._schema.items()
+        }
+    return copied
