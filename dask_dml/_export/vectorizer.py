@@ -250,6 +250,8 @@ def _map_into_period(
 ) -> Expression:
     """Mirror `TrainingPeriod.counterparts`."""
     nearest = clip(days, period.first, period.last)
+    if period.has_short_trend:
+        return nearest
     distance = absolute(days - nearest)
     if not period.repeats("month"):
         return if_less(period.margin, distance, math.nan, nearest)
@@ -264,7 +266,13 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _Encoded:
     days, period = microseconds / _DAY_US, encoder.training
     year, month, day = date = _split_date(days)
     weekday, hour = (floor(days) + 3) % 7, microseconds // _HOUR_US % 24
-    parts = {"year": year, "month": month, "weekday": weekday, "hour": hour}
+    parts = {
+        "year": year,
+        "month": month,
+        "weekday": weekday,
+        "hour": hour,
+        dates.DAY_OF_MONTH: day,
+    }
     if encoder.is_plain:
         return [*(parts[part] for part in encoder.parts), days - encoder.center], []
     inside = days if period is None else _map_into_period(period, days, date)
@@ -274,6 +282,14 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _Encoded:
         dates.TREND: years * (2.0 * dates.YEAR_DAYS / encoder.scale),
         dates.DAY_OF_MONTH: (day - encoders.MEAN_DAY) / encoders.DAY_DEVIATION,
     }
+    if period is not None and period.has_short_trend:
+        parts["month"] = _split_date(inside)[1]
+    if period is not None and dates.STEADY_TREND in encoder.slopes:
+        reached = clip(days, *period.horizon)
+        if period.repeats(dates.DAY_OF_MONTH):
+            year, month, _ = _split_date(reached)
+            reached = ((year - 1970) * 12 + month - 0.5) * dates.MONTH_DAYS
+        slopes[dates.STEADY_TREND] = (reached - encoder.center) * (2.0 / encoder.scale)
     cycles = encoder.parts if period is None else period.choose_cycles(encoder.parts)
     parts["year"], codes = _split_date(inside)[0], []
     for part, values in encoder.parts.items():

@@ -11,22 +11,34 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._data.columns.dates import as_days
-from dask_dml._data.columns.encoders import WEEKDAYS, NumberEncoder, TimeEncoder
+from dask_dml._data.columns.encoders import (
+    WEEKDAYS,
+    CategoryEncoder,
+    HighCardinalityEncoder,
+    NumberEncoder,
+    TimeEncoder,
+)
 from dask_dml._data.columns.parse_text import ISO, guess_number_format
-from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
+from dask_dml._data.columns.select_encoder import (
+    EncoderChoice,
+    EncoderOptions,
+    choose_encoders,
+    resembles_row_numbers,
+)
 from dask_dml._data.columns.summaries import TableSummary
 from dask_dml._data.columns.summarise import summarise_table
 from dask_dml._data.conversion import column_names, is_frame
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
-from dask_dml._data.dtypes import ANY_FORM, plain_column, read_floats, read_times
+from dask_dml._data.dtypes import ANY_FORM, plain_column, plain_name, read_floats, read_times
 from dask_dml._matrix.statistics import ColumnStatistics
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 # We let `TableVectorizer`'s rules decide the kinds. These options hide as few columns as they can.
 _OPTIONS = EncoderOptions(min_frequency=2, max_categories=1_000, text="drop", for_trees=True)
-# A profile keeps the counts of this many categories of a column.
-_MAX_CATEGORIES = 10_000
+# A profile keeps the counts of this many categories of a column, and of fewer if they are ids.
+_MAX_CATEGORIES = 200_000
+_MAX_IDS = 10_000
 # Times must span this many days before their distribution over a cycle says anything.
 _CYCLE_DAYS = {"weekday": 21.0, "hour": 0.9}
 
@@ -56,6 +68,12 @@ class RawColumn:
         """Whether the values are numbers, even if they are categories such as postcodes."""
         is_number = np.isfinite(read_floats(self.counts.index.tolist()))
         return self.family == "number" or 2 * self.counts[is_number].sum() > self.counts.sum()
+
+    def align_counts(self, other: RawColumn) -> pd.DataFrame:
+        """Return the counts of both columns side by side, with a row for each category."""
+        # As in `TableVectorizer`, spaces and leading zeros do not make another category.
+        both = [each.counts.groupby(plain_name).sum() for each in (self, other)]
+        return pd.concat(both, axis=1, sort=True).fillna(0.0)
 
     def count_cycles(self, others: Iterable[RawColumn]) -> dict[str, pd.Series[int]]:
         """Count the sampled times by weekday and by hour, if they span enough days.
@@ -102,9 +120,13 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
     column = table.columns[name]
     if column.n_missing == table.n_rows:
         return RawColumn("empty", ANY_FORM)
-    counts = pd.Series(column.categories.most_common(_MAX_CATEGORIES), dtype=np.int64)
+    has_categories = isinstance(encoder, CategoryEncoder | HighCardinalityEncoder)
+    n_counted = _MAX_CATEGORIES if has_categories else _MAX_IDS
+    counts = pd.Series(column.categories.most_common(n_counted), dtype=np.int64)
     if isinstance(encoder, NumberEncoder):
-        return RawColumn("number", encoder.form, column.is_id_like, counts)
+        # The vectorizer keeps a counter of days, but like an id it is expected to advance.
+        is_id = resembles_row_numbers(encoder, table)
+        return RawColumn("id" if is_id else "number", encoder.form, column.is_id_like, counts)
     # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
     form = encoder.form if isinstance(encoder, TimeEncoder) else ISO
     times, n_known = table.times(name, form), table.n_rows - column.n_missing

@@ -49,6 +49,7 @@ from dask_dml._data.columns.schema import (
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
 from dask_dml._data.columns.summarise import has_text_columns, summarise_partition, summarise_table
+from dask_dml._data.columns.trends import choose_trends
 from dask_dml._data.conversion import (
     column_names,
     compute_columns,
@@ -99,9 +100,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
       frequent categories keep one-hot features.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
-      for weekday effects, a year for month effects, and two years for a trend. If two dates are
-      correlated, such as order and delivery, one is replaced by the interval between them.
+      for weekday effects, a year for month effects, and 14 months for a trend, or two weeks if the
+      target rises or falls steadily. If two dates are correlated, such as order and delivery, one
+      is replaced by the interval between them.
     - Constant columns are dropped, and so are ids and free text, whose values are nearly unique.
+      Row numbers are kept if they are floats, or if they count the time of a datetime column.
 
     With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
     scikit-learn and LightGBM. Numeric columns are unchanged, with NaN for missing values. Each
@@ -203,8 +206,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         X : pandas, polars or Dask DataFrame, array-like of shape (n_samples, n_columns), or files
             Files are given as a path, a glob, a folder or a list of CSV or Parquet files.
         y : array-like of shape (n_samples,), optional
-            The target, for target means and interactions. One with several columns is not used for
-            target means.
+            The target, for target means, short-term trends and interactions. One with several
+            columns is not used for target means or trends.
 
         Returns
         -------
@@ -383,6 +386,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             summary = summarise_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)
             with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
+        choices, unfollowed_times = choose_trends(choices, summary)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
@@ -400,6 +404,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             self._set_choices(self._choices, pairs)
         _warn_about_unused_data(self._choices)
         _warn_about_shared_targets(target_means)
+        _warn_about_trends(unfollowed_times)
         if _has_names(X) and names is not None:
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
@@ -413,7 +418,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         """Whether a target is of use for a table with these dtypes, even if none is needed."""
-        return has_text_columns(source)
+        has_times = any(dtype.kind == "M" for dtype in source.dtypes)
+        return has_text_columns(source) or (has_times and not self.for_trees)
 
     @property
     def _summary_options(self) -> SummaryOptions:
@@ -422,6 +428,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             n_groups=N_FOLDS,
             max_classes=MAX_CLASSES,
             samples_rows=self.interactions,
+            samples_target=not self.for_trees,
         )
 
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
@@ -532,6 +539,14 @@ def _warn_about_shared_targets(target_means: Mapping[str, TargetMeans]) -> None:
         dict.fromkeys(columns, "nearly all rows of a category have the same target"),
         "The model will rely on these columns. Drop them if new rows will have new categories, as "
         "with the id of an order whose lines share a label.",
+    )
+
+
+def _warn_about_trends(columns: Sequence[str]) -> None:
+    warn_of_columns(
+        dict.fromkeys(columns, "the target's trend is too short or too uneven to extrapolate"),
+        "TableVectorizer's features will take later dates back to an earlier level of the target. "
+        "To forecast, add a column that counts the days, and one with the target's recent level.",
     )
 
 

@@ -4,7 +4,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.linear_model import Ridge
+from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
@@ -82,3 +82,84 @@ def test_the_period_of_text_covers_rows_that_are_not_sampled(monkeypatch):
     table = daily("2021-01-01", "2021-07-01", n_rows=5)
     text = dd.from_pandas(table.assign(day=table["day"].dt.strftime("%d.%m.%Y")), npartitions=3)
     assert "2021-01-01 to 2021-07-01" in TableVectorizer().fit(text).describe()["reason"]["day"]
+
+
+def growing(n_days, step_days=1):
+    """Return dates, and sales that grow by 1 a day and are higher on two weekdays."""
+    days = np.arange(0, n_days, step_days)
+    table = pd.DataFrame({"day": pd.Timestamp("2023-02-11") + pd.to_timedelta(days, "D")})
+    noise = np.random.default_rng(0).normal(size=len(days))
+    return table, pd.Series(days + 20.0 * (days % 7 > 4) + noise)
+
+
+@pytest.mark.parametrize("splines", [False, True])
+@pytest.mark.parametrize(
+    ("n_days", "step_days"), [(35, 1), (100, 1), (365, 1), (400, 1), (600, 1), (170, 28), (600, 28)]
+)
+def test_steady_growth_goes_on_after_any_period(n_days, step_days, splines):
+    table, sales = growing(n_days + 30, step_days)
+    cut_off = table["day"][0] + pd.Timedelta(days=n_days)
+    # The mean of the last month would be off by 30.
+    assert forecast(table, sales, cut_off, splines=splines).abs().mean() < 15.0
+
+
+def test_growth_beneath_strong_seasons_goes_on_after_15_months():
+    table, sales = growing(500)
+    sales += 900.0 * table["day"].dt.month.isin([7, 8])
+    assert forecast(table, sales, "2024-05-15").abs().mean() < 0.15 * 365
+
+
+def test_a_short_trend_is_found_in_partitions_is_saved_and_levels_off(tmp_path, monkeypatch):
+    monkeypatch.setattr("dask_dml._data.columns.summarise._BATCH_BYTES", 1)
+    table, sales = growing(100)
+    frame = dd.from_pandas(table.assign(sales=sales), npartitions=3)
+    dml.save(TableVectorizer().fit(frame[["day"]], frame["sales"]), tmp_path / "saved.zarr")
+    loaded = dml.load_model(tmp_path / "saved.zarr")
+    assert loaded.get_feature_names_out()[0] == "day: steady trend"
+    later = pd.DataFrame({"day": ["2023-06-01", "2023-07-01", "2024-01-01", "2099-01-01"]})
+    trend = np.asarray(loaded.transform(later))[:, 0]
+    assert trend[0] < trend[1] < trend[2] == trend[3]
+
+
+def test_a_class_that_becomes_more_frequent_stays_frequent():
+    table = daily("2021-01-01", "2021-06-30")
+    is_late = np.random.default_rng(0).random(len(table)) < np.linspace(0.1, 0.7, len(table))
+    model = make_pipeline(TableVectorizer(), LogisticRegression())
+    model.fit(table, np.where(is_late, "late", "early"))
+    assert model.predict_proba(daily("2021-07-01", "2021-07-31"))[:, 1].mean() > 0.65
+
+
+@pytest.mark.parametrize("n_days", [120, 380])
+def test_a_rise_that_is_not_extrapolated_warns_unless_days_are_counted(n_days):
+    table, _ = growing(n_days)
+    sales = np.maximum(np.arange(n_days) - 0.65 * n_days, 0.0)
+    with pytest.warns(UserWarning, match="'day': the target's trend is too short or too uneven"):
+        TableVectorizer().fit(table, sales)
+    TableVectorizer().fit(table.assign(counter=np.arange(n_days)), sales)
+
+
+@pytest.mark.parametrize("frequency", ["D", "B", "h"])
+def test_a_counter_of_time_is_no_id(frequency):
+    times = pd.date_range("2021-03-01", periods=1_200, freq=frequency, tz="Europe/Berlin")
+    table = pd.DataFrame({"counter": np.arange(1_200), "day": times})
+    assert "counter" in TableVectorizer().fit(table).get_feature_names_out()
+
+
+@pytest.mark.parametrize(
+    "days", [np.arange(1_200) // 2, np.random.default_rng(0).exponential(size=1_200).cumsum()]
+)
+def test_row_numbers_of_sorted_times_are_kept_only_as_floats(days):
+    rows = pd.Series(np.arange(1_200))
+    table = pd.DataFrame({"row": rows, "gap": rows.mask(rows == 5), "float": rows.astype(float)})
+    with pytest.warns(UserWarning, match="an id"):
+        vectorizer = TableVectorizer().fit(table.assign(day=pd.to_datetime(days, unit="D")))
+    assert vectorizer.describe()["became"].tolist() == ["left out", "left out", "number", "time"]
+
+
+def test_trees_get_the_day_of_the_month_once_it_has_repeated():
+    table = daily("2021-01-01", "2021-03-31", n_rows=1)
+    vectorizer = TableVectorizer(for_trees=True)
+    np.testing.assert_array_equal(
+        vectorizer.fit_transform(table)["day.day_of_month"], table["day"].dt.day
+    )
+    assert "day.day_of_month" not in vectorizer.fit_transform(table[:31])

@@ -48,11 +48,11 @@ def test_numbers_stay_and_text_becomes_categories(orders, model):
     features = model[0].transform(X)
     assert features.columns.tolist() == [
         "amount", "height", "items", "ordered_at.year", "ordered_at.month", "ordered_at.weekday",
-        "ordered_at.hour", "ordered_at.days", "country", "merchant",
+        "ordered_at.hour", "ordered_at.day_of_month", "ordered_at.days", "country", "merchant",
     ]  # fmt: skip
     assert model[0].get_feature_names_out().tolist() == features.columns.tolist()
     numbers = features.select_dtypes("float32")
-    assert numbers.shape[1] == 8
+    assert numbers.shape[1] == 9
     for name in ("amount", "height", "items"):
         np.testing.assert_array_equal(numbers[name], X[name].astype(np.float32))
     times = X["ordered_at"]

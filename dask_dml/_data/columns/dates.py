@@ -5,6 +5,9 @@ estimated only from variation within months, and the one-hot coefficients would 
 between months. An unseen year or month has no such coefficient, so predictions would jump there.
 The count is therefore replaced by two numeric features, the year and the day of the month. They fit
 the training data equally well, but extrapolate only effects that were seen in training.
+
+A period that is too short to compare two years gets a trend only if the target has one; see
+`trends`.
 """
 
 from __future__ import annotations
@@ -20,16 +23,18 @@ Days: TypeAlias = NDArray[np.float64]  # days since 1970, with NaN for missing t
 Times: TypeAlias = NDArray[np.datetime64]
 
 YEAR_DAYS = 365.25
+MONTH_DAYS = YEAR_DAYS / 12
 # Leap years shift a date by up to this much, relative to a year of average length.
 LEAP_SHIFT_DAYS = 0.75
 # Names of the numeric (not one-hot) calendar features.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
+STEADY_TREND = "steady trend"
 # How many days the training data must span before the effect of each date part is applied to dates
 # outside that span. The day of the month needs two months, since within a single month its effect
 # cannot be told apart from a trend.
 _CYCLE_DAYS = {"hour": 2, "weekday": 7, DAY_OF_MONTH: 59, "month": 364}
-# Separating a trend from seasonality takes two whole years.
-_TREND_DAYS = 2 * _CYCLE_DAYS["month"]
+# Separating a trend from seasonality takes two months that were seen in two years.
+_TREND_DAYS = _CYCLE_DAYS["month"] + _CYCLE_DAYS[DAY_OF_MONTH]
 # After a random split, test dates may fall just outside the range of the training dates. The range
 # is therefore extended by a margin: this many times the mean gap between consecutive training
 # times.
@@ -59,16 +64,23 @@ def years_of(days: Days) -> NDArray[np.int64]:
     return np.floor(days).astype("M8[D]").astype("M8[Y]").astype(np.int64) + 1970
 
 
+def count_months(days: Days) -> NDArray[np.int64]:
+    """Return the whole months since 1970, given a finite number of days since then."""
+    return np.floor(days).astype("M8[D]").astype("M8[M]").astype(np.int64)
+
+
 @dataclass(frozen=True)
 class TrainingPeriod:
     """The time span of the training data, in days since 1970.
 
-    Times up to ``margin`` days outside the span are clipped to its nearest end.
+    Times up to ``margin`` days outside the span are clipped to its nearest end. With
+    ``has_short_trend`` all times are, so that the trend continues from the level at that end.
     """
 
     first: float
     last: float
     margin: float
+    has_short_trend: bool = False
 
     @classmethod
     def of_rows(cls, first: float, last: float, n_rows: int) -> TrainingPeriod:
@@ -79,6 +91,16 @@ class TrainingPeriod:
     def n_days(self) -> int:
         """Number of calendar days from the first time to the last."""
         return int(self.last // 1 - self.first // 1) + 1
+
+    @property
+    def compares_years(self) -> bool:
+        """Whether the span is long enough to measure the growth from one year to the next."""
+        return self.n_days >= _TREND_DAYS
+
+    @property
+    def horizon(self) -> tuple[float, float]:
+        """The times at which the steady trend levels off: one more span away on either side."""
+        return self.first - self.n_days, self.last + self.n_days
 
     def repeats(self, part: str) -> bool:
         """Whether the training data spans enough days to extrapolate a date part's effect."""
@@ -91,6 +113,8 @@ class TrainingPeriod:
         same date in the nearest training year, or to NaN if the span is shorter than a year.
         """
         nearest = np.clip(days, self.first, self.last)
+        if self.has_short_trend:
+            return nearest
         beyond = days - nearest
         is_outside = np.abs(beyond) > self.margin
         if not self.repeats("month"):
@@ -100,14 +124,18 @@ class TrainingPeriod:
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
-        """Choose the numeric features: a running day count, or else year trend and day of month.
+        """Choose the numeric features: a running day count, or else a trend and day of month.
 
         ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
         the column is also split into time bins.
         """
+        has_days = DAY_OF_MONTH in varying and self.repeats(DAY_OF_MONTH)
+        within_month = [DAY_OF_MONTH] if has_days else []
+        if self.has_short_trend:
+            return [STEADY_TREND, *within_month]
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
-        return [TREND] * (self.n_days >= _TREND_DAYS) + [DAY_OF_MONTH] * (DAY_OF_MONTH in varying)
+        return [TREND, *within_month] if self.compares_years else within_month
 
     def choose_cycles(self, parts: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
         """Select the date parts, such as the weekday, that can be extrapolated to new dates."""

@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import dates
 from dask_dml._data.columns.category_table import MISSING_POSITION, CategoryTable
-from dask_dml._data.columns.dates import DAY_OF_MONTH, DAYS, TREND, TrainingPeriod
+from dask_dml._data.columns.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TREND, TrainingPeriod
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.dtypes import (
     ANY_FORM,
@@ -328,16 +328,18 @@ class TimeEncoder:
     """Encodes a datetime column as one-hot date parts and numeric features; see `dates`.
 
     - ``first``: the earliest training date.
-    - ``center``, ``scale``: the mean and standard deviation of the times, in days.
+    - ``center``, ``scale``: the mean and standard deviation of the times, in days. A steady trend
+      of the target makes the scale smaller.
     - ``parts``: for each date part (year, month, weekday, hour), the values that get a one-hot
       feature.
     - ``form``: the format used to parse text.
-    - ``is_plain``: if True, date parts are numeric instead of one-hot, the day count is not scaled,
-      and missing times become NaN.
+    - ``is_plain``: if True, date parts are numeric instead of one-hot and may include the day of
+      the month, the day count is not scaled, and missing times become NaN.
     - ``periods``: the starts of equally long time bins, in days after ``first``. Each bin gets a
       one-hot feature.
     - ``slopes``: the numeric features to produce, among `DAYS` (a running day count), `TREND` (the
-      year as a number) and `DAY_OF_MONTH`.
+      year as a number), `STEADY_TREND` (a count of months that goes on after training, or of days
+      if training was too short for the day of the month) and `DAY_OF_MONTH`.
     - ``training``: the time span of the training data. Times outside it get only the features that
       can be extrapolated. If it is None, all times get all features.
     - ``interval``: if set, adds a feature for the number of days since the time in another column.
@@ -361,8 +363,8 @@ class TimeEncoder:
 
     @cached_property
     def numbers(self) -> Sequence[str]:
-        if self.is_plain:  # LightGBM rejects feature names that contain a colon
-            return [f"{self.column}.{part}" for part in (*self.parts, "days")]
+        if self.is_plain:  # LightGBM rejects feature names that contain a colon, and alters spaces
+            return [f"{self.column}.{part.replace(' ', '_')}" for part in (*self.parts, "days")]
         names = [f"days since {self.first}" if each == DAYS else each for each in self.slopes]
         names += [f"days after {self.interval.start}"] if self.interval else []
         return [f"{self.column}: {name}" for name in names]
@@ -418,9 +420,17 @@ class TimeEncoder:
             return missing
         inside = days if self.training is None else self.training.counterparts(days)
         is_unknown = np.isnan(inside)
+        if self.training is not None and self.training.has_short_trend:
+            parts["month"] = dates.count_months(np.nan_to_num(inside)) % 12 + 1
         for j, slope in enumerate(self.slopes):
             if slope == DAYS:
                 scaled = (inside - self.center) / self.scale
+            elif slope == STEADY_TREND:
+                assert self.training is not None
+                reached = np.clip(np.nan_to_num(days), *self.training.horizon)
+                if self.training.repeats(DAY_OF_MONTH):
+                    reached = (dates.count_months(reached) + 0.5) * dates.MONTH_DAYS
+                scaled = (reached - self.center) * (2.0 / self.scale)
             elif slope == TREND:
                 # This feature is collinear with the one-hot years, so regularization divides a
                 # trend between them. We scale it to a standard deviation of 2, so that it takes

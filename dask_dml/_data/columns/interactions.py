@@ -48,7 +48,7 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
     block = encoder.encode_block(sample, None)
     # The modulo turns `NO_CATEGORY` (-1) into an extra category after the others.
     codes = [col % (n + 1) for col, n in zip(block.codes.T.astype(int), block.sizes, strict=True)]
-    fits = [_fit_main_effects(codes, *each) for each in _split_target(sample.index)]
+    fits = [_fit_main_effects(codes, *each) for each in split_target(sample.index)]
     effects = np.sum([gains for _, _, gains in fits], axis=0)
     largest = np.sort(np.argsort(-effects, kind="stable")[:_MAX_COLUMNS])
     sides = _coarsen_columns(encoder, codes)
@@ -131,7 +131,7 @@ def _merge_categories(
     return [names[at] for at in common], coarse_codes.tolist()
 
 
-def _split_target(target: pd.Index) -> list[tuple[Array, bool]]:
+def split_target(target: pd.Index) -> list[tuple[Array, bool]]:
     """Return the targets to fit, as (y, is_class) pairs.
 
     A continuous target gives one pair with the standardized target. A class target gives a 0/1

@@ -17,7 +17,7 @@ from pyarrow import compute
 
 from dask_dml._data.columns import encoders, high_cardinality, parse_text
 from dask_dml._data.columns.category_counts import CategoryCounts
-from dask_dml._data.columns.dates import DAY_OF_MONTH, TrainingPeriod
+from dask_dml._data.columns.dates import DAY_OF_MONTH, Days, TrainingPeriod
 from dask_dml._data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._data.columns.high_cardinality import PackedNames, TargetMeans
 from dask_dml._data.columns.parse_text import ISO, MISSING_MARKS, NumberFormat
@@ -67,6 +67,13 @@ _DOMINANT_FRACTION_FOR_TREES = 0.1
 # words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
 # option, such a column is either hashed or reported in a warning.
 _FREE_TEXT_FRACTION = 0.2
+# Distinct integers are row numbers if there are at least this many, with at most this mean step.
+_MIN_ROW_NUMBERS = 1_000
+_MAX_ROW_NUMBER_STEP = 10
+# A counter of time may be this many of its steps off a line, because of weekends or summer time.
+_COUNTER_TOLERANCE = 1.5
+_MIN_COUNTER_VALUES = 5
+TOO_SHORT = "; too short to extrapolate seasons or a trend"
 
 
 @dataclass(frozen=True)
@@ -112,6 +119,7 @@ def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[Encode
     indicator.
     """
     choices = _relate_times([_choose(name, table, options) for name in table.columns], table)
+    choices = _drop_row_numbers(choices, table)
     marked = {
         each.column: table.numbers(each.column, each.encoder.form).n_finite
         for each in choices
@@ -155,6 +163,56 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     if unread is not None and numbers.minimum < numbers.maximum and not _has_long_digits(column):
         return _choose_number(name, table, numbers, form, unread, options)
     return _choose_categories(name, column, table.n_rows, options)
+
+
+def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
+    """Leave out the columns that number the rows, unless they are floats or count time."""
+    times = [each.encoder for each in choices if isinstance(each.encoder, TimeEncoder)]
+    kept = []
+    for choice in choices:
+        encoder = choice.encoder
+        if isinstance(encoder, NumberEncoder) and resembles_row_numbers(encoder, table):
+            column = table.columns[choice.column]
+            # A missing value makes pandas store integer ids as floats.
+            is_float = column.type in ("float", "single") and not column.n_missing
+            sample = table.sampled(choice.column, encoder.form)
+            all_days = (table.sampled_days(each.column, each.form) for each in times)
+            if not (is_float or any(counts_time(sample, days) for days in all_days)):
+                first = table.numbers(choice.column, encoder.form).minimum
+                reason = f"an id: every row has its own integer, such as {first:.0f}"
+                choice = EncoderChoice(choice.column, None, reason)
+        kept.append(choice)
+    return kept
+
+
+def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
+    """Whether a column holds many distinct whole numbers, with few gaps between them."""
+    if not table.columns[encoder.column].is_id_like:
+        return False
+    numbers = table.numbers(encoder.column, encoder.form)
+    sample = table.sampled(encoder.column, encoder.form)
+    sample = sample[np.isfinite(sample)]
+    n_possible = numbers.maximum - numbers.minimum + 1
+    is_dense = numbers.n_finite <= n_possible <= _MAX_ROW_NUMBER_STEP * numbers.n_finite
+    are_distinct = len(np.unique(sample)) == len(sample)
+    are_whole = np.all(sample == np.rint(sample))
+    return bool(numbers.n_finite >= _MIN_ROW_NUMBERS and is_dense and are_distinct and are_whole)
+
+
+def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
+    """Whether numbers count the days, hours or other units of a datetime column.
+
+    A correlation is not enough, since the row numbers of any table that is sorted by time have one.
+    """
+    is_known = np.isfinite(numbers) & np.isfinite(days)
+    numbers = numbers[is_known]
+    days = days[is_known]
+    values = np.unique(numbers)
+    differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(values)
+    if len(values) < _MIN_COUNTER_VALUES or differs_at_equal_times:
+        return False
+    errors = numbers - np.polynomial.Polynomial.fit(days, numbers, deg=1)(days)
+    return bool(np.abs(errors).max() <= _COUNTER_TOLERANCE * np.diff(values).min())
 
 
 def _has_long_digits(column: ColumnSummary) -> bool:
@@ -230,17 +288,18 @@ def _choose_time(
     first = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
         return EncoderChoice(name, None, f"always {first}")
-    parts = {part: sorted(values) for part, values in times.parts.items() if len(values) > 1}
+    parts = times.varying_parts
     center = np.floor(days.minimum) if is_plain else days.mean
     periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
+    has_day_part = is_plain and training.repeats(DAY_OF_MONTH)
     encoder = TimeEncoder(
         name,
         column.zone,
         first,
         center,
         days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
-        {part: values for part, values in parts.items() if part != DAY_OF_MONTH},
+        {part: values for part, values in parts.items() if part != DAY_OF_MONTH or has_day_part},
         n_missing > 0,
         form,
         is_plain,
@@ -253,7 +312,7 @@ def _choose_time(
     if periods:
         reason += f", in {len(periods)} periods of {periods[1]} days"
     if not (is_plain or training.repeats("month")):
-        reason += "; too short to extrapolate seasons or a trend"
+        reason += TOO_SHORT
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
 
@@ -330,17 +389,6 @@ def _choose_number(
 ) -> EncoderChoice:
     column, sample = table.columns[name], table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
-    span = numbers.maximum - numbers.minimum
-    is_dense = numbers.n_finite <= span + 1 <= 10 * numbers.n_finite
-    if (
-        column.is_id_like
-        and is_dense
-        and numbers.n_finite >= 1000
-        and len(np.unique(sample)) == len(sample)
-        and np.all(sample == np.rint(sample))
-    ):
-        reason = f"an id: every row has its own integer, such as {numbers.minimum:.0f}"
-        return EncoderChoice(name, None, reason)
     n_missing = table.n_rows - numbers.n_finite
     n_text = n_missing - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"

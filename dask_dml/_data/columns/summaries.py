@@ -9,7 +9,7 @@ row. The module `summarise` computes the summaries.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -54,6 +54,7 @@ class SummaryOptions:
       `N_GROUPS`, and fewer groups take less memory.
     - ``max_classes``: see `TargetSums`.
     - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
+    - ``samples_target``: whether to fill `TableSummary.sampled_target` if there is a target.
     - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
     - ``count_limit``: how many distinct values are counted in numeric columns.
     """
@@ -63,6 +64,7 @@ class SummaryOptions:
     n_groups: int = N_GROUPS
     max_classes: int = MAX_TARGET_CLASSES
     samples_rows: bool = False
+    samples_target: bool = False
     needs_quantiles: bool = True
     count_limit: CountLimit = field(default_factory=CountLimit)
 
@@ -85,6 +87,11 @@ class Calendar:
         days = value_statistics(as_days(times))
         parts = time_parts(times).items()
         return cls(days, {name: set(np.unique(values).tolist()) for name, values in parts})
+
+    @property
+    def varying_parts(self) -> dict[str, list[int]]:
+        """The sorted values of each date component that has more than one."""
+        return {part: sorted(values) for part, values in self.parts.items() if len(values) > 1}
 
     def __add__(self, other: Calendar) -> Calendar:
         names = {**self.parts, **other.parts}
@@ -209,6 +216,7 @@ class TableSummary:
       and the rows with the smallest keys form the sample.
     - ``sampled_rows``: if requested, the sampled rows in their original dtypes, with the target
       values as the index.
+    - ``sampled_target``: if requested, the target of the sampled rows.
     """
 
     options: SummaryOptions
@@ -222,6 +230,7 @@ class TableSummary:
     non_numeric: Mapping[str, NonNumericSummary]
     ranks: NDArray[np.uint64]
     sampled_rows: pd.DataFrame | None
+    sampled_target: NDArray[np.generic] | None
 
     @property
     def n_rows(self) -> int:
@@ -230,7 +239,8 @@ class TableSummary:
 
     def __sizeof__(self) -> int:
         """Return the memory, by which Dask decides what to spill and how much to fetch."""
-        others = (self.names, self.types, self.n_missing, self.ranks, self.sampled_rows)
+        samples = (self.ranks, self.sampled_rows, self.sampled_target)
+        others = (self.names, self.types, self.n_missing, *samples)
         non_numeric_bytes = sum(column.nbytes for column in self.non_numeric.values())
         return self.numeric.nbytes + non_numeric_bytes + int(sum(map(sizeof, others)))
 
@@ -251,6 +261,9 @@ class TableSummary:
         sampled_rows = None
         if self.sampled_rows is not None and other.sampled_rows is not None:
             sampled_rows = pd.concat([self.sampled_rows, other.sampled_rows]).iloc[kept]
+        sampled_target = None
+        if self.sampled_target is not None and other.sampled_target is not None:
+            sampled_target = join_targets([self.sampled_target, other.sampled_target])[kept]
         return replace(
             self,
             partitions=self.partitions + other.partitions,
@@ -262,6 +275,7 @@ class TableSummary:
             non_numeric=non_numeric,
             ranks=ranks[kept],
             sampled_rows=sampled_rows,
+            sampled_target=sampled_target,
         )
 
     def _get_non_numeric(self, name: str) -> NonNumericSummary:
@@ -345,6 +359,11 @@ class TableSummary:
         if len(rows):
             times[rows] = read_times(text.to_pandas(), own.zone, form)
         return times
+
+
+def join_targets(targets: Sequence[NDArray[np.generic]]) -> NDArray[np.generic]:
+    """Concatenate targets, without the empty ones, which may have any dtype."""
+    return np.concatenate([*filter(len, targets)] or targets)
 
 
 def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> int:

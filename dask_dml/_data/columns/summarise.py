@@ -35,6 +35,7 @@ from dask_dml._data.columns.summaries import (
     TableSummary,
     draw_rows,
     evict_rare_categories,
+    join_targets,
 )
 from dask_dml._data.columns.target_sums import TargetSums
 from dask_dml._data.compute import add_in_tree, run, sent_once_if_large
@@ -251,8 +252,9 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
     target = None
     checksums = frozenset[tuple[int, int]]()
     sampled_rows = None
+    sampled_target = None
     if targets := [part.y for part in batch if part.y is not None]:
-        y = np.concatenate([*filter(len, targets)] or targets)  # An empty one may have any dtype.
+        y = join_targets(targets)
         if given := [part.groups for part in batch if part.groups is not None]:
             groups = np.concatenate(given)
         else:
@@ -262,6 +264,8 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
         target = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
             sampled_rows = frame.iloc[sampled].set_axis(y[sampled])
+        if options.samples_target:
+            sampled_target = y[sampled]
 
     n_missing = np.zeros(len(names), np.int64)
     is_complete = np.ones(len(frame), bool)
@@ -299,6 +303,7 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
         non_numeric=non_numeric,
         ranks=ranks[sampled],
         sampled_rows=sampled_rows,
+        sampled_target=sampled_target,
     )
 
 
