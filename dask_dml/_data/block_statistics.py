@@ -12,13 +12,14 @@ from typing import Any, NamedTuple, Self
 
 import dask.array as da
 import numpy as np
+import scipy.sparse
 from dask.delayed import delayed
 from numpy.typing import NDArray
 
 from dask_dml._data.compute import run
 from dask_dml._data.io.write_dataset import dense_block
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import is_csr, stack_rows
+from dask_dml._matrix.operations import BlockMatrix, is_csr, stack_rows
 from dask_dml._matrix.sampling import choose_rows, draw_sample, rank_rows
 from dask_dml._matrix.statistics import (
     ColumnStatistics,
@@ -32,6 +33,9 @@ from dask_dml._utils.typing import Array
 # `SHOWN_RANKS` indexes the levels that are displayed: 1, 5, 25, 50, 75, 95 and 99 %.
 RANKS = np.linspace(0.0, 1.0, 201)
 SHOWN_RANKS = [2, 10, 50, 100, 150, 190, 198]
+MEDIAN_RANK = 100
+# The levels that are kept for the rare values of a mostly constant column.
+_RARE_RANKS = np.linspace(0.0, 1.0, 101)
 # Quantiles are estimated from this many random rows of the whole table, and of each block. With
 # 99 % probability, the rank error is below 0.6 % for the table and below 1.5 % for a block.
 _SAMPLE_ROWS = 2**16
@@ -58,11 +62,14 @@ class Columns:
     """The name, statistics and quantiles of each column of a whole table.
 
     The quantiles are at the levels in ``RANKS``. ``blocks`` holds one `Summary` per row chunk.
+    ``rare_quantiles`` describes the other values of each column that mostly has one value, and has
+    no values for the remaining columns.
     """
 
     names: tuple[str, ...]
     statistics: ColumnStatistics
     quantiles: Quantiles
+    rare_quantiles: Quantiles
     blocks: tuple[Summary, ...]
 
     @property
@@ -74,8 +81,13 @@ class Columns:
         """Return the named columns in the given order, without the per-block summaries."""
         index_of = {name: j for j, name in enumerate(self.names)}
         indices = np.array([index_of[name] for name in names], dtype=np.intp)
-        quantiles = Quantiles(self.quantiles.n_values[indices], self.quantiles.values[:, indices])
-        return Columns(tuple(names), self.statistics.take(indices), quantiles, ())
+        return Columns(
+            names=tuple(names),
+            statistics=self.statistics.take(indices),
+            quantiles=self.quantiles.take(indices),
+            rare_quantiles=self.rare_quantiles.take(indices),
+            blocks=(),
+        )
 
 
 def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
@@ -91,12 +103,34 @@ def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     ]
     summaries = [[summary for summary, _ in row] for row in parts]
     samples = [[sample for _, sample in column] for column in zip(*parts, strict=True)]
-    sampled = [delayed(compute_quantiles)(delayed(stack_rows)(column), RANKS) for column in samples]
+    sampled = [delayed(_summarize_sample)(delayed(stack_rows)(column)) for column in samples]
     by_row, by_column = run([summaries, sampled], is_local)
     blocks = tuple(Summary.concatenate(row) for row in by_row)
     first, *others = (block.statistics for block in blocks)
-    quantiles = Quantiles(*(np.concatenate(each, axis=-1) for each in zip(*by_column, strict=True)))
-    return Columns(tuple(names), sum(others, first), quantiles, blocks)
+    quantiles, rare_quantiles = map(Quantiles.concatenate, zip(*by_column, strict=True))
+    return Columns(tuple(names), sum(others, first), quantiles, rare_quantiles, blocks)
+
+
+def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
+    """Return the quantiles of all values, and of the rare values of mostly constant columns."""
+    quantiles = compute_quantiles(X, RANKS)
+    medians = quantiles.values[MEDIAN_RANK]
+    is_mostly_constant = (quantiles.values == medians).mean(axis=0) > 0.5
+    n_rare = np.zeros_like(quantiles.n_values)
+    rare_values = np.full((len(_RARE_RANKS), len(medians)), np.nan)
+    rows: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
+    stored = scipy.sparse.csc_array(rows)
+    for j in np.flatnonzero(is_mostly_constant):
+        values = stored.data[stored.indptr[j] : stored.indptr[j + 1]]
+        values = values[~np.isnan(values)]
+        if medians[j] != 0.0:
+            values = np.append(values, np.zeros(quantiles.n_values[j] - len(values)))
+        rare = np.sort(values[values != medians[j]])
+        if len(rare):
+            n_rare[j] = len(rare)
+            positions = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
+            rare_values[:, j] = rare[np.maximum(positions, 0)]
+    return quantiles, Quantiles(n_rare, rare_values)
 
 
 def summarise_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:

@@ -341,6 +341,15 @@ class Quantiles(NamedTuple):
     n_values: Counts  # shape (p,)
     values: Array  # shape (probabilities, p); NaN for columns that have no values
 
+    @classmethod
+    def concatenate(cls, parts: Sequence[Self]) -> Self:
+        """Join the quantiles of different columns."""
+        return cls(*(np.concatenate(each, axis=-1) for each in zip(*parts, strict=True)))
+
+    def take(self, columns: NDArray[np.intp]) -> Quantiles:
+        """Select columns by index."""
+        return Quantiles(self.n_values[columns], self.values[:, columns])
+
 
 def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     """Compute quantiles of the columns of a dense, CSR or categorical block.

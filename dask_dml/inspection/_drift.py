@@ -10,9 +10,9 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._data.block_statistics import (
+    MEDIAN_RANK,
     Columns,
 )
-from dask_dml._data.dtypes import plain_name
 from dask_dml._data.io.file_schema import shorten_list
 from dask_dml._matrix.statistics import (
     Quantiles,
@@ -31,6 +31,7 @@ from dask_dml.inspection._effects import (
     stability_index,
 )
 from dask_dml.inspection._profile import Profile, profile
+from dask_dml.inspection._rare_values import compare_rare_categories, compare_rare_numbers
 from dask_dml.inspection._raw_columns import RawColumn
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 # The stability index of categories has a bin for at most this many, and one for all the others.
 # Each must be expected in this many rows of the smaller table, or its chi-squared test would fail.
 _MAX_BINS, _MIN_BIN_ROWS = 50, 5
+# A category's share of one table counts only if it is this many times its share of both.
+_MIN_CONCENTRATION = 4
 _TYPE_CHANGED = "type changed"
 
 
@@ -80,6 +83,11 @@ class Drift(Printed):
     The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
     the old data. These fractions are derived from the quantiles in the profiles, and inherit their
     approximation error. For categories, the bins are the 50 most frequent ones and the rest.
+
+    Such bins hide changes among rare values, so a second index is reported if it is rated higher.
+    If most rows have one value, such as 0, it compares the other rows alone. For up to 200,000
+    categories, it uses ten bins, from those that shrank most to those that grew most. These bins
+    are chosen on one half of the rows, and compared on the other.
 
     Times are expected to advance, so their mean counts only if it has moved back. Their stability
     index is that of the weekdays or of the hours, if both tables span three weeks or one day. For
@@ -243,6 +251,7 @@ def _drift(
     mean = mean_difference(before, after)
     missing = proportion_difference(missing_before, missing_after)
     index = _measure_stability(old.quantiles, new.quantiles)
+    rare = compare_rare_numbers(old, new)
     for j, (one, other) in enumerate(raw):
         # A small table's ids count as numbers, because they cannot be told apart with certainty.
         are_ids = "id" in (one.kind, other.kind) and one.is_id_like and other.is_id_like
@@ -250,7 +259,11 @@ def _drift(
             mean.size[j], mean.p_value[j] = _compare_times(one, other)
             counts = np.array([before.count[j], after.count[j]])
             index.size[j], index.p_value[j] = _compare_frequencies(one, other, counts)
-    n_comparisons = 3 * len(old.names)
+            rare.size[j], rare.p_value[j] = compare_rare_categories(one, other, counts)
+    n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
+    index_severity = index.severities(STABILITY, n_comparisons)
+    is_rare_worse = rare.severities(STABILITY, n_comparisons) > index_severity
+    index = Effect(*np.where(is_rare_worse, rare, index))
     severity = np.max(
         [
             effect.severities(thresholds, n_comparisons)
@@ -293,15 +306,16 @@ def _compare_frequencies(old: RawColumn, new: RawColumn, n_values: Any) -> tuple
         return max((stability_index(*pair) for pair in pairs), default=(np.nan, 1.0))
     if "category" not in (old.kind, new.kind) or old.counts.empty or new.counts.empty:
         return np.nan, 1.0
-    # As in `TableVectorizer`, spaces and leading zeros do not make another category.
-    both = [each.counts.groupby(plain_name).sum() for each in (old, new)]
-    counts = pd.concat(both, axis=1, sort=True).fillna(0.0)
+    counts = old.align_counts(new)
     shares = counts.sum(axis=1) / sum(n_values)
     # A category that occurs only in the smaller table gets a bin if it is frequent there.
     is_frequent = (shares * min(n_values) >= _MIN_BIN_ROWS) | (
         counts.iloc[:, int(np.argmin(n_values))] >= 2 * _MIN_BIN_ROWS
     )
-    largest = (counts / n_values).sum(axis=1)[is_frequent].nlargest(_MAX_BINS).index
+    # Among equally frequent categories, each table's own shares would pick those that differ most.
+    own_shares = (counts / n_values).max(axis=1)
+    priorities = shares.clip(lower=own_shares / _MIN_CONCENTRATION)
+    largest = priorities[is_frequent].nlargest(_MAX_BINS).index
     bins = counts.loc[largest].to_numpy()
     rest = n_values - bins.sum(axis=0)
     return stability_index(*(np.vstack([bins, rest]) if rest.any() else bins).T)
@@ -315,6 +329,10 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
     indices = []
     for j, deciles in enumerate(old.values[20:-1:20].T):
         edges = np.append(np.unique(deciles), np.inf)
+        is_mostly_constant = deciles[0] == old.values[MEDIAN_RANK, j]
+        if is_mostly_constant and min(old.values[1, j], new.values[1, j]) < deciles[0]:
+            # The smaller values would otherwise share the bin of the constant.
+            edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
         bins = [
             np.diff(np.searchsorted(each.values[1:, j], edges, side="right"), prepend=0)
             * (each.n_values[j] / (len(each.values) - 1))

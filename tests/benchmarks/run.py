@@ -22,6 +22,7 @@ import components
 import costs
 import dashboard
 import dates
+import drift
 import exports
 import far_client
 import grids
@@ -75,6 +76,7 @@ def main() -> int:
         components,
         reports,
         dates,
+        drift,
         far_client,
         exports,
         networks,

@@ -1,0 +1,78 @@
+"""Drift among rare values, which share one bin of a column's ordinary stability index."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dask_dml._data.block_statistics import MEDIAN_RANK, Columns
+from dask_dml._data.columns.select_encoder import assign_to_bins
+from dask_dml._matrix.statistics import Counts
+from dask_dml._utils.typing import Array
+from dask_dml.inspection._effects import Effect, stability_index
+from dask_dml.inspection._raw_columns import RawColumn
+
+_N_BINS = 10
+_NOT_COMPARED = np.nan, 1.0
+
+
+def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
+    """Return the stability index of the other values, in columns that mostly have one value."""
+    before = old.rare_quantiles
+    after = new.rare_quantiles
+    old_medians = _round(old.quantiles.values[MEDIAN_RANK])
+    new_medians = _round(new.quantiles.values[MEDIAN_RANK])
+    is_compared = (old_medians == new_medians) & (before.n_values > 0) & (after.n_values > 0)
+    effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
+    for j in np.flatnonzero(is_compared):
+        points = _round(np.array([before.values[1:, j], after.values[1:, j]]))
+        values, n_points = np.unique(points, return_counts=True)
+        bins = assign_to_bins(n_points, _N_BINS)[np.searchsorted(values, points)]
+        fractions = [np.bincount(each, minlength=bins.max() + 1) / len(each) for each in bins]
+        effect.size[j], effect.p_value[j] = _compare_ordered_bins(
+            fractions[0] * before.n_values[j], fractions[1] * after.n_values[j]
+        )
+    return effect
+
+
+def compare_rare_categories(
+    old: RawColumn, new: RawColumn, n_values: Counts
+) -> tuple[float, float]:
+    """Return the stability index of categories that are binned by their growth, and its p-value.
+
+    A category that has most of the rows is left out.
+    """
+    # A category that a profile has not counted would seem to have disappeared.
+    are_all_counted = [old.counts.sum(), new.counts.sum()] == n_values.tolist()
+    if "category" not in (old.kind, new.kind) or not are_all_counted or not n_values.all():
+        return _NOT_COMPARED
+    counts = old.align_counts(new).to_numpy(np.int64)
+    counts = counts[2 * counts.sum(axis=1) <= counts.sum()]
+    # Some categories grow by chance, so the rows that choose the bins must not also fill them.
+    choosing = np.random.default_rng(0).binomial(counts, 0.5)
+    filling = counts - choosing
+    if len(counts) < 2 or not filling.any(axis=0).all():
+        return _NOT_COMPARED
+    prior = counts[:, 1].sum() / counts.sum()
+    new_fractions = (choosing[:, 1] + prior) / (choosing.sum(axis=1) + 1)
+    filling = filling[np.argsort(new_fractions, kind="stable")]
+    filling = filling[filling.any(axis=1)]
+    bins = assign_to_bins(filling.sum(axis=1), _N_BINS)
+    histograms = np.array([np.bincount(bins, each) for each in filling.T], np.float64)
+    return _compare_ordered_bins(*histograms)
+
+
+def _compare_ordered_bins(old: Array, new: Array) -> tuple[float, float]:
+    """Return the stability index of two histograms, with the Kolmogorov-Smirnov p-value.
+
+    The chi-squared test of the index would give false alarms, since the bins may have few rows.
+    """
+    distance = np.abs(np.cumsum(old / old.sum() - new / new.sum())).max()
+    n_effective = 1.0 / (1.0 / old.sum() + 1.0 / new.sum())
+    p_value = min(2.0 * np.exp(-2.0 * n_effective * distance**2), 1.0)
+    return stability_index(old, new)[0], float(p_value)
+
+
+def _round(values: Array) -> Array:
+    """Round to float32, so that a value does not change its bin with its dtype."""
+    with np.errstate(over="ignore"):
+        return values.astype(np.float32).astype(np.float64)
