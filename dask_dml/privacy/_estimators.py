@@ -54,10 +54,11 @@ from dask_dml.privacy._schema import (
     parse_schema,
     select_columns,
 )
-from dask_dml.privacy._solver import VERSION, PrivateSolver
+from dask_dml.privacy._solver import RARE_RATE, VERSION, PrivateSolver, PrivateState
 from dask_dml.privacy._table import PrivateTable
 
 _MIN_FIT_RHO = 1e-9  # This keeps the cheapest round's noise far below the limit of int64.
+_MIN_RARE_SIGNAL = 15.0  # A class then has three times as many people as its count has noise.
 
 
 def _give_up_if_released(
@@ -143,7 +144,7 @@ class PrivateModel(Storable):
         Warns
         -----
         UserWarning
-            If the noisy count of the rows says that they are too few for this `epsilon`.
+            If the noisy count of the rows, or of a rare class, is too low for this `epsilon`.
         """
         runtime = self._check_arguments(X, y)
         description = {
@@ -231,19 +232,32 @@ class PrivateModel(Storable):
         spec = RunSpec(run_id, "private gradient descent", loss, *sizes, solver.n_rounds, 0.0)
         no_summary: RoundResult[Any] = RoundResult(None, 0.0, {}, 0)
         state, _ = run(solver, gate, spec, no_summary, callbacks)
-        if state.n_people < (enough := max(25.0, 12.0 * len(columns) ** 0.5) / math.sqrt(fit.rho)):
-            warnings.warn(
-                f"the table is too small for epsilon={self.epsilon:g}, and the model is mostly "
-                f"noise: the noisy count of {'people' if table._unit else 'rows'} with a valid "
-                f"target is {state.n_people:,.0f}, but about {enough:,.0f} are needed. Use more "
-                "data, fewer columns or a larger epsilon, and check the target's schema",
-                UserWarning,
-                stacklevel=3,
-            )
+        self._warn_if_mostly_noise(table, state, fit.rho, len(columns))
         self._set_model(schema, *solver.compute_model(state))
         self.n_iter_, self.environment_ = state.n_iter, describe_environment()
         guarantee = {"epsilon": float(self.epsilon), "delta": table._delta, "rho": fit.rho}
         self.privacy_ = Bunch(**guarantee, unit=table._unit, fit=fit.number)
+
+    def _warn_if_mostly_noise(
+        self, table: PrivateTable, state: PrivateState, rho: float, n_columns: int
+    ) -> None:
+        enough = max(25.0, 12.0 * math.sqrt(n_columns)) / math.sqrt(rho)
+        n_rare = state.n_people * state.minority_rate
+        enough_rare = _MIN_RARE_SIGNAL / math.sqrt(rho)
+        is_rare = self._is_logistic and state.minority_rate < RARE_RATE
+        if state.n_people < enough:
+            shortage = f"with a valid target is {state.n_people:,.0f}, but about {enough:,.0f}"
+        elif is_rare and n_rare < enough_rare:
+            shortage = f"in the rarer class is at most {n_rare:,.0f}, but about {enough_rare:,.0f}"
+        else:
+            return
+        warnings.warn(
+            f"the table is too small for epsilon={self.epsilon:g}, and the model is mostly noise: "
+            f"the noisy count of {'people' if table._unit else 'rows'} {shortage} are needed. Use "
+            "more data, fewer columns or a larger epsilon, and check the target's schema",
+            UserWarning,
+            stacklevel=4,
+        )
 
     def _set_model(self, schema: Schema, features: Features, coef: Array, intercept: float) -> None:
         *names, target = schema
@@ -330,7 +344,8 @@ class LogisticRegression(ClassifierMixin, PrivateModel):
     -----
     This is gradient descent with clipped gradients (Abadi et al. 2016) on whitened features. All
     sums get discrete Gaussian noise (Canonne, Kamath & Steinke 2020). The coefficients get an L2
-    penalty that grows with the noise, and rows with outlying features are down-weighted.
+    penalty that grows with the noise, and rows with outlying features are down-weighted, whatever
+    their class. At last the intercept is corrected, so that the predicted cases add up.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""The only computations on confidential rows: four sums of integers, and one cached step.
+"""The only computations on confidential rows: five sums of integers, and one cached step.
 
 A row of ``block.X`` holds the encoded columns, then the target, and then a weight, which is 1 / k
 for a person with k rows. Whatever its values, the row adds a vector whose Euclidean norm is at most
@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -166,6 +166,15 @@ class Whiten(Step):
         return cached
 
 
+class RowResiduals(NamedTuple):
+    """A batch of whitened rows, and how well an `Iterate` fits each of them."""
+
+    whitened: Array
+    norms: Array  # an integer above the norm of each whitened row
+    factors: Array  # by which `Whiten` shrank each row
+    residuals: Array
+
+
 @dataclass(frozen=True)
 class Iterate:
     """A model of the whitened features, which predicts ``(y - y_center) / y_scale``."""
@@ -175,15 +184,16 @@ class Iterate:
     y_center: float
     y_scale: float
 
-    def evaluate(self, block: Block, rows: slice) -> tuple[Array, Array, Array]:
-        """Return the cached rows, an integer above the norm of each, and the shrunken residuals."""
+    def evaluate(self, block: Block, rows: slice) -> RowResiduals:
+        """Return the cached rows with their residuals."""
         cached = block.kept[Whiten.name][rows]
         U, factors = cached[:, :-1].astype(np.float64), cached[:, -1] / _MAX_INT16
         coef = _quantise(self.coef * _COEF_SCALE, _MAX_COEF)
         scores = U @ coef / (_FEATURE_SCALE * _COEF_SCALE) / factors
         y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale
         norms = np.floor(np.sqrt(_sum_squares(U))) + 1.0
-        return U, norms, factors * (y - (expit(scores) if self.is_logistic else scores))
+        predictions = expit(scores) if self.is_logistic else scores
+        return RowResiduals(U, norms, factors, y - predictions)
 
 
 @dataclass(frozen=True)
@@ -193,9 +203,9 @@ class GradientNorms(BoundedQuery):
     iterate: Iterate
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        _, norms, residuals = self.iterate.evaluate(block, rows)
-        weight = block.X[rows, _WEIGHT]
-        return _count(np.abs(residuals) * norms / _FEATURE_SCALE, NORM_EDGES, weight, SENSITIVITY)
+        _, norms, factors, residuals = self.iterate.evaluate(block, rows)
+        gradient_norms = np.abs(factors * residuals) * norms / _FEATURE_SCALE
+        return _count(gradient_norms, NORM_EDGES, block.X[rows, _WEIGHT], SENSITIVITY)
 
 
 @dataclass(frozen=True)
@@ -210,9 +220,16 @@ class Gradient(BoundedQuery):
         return 1
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        U, norms, residuals = self.iterate.evaluate(block, rows)
+        U, norms, factors, residuals = self.iterate.evaluate(block, rows)
+        if self.iterate.is_logistic:
+            # Clipping alone would shrink the rows of a rare class and spare the others, which
+            # biases the probabilities. We shrink a row as its less likely class would require,
+            # whichever class it has. The sensitivity does not rest on this.
+            largest_residuals = np.maximum(np.abs(residuals), 1.0 - np.abs(residuals))
+            largest_norms = largest_residuals * norms / _FEATURE_SCALE
+            factors = np.minimum(factors, self.clip_norm / largest_norms)
         max_norms = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
-        multipliers = residuals * max_norms / (self.clip_norm * _FEATURE_SCALE)
+        multipliers = factors * residuals * max_norms / (self.clip_norm * _FEATURE_SCALE)
         # A row u adds m u. Limiting |m| to max_norm // |u| is what clips the gradient.
         return _quantise(multipliers, max_norms // norms) @ U
 
@@ -221,4 +238,21 @@ class Gradient(BoundedQuery):
         return answer.astype(np.float64) * (self.clip_norm / SENSITIVITY)
 
 
-QUERIES = (Histograms, Moments, GradientNorms, Gradient)
+@dataclass(frozen=True)
+class Residuals(BoundedQuery):
+    """The number of people in the second class, minus the number that a classifier predicts."""
+
+    iterate: Iterate
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        residuals = self.iterate.evaluate(block, rows).residuals
+        limits = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
+        # A row adds one integer, which is clipped to its limit whatever the residual is.
+        return np.array([_quantise(residuals * limits, limits).sum()])
+
+    def read(self, answer: Sums) -> float:
+        """Convert the fixed-point sum back to a number of people."""
+        return float(answer[0] / SENSITIVITY)
+
+
+QUERIES = (Histograms, Moments, GradientNorms, Gradient, Residuals)

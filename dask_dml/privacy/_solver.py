@@ -5,8 +5,10 @@ It spends its budget in a fixed number of rounds:
 1. Histograms locate the values within the schema's ranges, and determine the features.
 2. The second moments of the features give a matrix that whitens them.
 3. Accelerated gradient descent runs on clipped gradients, and its iterates are averaged.
+4. A classifier's intercept is corrected, so that it predicts as many cases as there are.
 
-The constants were chosen on 22 public tables. A fault here can cost accuracy, but not privacy.
+The constants were chosen on 22 public tables, and on simulated rare outcomes. A fault here can cost
+accuracy, but not privacy.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
+from scipy.special import logit
 
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
@@ -30,28 +34,37 @@ from dask_dml.privacy._features import (
 )
 from dask_dml.privacy._queries import (
     NORM_EDGES,
+    SENSITIVITY,
     BoundedQuery,
     Gradient,
     GradientNorms,
     Histograms,
     Iterate,
     Moments,
+    Residuals,
     Sums,
     Whiten,
 )
 from dask_dml.privacy._schema import Categories, Column, Range
 
 # Raise this with any change that gives the answers in existing ledgers another meaning.
-VERSION = 1
+VERSION = 2
+RARE_RATE = 0.1  # Below this, the size of the rarer class matters more than that of the table.
 
 # A plan lists the stage of each round, and its share of the budget.
 _SETUP = [("count", 2.0), ("locate", 3.0), ("locate", 3.0), ("describe", 7.0), ("whiten", 10.0)]
 _STEP, _CLIP = [("descend", 2.5)], [("clip", 0.5)]
-_LOGISTIC_PLAN = _SETUP + _STEP * 30
+_LOGISTIC_PLAN = _SETUP + _STEP * 30 + [("calibrate", 4.0)]
 # The residuals of a regression have no natural size, so it measures them as they shrink.
 _REGRESSION_PLAN = _SETUP + (_CLIP + _STEP * 5) * 3 + _STEP * 15
 _N_AVERAGED = 20
 _MOMENTUM = 0.7
+# The next three set the steps of a classifier; see `_estimate_logistic_hessian`.
+_NOISE_DAMPING = 2.5
+_MAX_LOGIT_STEP = 0.35
+_CHANGE_DECAY = 0.8
+_INTERCEPT_ERROR = 0.2  # the typical error of the log-odds before the calibration
+_SIGNAL_PER_PIECE = 4.0
 _SHORT_REACH, _LONG_REACH = 8, 1000  # see `Features.limit`
 
 
@@ -71,9 +84,17 @@ class PrivateState(State):
     moments: Any = None  # their second moments
     median_norm: float = 1.0  # of the rows' gradients, in a regression
     penalty: Any = None  # the matrix of an L2 penalty towards the intercept-only model
-    preconditioner: Any = None  # the inverse of a generous estimate of the Hessian
+    n_effective: float = 1.0  # the number of directions that the data fills
+    gradient: Array | float = 0.0  # of the last step
+    gradient_changes: Array | float = 0.0  # a decaying sum of their outer products
     clip_norm: float = 0.9
     iterates: Sequence[Array] = ()  # the coefficients after each step
+    intercept_shift: float = 0.0
+
+    @property
+    def minority_rate(self) -> float:
+        """The fraction of people in the rarer class of a classifier."""
+        return min(self.y_mean, 1.0 - self.y_mean)
 
 
 class PrivateSolver(Solver[PrivateState]):
@@ -106,6 +127,8 @@ class PrivateSolver(Solver[PrivateState]):
             return GradientNorms(rho, self._look_ahead(state))
         if stage == "descend":
             return Gradient(rho, self._look_ahead(state), state.clip_norm)
+        if stage == "calibrate":
+            return Residuals(rho, self._average(state))
         chosen = [*range(len(self._columns))]
         if stage == "count":
             chosen = chosen[-1:]
@@ -121,6 +144,7 @@ class PrivateSolver(Solver[PrivateState]):
             "whiten": self._whiten,
             "clip": self._clip,
             "descend": self._descend,
+            "calibrate": self._calibrate,
         }
         stage, n_iter = self._plan[state.n_iter][0], state.n_iter + 1
         state = updates[stage](state, query, answer)
@@ -128,14 +152,16 @@ class PrivateSolver(Solver[PrivateState]):
 
     def compute_model(self, state: PrivateState) -> tuple[Features, Array, float]:
         """Return the features, their coefficients in their own units, and the intercept."""
-        mean, features = np.mean(state.iterates[-_N_AVERAGED:], axis=0), state.features
+        iterate = self._average(state)
+        mean = iterate.coef
+        features = state.features
         # In a skewed table, a few extreme rows decide the squared error. It pays to extrapolate to
         # them only if the predictions vary far more than the residuals, which the gradients show.
         if mean @ state.moments @ mean < 10.0 * state.median_norm**2:
             features = features.limit(_SHORT_REACH)
-        weights, iterate = state.whiten.matrix @ mean, self._look_ahead(state)
+        weights = state.whiten.matrix @ mean
         coef = iterate.y_scale * weights[1:] / features.scale
-        at_mean = iterate.y_center + iterate.y_scale * weights[0]
+        at_mean = iterate.y_center + iterate.y_scale * weights[0] + state.intercept_shift
         return features, coef, float(at_mean - coef @ features.mean)
 
     def _make_edges(self, n_bins: int) -> list[Array]:
@@ -157,6 +183,12 @@ class PrivateSolver(Solver[PrivateState]):
 
     def _look_ahead(self, state: PrivateState) -> Iterate:
         coef = state.iterates[-1] + _MOMENTUM * (state.iterates[-1] - state.iterates[-2])
+        return self._make_iterate(state, coef)
+
+    def _average(self, state: PrivateState) -> Iterate:
+        return self._make_iterate(state, np.mean(state.iterates[-_N_AVERAGED:], axis=0))
+
+    def _make_iterate(self, state: PrivateState, coef: Array) -> Iterate:
         scaling = (0.0, 1.0) if self._is_logistic else (state.y_mean, state.y_std)
         return Iterate(coef, self._is_logistic, *scaling)
 
@@ -166,7 +198,9 @@ class PrivateSolver(Solver[PrivateState]):
         counts = query.read(answer)[0][:-1]
         n_people = max(float(counts.sum()), 10.0)
         n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
-        rate = float(np.clip(counts[-1] / n_people, 0.01, 0.99))  # A regression replaces it later.
+        # A rate below the noise cannot be told from zero. A regression replaces the rate later.
+        min_rate = min(query.noise_std / query.scale / n_people, 0.5)
+        rate = float(np.clip(counts[-1] / n_people, min_rate, 1.0 - min_rate))
         return replace(
             state,
             n_people=n_people,
@@ -191,6 +225,10 @@ class PrivateSolver(Solver[PrivateState]):
         n_pieces = int(max(min(0.7 * math.sqrt(signal), MAX_PIECES, MAX_FEATURES // n_columns), 1))
         # A classifier follows the tails of a column only as far as the noise permits.
         reach = min(max(n_pieces, 2), _SHORT_REACH) if self._is_logistic else _LONG_REACH
+        if self._is_logistic and state.minority_rate < RARE_RATE:
+            # The noise does not shrink with the rate, so each piece needs enough rare cases.
+            rare_signal = signal * state.y_std
+            n_pieces = min(n_pieces, max(int(rare_signal / _SIGNAL_PER_PIECE), 1))
         features, mean_squared_norm = choose_features(
             self._columns[:-1], histograms, n_pieces if self._is_piecewise else 1
         )
@@ -212,26 +250,19 @@ class PrivateSolver(Solver[PrivateState]):
         unexplained = (state.mean_squared_norm - values.sum()) / max((~is_significant).sum(), 1)
         values[~is_significant] = np.clip(unexplained, noise_level / 10.0, noise_level)
         bounds = values + 3.0 * noise_level + 1e-3
-        n_effective = (values / bounds).sum()  # the number of directions that the data fills
+        n_effective = (values / bounds).sum()
         factors = 1.0 / (bounds * n_effective)
         # The penalty grows in the directions in which the gradients' noise drowns their signal.
         signal_to_noise = self._rho * n * self._information(state) * values * factors
         penalty = (0.25 + 0.5 / signal_to_noise) * state.mean_squared_norm * factors
-        curvature = n / n_effective * (0.75 * state.y_std if self._is_logistic else 1.0)
-
-        def from_eigenvalues(eigenvalues: Array) -> Array:
-            # Unlike the eigenvectors, this matrix is almost the same under another LAPACK, so the
-            # recorded answers keep their meaning when a fit is resumed on another machine.
-            matrix: Array = (vectors * eigenvalues) @ vectors.T
-            return matrix
-
+        from_eigenvalues = partial(_compose_matrix, vectors)
         intercept = math.log(state.y_mean / (1.0 - state.y_mean)) if self._is_logistic else 0.0
         return replace(
             state,
             whiten=Whiten(state.features, query.radius, from_eigenvalues(np.sqrt(factors))),
             moments=from_eigenvalues(values * factors),
             penalty=from_eigenvalues(penalty),
-            preconditioner=from_eigenvalues(1.0 / (curvature + penalty)),
+            n_effective=float(n_effective),
             iterates=[from_eigenvalues(1.0 / np.sqrt(factors))[0] * intercept] * 2,
         )
 
@@ -248,4 +279,49 @@ class PrivateSolver(Solver[PrivateState]):
     def _descend(self, state: PrivateState, query: Gradient, answer: Sums) -> PrivateState:
         ahead = query.iterate.coef
         gradient = state.penalty @ (ahead - state.iterates[0]) - query.read(answer)
-        return replace(state, iterates=[*state.iterates, ahead - state.preconditioner @ gradient])
+        if self._is_logistic:
+            change = gradient - state.gradient
+            changes = _CHANGE_DECAY * state.gradient_changes + np.outer(change, change)
+            state = replace(state, gradient=gradient, gradient_changes=changes)
+            hessian = _estimate_logistic_hessian(state, query)
+        else:
+            hessian = state.n_people / state.n_effective * np.eye(len(ahead))
+        step = np.linalg.solve(hessian + state.penalty, gradient)
+        return replace(state, iterates=[*state.iterates, ahead - step])
+
+    def _calibrate(self, state: PrivateState, query: Residuals, answer: Sums) -> PrivateState:
+        """Move the predicted rate to the observed one, as far as the noise lets us trust it.
+
+        Noise in the log-odds raises a small probability more than it lowers it. Each iterate makes
+        up for that with a lower intercept, so their average predicts too few cases.
+        """
+        excess = query.read(answer) / state.n_people
+        predicted_rate = np.clip(state.y_mean - excess, 0.0, 1.0)
+        shift = np.clip(logit(state.y_mean) - logit(predicted_rate), -1.0, 1.0)
+        noise_std = query.noise_std / SENSITIVITY / (state.n_people * state.y_std**2)
+        reliability = _INTERCEPT_ERROR**2 / (_INTERCEPT_ERROR**2 + noise_std**2)
+        return replace(state, intercept_shift=float(reliability * shift))
+
+
+def _estimate_logistic_hessian(state: PrivateState, query: Gradient) -> Array:
+    """Return a generous estimate of the Hessian, from the gradients that were already paid for.
+
+    If a class is rare, the curvature is tiny in most directions, but far larger in those where its
+    cases gather. Steps that are too long there make the gradient oscillate. We damp the directions
+    in which it changes, much as full-matrix AdaGrad does (Duchi, Hazan & Singer 2011).
+    """
+    n_per_direction = state.n_people / state.n_effective
+    at_mean_rate = n_per_direction * state.y_std**2
+    noise_std = query.noise_std * query.clip_norm / SENSITIVITY
+    squared_changes, directions = np.linalg.eigh(np.asarray(state.gradient_changes))
+    damping = np.sqrt(np.maximum(squared_changes, 0.0) / state.n_effective) / _MAX_LOGIT_STEP
+    curvatures = at_mean_rate + _NOISE_DAMPING * noise_std + damping
+    # The second derivative of the log loss is at most 1 / 4, so this much is always enough.
+    return _compose_matrix(directions, np.minimum(curvatures, n_per_direction / 3.0))
+
+
+def _compose_matrix(eigenvectors: Array, eigenvalues: Array) -> Array:
+    # Unlike the eigenvectors, this matrix is almost the same under another LAPACK, so the recorded
+    # answers keep their meaning when a fit is resumed on another machine.
+    matrix: Array = (eigenvectors * eigenvalues) @ eigenvectors.T
+    return matrix

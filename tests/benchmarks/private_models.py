@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 from figures import DOCS, Figure, Part
+from scipy.optimize import brentq
+from scipy.special import expit
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import log_loss, mean_squared_error
 from sklearn.model_selection import ShuffleSplit
@@ -103,16 +105,20 @@ def load_tasks(python: str) -> dict[str, Task]:
     }
 
 
+def fit_privately(task: Task, train: pd.DataFrame, epsilon: float) -> Any:
+    kind = privacy.LogisticRegression if task.is_classification else privacy.LinearRegression
+    with TemporaryDirectory() as folder:
+        table = privacy.PrivateTable(
+            train, task.schema, ledger=Path(folder, "ledger"), epsilon=epsilon, delta=DELTA
+        )
+        return kind(epsilon=epsilon).fit(table, task.target)
+
+
 def measure_private(task: Task, epsilon: float) -> float:
     """Return the mean test loss of five splits."""
-    kind = privacy.LogisticRegression if task.is_classification else privacy.LinearRegression
     losses = []
     for train, test in task.splits():
-        with TemporaryDirectory() as folder:
-            table = privacy.PrivateTable(
-                train, task.schema, ledger=Path(folder, "ledger"), epsilon=epsilon, delta=DELTA
-            )
-            model = kind(epsilon=epsilon).fit(table, task.target)
+        model = fit_privately(task, train, epsilon)
         losses.append(task.loss(model, test, test[task.target]))
     return float(np.mean(losses))
 
@@ -151,6 +157,54 @@ def bench_accuracy(scale: float, python: str) -> Part:
     return Part(figures)
 
 
+def simulate_outcome(rate: float, n_numbers: int, n_wards: int) -> Task:
+    """Return 2,000,000 rows of a logistic model, with a skewed column and wards of all sizes."""
+    rng = np.random.default_rng(0)
+    n_rows = 2_000_000
+    frame = pd.DataFrame(rng.normal(size=(n_rows, n_numbers))).add_prefix("x")
+    schema: dict[str, Any] = dict.fromkeys(frame, (-10, 10))
+    slopes = rng.normal(size=n_numbers)
+    scores = frame.to_numpy() @ (slopes / np.linalg.norm(slopes))
+    sizes = 1.0 / np.arange(1, n_wards + 1)
+    frame["ward"] = rng.choice(n_wards, n_rows, p=sizes / sizes.sum())
+    frame["dose"] = rng.exponential(size=n_rows)
+    scores += rng.normal(0.0, 0.7, n_wards)[frame["ward"]] + 0.4 * frame["dose"].to_numpy()
+    intercept = brentq(lambda shift: expit(scores + shift).mean() - rate, -20, 20, xtol=1e-3)
+    frame["case"] = rng.random(n_rows) < expit(scores + intercept)
+    schema |= {"ward": [*range(n_wards)], "dose": (0, 50), "case": [False, True]}
+    return Task(frame, schema, "case")
+
+
+def measure_outcome(rate: float, n_numbers: int, n_wards: int) -> Figure:
+    """Fit on half of the rows at epsilon 1, and compare with scikit-learn on the other half."""
+    task = simulate_outcome(rate, n_numbers, n_wards)
+    train = slice(None, 1_000_000)
+    test = slice(1_000_000, None)
+    X = pd.get_dummies(task.frame.drop(columns="case"), columns=["ward"])
+    y = task.frame["case"]
+    plain = LogisticRegression(solver="newton-cholesky", tol=1e-8).fit(X[train], y[train])
+    model = fit_privately(task, task.frame[train], 1.0)
+    ratio = task.loss(model, task.frame[test], y[test]) / task.loss(plain, X[test], y[test])
+    n_predicted = model.predict_proba(task.frame[train])[:, 1].sum()
+    what = (
+        f"private log loss over scikit-learn's, 1,000,000 rows, {n_numbers + 2} columns, "
+        f"rate {100 * rate:g} %"
+    )
+    return Figure(
+        what, ratio, "x", 1.03, f"{n_predicted:,.0f} cases predicted of {y[train].sum():,}"
+    )
+
+
+def bench_rare_outcomes(scale: float, python: str) -> Part:
+    """Measure a narrow and a wider table at three rates, whatever the scale."""
+    figures = [
+        measure_outcome(rate, n_numbers, n_wards)
+        for n_numbers, n_wards in [(2, 4), (10, 20)]
+        for rate in (0.0005, 0.01, 0.3)
+    ]
+    return Part(figures)
+
+
 def draw_accuracy(python: str) -> None:
     """Draw the plot for docs/privacy.md: `python tests/benchmarks/private_models.py PEERS`."""
     import matplotlib.pyplot as plt
@@ -171,7 +225,7 @@ def draw_accuracy(python: str) -> None:
     figure.savefig(DOCS / "images" / "privacy-accuracy.png", dpi=110)
 
 
-BESIDE = {"private-models": bench_accuracy}
+BESIDE = {"private-models": bench_accuracy, "private-rare-outcomes": bench_rare_outcomes}
 
 if __name__ == "__main__":
     draw_accuracy(sys.argv[1])

@@ -21,7 +21,7 @@ from dask_dml._engine.query import Query, Step
 from dask_dml.errors import BudgetError, IncompatibleError
 from dask_dml.privacy import _queries, _schema, _table
 from dask_dml.privacy._gate import Gate
-from dask_dml.privacy._queries import QUERIES, SENSITIVITY, Histograms, Whiten
+from dask_dml.privacy._queries import QUERIES, SENSITIVITY, Histograms, Residuals, Whiten
 
 PATIENTS = make_patients(3000)
 MODELS = {"died": privacy.LogisticRegression, "days": privacy.LinearRegression}
@@ -32,6 +32,7 @@ EXTREME_ROWS = [
     {"age": 50, "dose": 50, "ward": None, "days": np.nan, "died": None},
     {"age": "1,5", "dose": [1], "ward": "A\0\ud800", "days": 10**400, "died": 1},
     {"age": 1j, "dose": Decimal("sNaN"), "ward": {}, "days": "100", "died": "true"},
+    {"age": 50, "dose": 50, "ward": "A", "days": 0, "died": True},
 ]
 
 
@@ -102,10 +103,12 @@ def test_a_person_with_many_rows_moves_no_answer_by_more_than_its_bound(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", QUERIES)
-def test_the_audit_catches_a_bound_that_is_one_percent_too_wide(audit, monkeypatch, kind):
+def test_the_audit_catches_a_bound_that_is_one_percent_too_wide(audit, tmp_path, monkeypatch, kind):
+    if kind is Residuals:  # Only a classifier asks for these.
+        audit = Audit(tmp_path / "ledger", "died", "patient")
     correct = kind._sum
     monkeypatch.setattr(kind, "_sum", lambda *args: correct(*args) * 1.01)
-    most = audit.measure([row] for row in EXTREME_ROWS[:2])
+    most = audit.measure([row] for row in [*EXTREME_ROWS[:2], EXTREME_ROWS[-1]])
     assert [each for each in most if most[each] > 1.0] == [kind]
 
 

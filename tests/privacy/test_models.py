@@ -8,6 +8,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from click.testing import CliRunner
+from scipy.special import expit
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import log_loss
 from support.databases import open_duckdb, open_sqlite, run_onnx, split_result, write_query
@@ -71,6 +72,27 @@ def test_a_model_learns_bent_effects_from_raw_rows(model):
 def test_ranges_may_be_far_too_wide_and_people_may_have_several_rows(tmp_path, target):
     wide = SCHEMA | {"age": (-500, 700), "dose": (0, 500), "days": (0, 1000)}
     assert_nearly_optimal(fit(tmp_path / "ledger", target, TRAIN, wide, "patient", epsilon=2.0))
+
+
+@pytest.mark.parametrize("rare_class", [True, False])
+@pytest.mark.sampled(1)
+def test_the_risks_of_a_rare_class_add_up_and_have_the_right_ratio(tmp_path, rare_class):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"age": rng.uniform(20, 90, 100_000)})
+    is_case = rng.random(len(frame)) < expit(-7.0 + (frame["age"] - 55) / 15)
+    rows = frame.assign(died=is_case == rare_class)
+    schema = {"age": (0, 120), "died": [False, True]}
+    model = fit(tmp_path / "ledger", "died", rows, schema, epsilon=10.0, effects="linear")
+    expected = LogisticRegression(tol=1e-8).fit(frame, rows["died"])
+    n_predicted = model.predict_proba(frame)[:, int(rare_class)].sum()
+    assert n_predicted == pytest.approx(is_case.sum(), rel=0.05)
+    assert model.coef_[0, 0] == pytest.approx(expected.coef_[0, 0], rel=0.1)
+
+
+def test_a_class_that_the_noise_hides_gives_a_warning(tmp_path):
+    with pytest.warns(UserWarning, match="too small for epsilon=1.*in the rarer class"):
+        model = fit(tmp_path / "ledger", "died", TRAIN.assign(died=TRAIN.index < 5))
+    assert model.predict_proba(TEST)[:, 1].mean() < 0.005
 
 
 @pytest.mark.slow
