@@ -13,7 +13,8 @@ interrupted before the commit leaves the old store intact, and one that is inter
 leaves the new store. Finally, any subgroups that the manifest does not refer to are removed.
 
 The manifest of a staging copy identifies the process that is writing it. If that process has died,
-the next writer of the same store removes the copy.
+the next writer of the same store removes the copy. A finished store may be published, so it does
+not identify its writer.
 """
 
 from __future__ import annotations
@@ -76,6 +77,8 @@ _ABANDONED_AFTER_S = 7 * 24 * 3600.0
 # Tolerance for comparing process start times, in seconds. Adjusting the system clock shifts the
 # reported start time of a process.
 _CLOCK_STEP_S = 600.0
+# A complete local copy drops its writer just before it is renamed, and is then spared this long.
+_RENAMING_S = 600.0
 # The IDs of the staging copies (unfinished stores) that this process is writing right now. The PID
 # alone is not enough to identify them, since earlier, failed writes recorded the same PID.
 _WRITING: set[str] = set()
@@ -205,9 +208,7 @@ def staged_write(
     _WRITING.add(uid)
     try:
         try:
-            write_manifest(
-                staging.location.store, staging.manifest | {"writer": describe_this_process()}
-            )
+            _claim(staging.location, staging.manifest)
             yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
             check_replaceable(location, kind)  # Someone may have written there meanwhile.
             written = _move_into_place(location, staging.location, overwrite)
@@ -224,6 +225,8 @@ def staged_write(
     finally:
         _WRITING.discard(uid)
     try:
+        if written != location:
+            _drop_writer(written)
         _clean_up(location, written, replaced)
     except Exception as error:  # noqa: BLE001 - the store is complete in any case
         logger.warning(
@@ -253,12 +256,24 @@ class StagingCopy:
     @property
     def is_being_written(self) -> bool:
         """Whether the writing process may still be running."""
-        writer = self.manifest.get("writer")
+        if "writer" not in self.manifest:
+            return self._is_being_renamed
+        writer = self.manifest["writer"]
         if writer is None:
             return False
         if writer["machine"] == _this_machine() and writer["pid"] == os.getpid():
             return self.manifest["uid"] in _WRITING
         return is_running(writer, time.time())
+
+    @property
+    def _is_being_renamed(self) -> bool:
+        folder = self.location.folder
+        if folder is None or is_version(folder.name) or self.manifest.get("state") != "complete":
+            return False
+        try:
+            return time.time() < folder.stat().st_mtime + _RENAMING_S
+        except FileNotFoundError:
+            return False
 
 
 def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
@@ -310,14 +325,7 @@ def _move_into_place(
     if sibling is not None:
         assert location.folder is not None
         folder = location.folder.resolve()
-        try:
-            with suppress(OSError):
-                folder.rmdir()  # Windows does not rename onto an empty folder.
-            retry_if_locked(sibling.rename, folder)
-        except OSError:
-            if not folder.exists():
-                raise
-        else:
+        if _rename_to_free_folder(written, folder):
             return location
     if not overwrite and (sibling is not None or read_manifest(location)):
         raise StoreExistsError(
@@ -331,9 +339,39 @@ def _move_into_place(
     return location.at(version)
 
 
+def _rename_to_free_folder(written: StoreLocation, folder: Path) -> bool:
+    """Rename a local staging copy to ``folder``. Returns False if something is already there."""
+    assert written.folder is not None
+    with suppress(OSError):
+        folder.rmdir()  # Windows does not rename onto an empty folder.
+    if (folder / METADATA_FILES[0]).exists():
+        return False
+    # After the renaming, a change of the manifest could undo the commit of another writer.
+    _drop_writer(written)
+    try:
+        retry_if_locked(written.folder.rename, folder)
+    except OSError:
+        if not folder.exists():
+            raise
+        _claim(written, read_manifest(written))
+        return False
+    return True
+
+
+def _claim(staging: StoreLocation, manifest: dict[str, Any]) -> None:
+    write_manifest(staging.store, manifest | {"writer": describe_this_process()})
+
+
+def _drop_writer(written: StoreLocation) -> None:
+    manifest = read_manifest(written)
+    if manifest.pop("writer", None) is not None:
+        write_manifest(written.store, manifest)
+
+
 def _commit_version(location: StoreLocation, written: StoreLocation) -> str | None:
     """Make ``written`` the store's current version, and return the name of the previous one."""
     manifest = read_manifest(written) | {"version": written.name}
+    manifest.pop("writer", None)
     replaced: str | None = read_manifest(location).get("version")
     try:
         write_manifest(location.store, manifest)
@@ -348,9 +386,7 @@ def _commit_version(location: StoreLocation, written: StoreLocation) -> str | No
 
 def _mark_abandoned(staged_write: StoreLocation) -> None:
     """Record that no process is writing this unfinished store, so a later call can resume it."""
-    manifest = read_manifest(staged_write)
-    manifest.pop("writer", None)
-    write_manifest(staged_write.store, manifest)
+    write_manifest(staged_write.store, read_manifest(staged_write) | {"writer": None})
 
 
 def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
@@ -370,7 +406,6 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
 
 def describe_this_process() -> dict[str, Any]:
     """Describe this process, so that other processes can check whether it is still running."""
-    # The start time of the process is left out: in a private model, it would reveal the fit's time.
     return {"machine": _this_machine(), "pid": os.getpid(), "began_s": time.time()}
 
 

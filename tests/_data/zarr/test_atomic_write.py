@@ -195,6 +195,30 @@ def test_two_writers_do_not_disturb_each_other(store):
     assert_nothing_else(store)
 
 
+def test_a_finished_store_does_not_identify_its_writer(store):
+    filesystem, path = fsspec.core.url_to_fs(store)
+    for overwrite in (False, True):
+        save_arrays(store, {"a": np.zeros(1)}, {}, overwrite=overwrite)
+        content = b"".join(map(filesystem.cat_file, filesystem.find(path)))
+        assert b'"uid"' in content
+        assert b'"pid"' not in content
+        assert b'"machine"' not in content
+
+
+def test_a_copy_that_is_about_to_be_renamed_survives_another_writer(tmp_path, monkeypatch):
+    store = tmp_path / "d.zarr"
+
+    def overtake(rename, folder):
+        monkeypatch.undo()
+        save_arrays(store, {"a": np.zeros(1)}, {})
+        rename(folder)
+
+    monkeypatch.setattr("dask_dml._data.zarr.atomic_write.retry_if_locked", overtake)
+    save_arrays(store, {"a": np.ones(1)}, {}, overwrite=True)
+    assert load_arrays(store)[0]["a"] == 1.0
+    assert_nothing_else(store)
+
+
 def test_a_writer_that_may_not_overwrite_does_not_replace_a_newcomer(store):
     def write():
         with staged_write(resolve_location(store), overwrite=False, kind="model") as group:
