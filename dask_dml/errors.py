@@ -19,7 +19,7 @@ users would already catch for the same mistake::
     │   ├── TransportError                a blocked port, or no message broker
     │   └── PreconditionerLostError       a worker died and its part of the Hessian was lost
     ├── BudgetError (ValueError)          too little is left of a privacy budget
-    ├── LedgerError (ValueError)          a privacy ledger that is damaged, or of another table
+    ├── LedgerError (ValueError)          a privacy ledger that is damaged, or of another budget
     ├── StaleRunError (RuntimeError)      a message from another run
     ├── MessageError (ValueError)         a truncated, corrupt or unrecognised message
     └── FitError (RuntimeError)           a fit that started but could not finish
@@ -286,7 +286,7 @@ class BudgetError(DaskDMLError, ValueError):
 
 
 class LedgerError(DaskDMLError, ValueError):
-    """The ledger of a `PrivateTable` is damaged, or belongs to another table. Nothing was spent.
+    """The ledger of a `PrivateTable` is damaged, or has another budget or unit. Nothing was spent.
 
     Examples
     --------

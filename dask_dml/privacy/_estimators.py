@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import astuple, field
 from functools import partial
 from typing import Any, ClassVar, Literal, Self
@@ -52,6 +52,7 @@ from dask_dml.privacy._schema import (
     encode_rows,
     format_schema,
     parse_schema,
+    schema_to_json,
     select_columns,
 )
 from dask_dml.privacy._solver import RARE_RATE, VERSION, PrivateSolver, PrivateState
@@ -72,6 +73,20 @@ def _give_up_if_released(
         f"The ledger may hold wrong answers of fit {fit.number}, whose budget is spent: do not "
         "rebuild its model. With FaultPolicy(audit=1.0), answers are audited before their release"
     )
+
+
+@contextmanager
+def _naming_unfinished_fit(table: PrivateTable, fit: FitRecord) -> Iterator[None]:
+    """Add to an error, or an interrupt, how to go on without paying again."""
+    try:
+        yield
+    except BaseException as error:
+        if not isinstance(error, AuditError):  # Such a fit is repeated, or must not be resumed.
+            error.add_note(
+                f"Fit {fit.number} in {table._ledger.path} is paid for. To resume it on the same "
+                f"rows, repeat the call with fit(..., name={fit.description['name']!r})"
+            )
+        raise
 
 
 @with_parameters
@@ -120,22 +135,28 @@ class PrivateModel(Storable):
     _fitted = ("coef", "intercept")
     _fitted_numbers = ("n_iter",)
 
-    def fit(self, X: PrivateTable, y: Any = None) -> Self:
+    def fit(self, X: PrivateTable, y: Any = None, *, name: str | None = None) -> Self:
         """Fit the model, and charge its `epsilon` to the table's ledger.
 
-        If the ledger has an interrupted fit of the same model, that fit is resumed at no further
-        cost. Otherwise this is a new charge, with new noise.
+        If the ledger has an unfinished fit with the same name, parameters, schema and source, that
+        fit is resumed at no further cost. Otherwise this is a new charge, with new noise.
 
         Parameters
         ----------
         X : PrivateTable
         y : str
             The name of the target column. Rows whose target is missing are left out.
+        name : str, optional
+            The name of the fit in `PrivateTable.fits`. By repeating the name of an unfinished fit,
+            you state that the rows are the same. By default, a fit of files gets a name that stays
+            the same until they are changed, and a fit of a frame gets a new one.
 
         Raises
         ------
         BudgetError
             If too little of the budget is left. This is checked before any row is read.
+        DataError
+            If a column is absent, or the ids of the table's ``unit`` are floats.
         IncompatibleError
             If X is not a `PrivateTable`, or the schema of y does not suit the model.
         LedgerError
@@ -144,17 +165,12 @@ class PrivateModel(Storable):
         Warns
         -----
         UserWarning
-            If the noisy count of the rows, or of a rare class, is too low for this `epsilon`.
+            If the noisy count of the rows, or of a rare class, is too low for this `epsilon`. Also
+            if a feature has a list such as ``[0, 1]`` in the schema, which may be meant as a range.
         """
         runtime = self._check_arguments(X, y)
-        description = {
-            "estimator": "LogisticRegression" if self._is_logistic else "LinearRegression",
-            "target": y,
-            "effects": self.effects,
-            "epsilon": float(self.epsilon),
-            "version": VERSION,
-        }
-        schema = self._arrange_schema(X, y)
+        description = self._describe_fit(X, y, name)
+        schema = parse_schema(description["schema"])
         if (rho := to_rho(float(self.epsilon), X._delta)) < _MIN_FIT_RHO:
             raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
         X._ledger.check_budget(description, rho)
@@ -174,7 +190,10 @@ class PrivateModel(Storable):
                     fit = X._ledger.charge(description, rho)
                     gate = Gate(executor, X._ledger, fit.number)
                     get_obstacle = partial(_give_up_if_released, X, fit, runtime.faults.audit)
-                    with rollback.auditing(executor, None, call.history, scope, get_obstacle):
+                    with (
+                        _naming_unfinished_fit(X, fit),
+                        rollback.auditing(executor, None, call.history, scope, get_obstacle),
+                    ):
                         self._solve(X, fit, gate, run_id, call.callbacks)
                     X._ledger.finish(fit.number)
                     return self
@@ -207,6 +226,26 @@ class PrivateModel(Storable):
             )
         return runtime
 
+    def _describe_fit(self, table: PrivateTable, target: str, name: str | None) -> dict[str, Any]:
+        """Return what the ledger needs to tell this fit from others, and to rebuild its model."""
+        if not (name is None or (isinstance(name, str) and name)):
+            raise IncompatibleError(f"name must be a non-empty string or None, found {name!r}")
+        schema = self._arrange_schema(table, target)
+        for column, advice in table._doubtful_pairs.items():
+            if column != target:
+                warnings.warn(f"{advice}. It is read as categories", UserWarning, stacklevel=3)
+        description = {
+            "name": name or table._make_fit_name(),
+            "source": table._describe_source(),
+            "schema": schema_to_json(schema),
+            "estimator": "LogisticRegression" if self._is_logistic else "LinearRegression",
+            "target": target,
+            "effects": self.effects,
+            "epsilon": float(self.epsilon),
+            "version": VERSION,
+        }
+        return table._ledger.match_description(description)
+
     def _arrange_schema(self, table: PrivateTable, target: str) -> Schema:
         """Return the schema of the features, followed by that of the target."""
         features = {name: column for name, column in table._schema.items() if name != target}
@@ -224,7 +263,7 @@ class PrivateModel(Storable):
         callbacks: Sequence[Callback],
     ) -> None:
         """Set the fitted attributes from the schema and the gate's answers, and nothing else."""
-        schema = self._arrange_schema(table, fit.description["target"])
+        schema = parse_schema(fit.description["schema"])
         *columns, target = schema.values()
         solver = PrivateSolver(columns, target, fit.rho, self.effects == "piecewise")
         loss = "log loss" if self._is_logistic else "squared error"
@@ -470,7 +509,7 @@ def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRe
     Parameters
     ----------
     table : PrivateTable
-        Its files need not exist any more.
+        Only its ledger is used, which has the schema of each fit. Its files need not exist.
     fit : int
         The number of the fit in `PrivateTable.fits`. The default is the last one.
 

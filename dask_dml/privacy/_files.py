@@ -7,6 +7,7 @@ We assume that CSV files are well-formed: a stray quotation mark can join severa
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,28 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Any]:
     parts = [part for of_file in scan_files(split, files) for part in of_file]
     check_parts_fit(parts, names)
     return [delayed(read, pure=False)(part, names) for part in parts]
+
+
+def identify_version(paths: Sequence[str]) -> str | None:
+    """Return a name that changes if a file is added, removed or written, or None if we cannot tell.
+
+    Sizes and checksums are not used. Whether a fit is resumed would then depend on the rows.
+    """
+    _, files = list_files(paths, None)
+    try:
+        versions = sorted((file.path, _read_version(file)) for file in files)
+    except (NotImplementedError, OSError):
+        return None
+    return f"files-{hashlib.sha256(repr(versions).encode()).hexdigest()[:16]}"
+
+
+def _read_version(file: File) -> str:
+    path = as_local_path(file.url)
+    if path is None:
+        return str(file.filesystem.modified(file.path))
+    status = path.stat()
+    # Copying and unpacking can preserve the time of modification, but not that of the last change.
+    return f"{status.st_ino} {status.st_mtime_ns} {status.st_ctime_ns}"
 
 
 def _identify(file: File) -> str | Path:

@@ -37,8 +37,8 @@ class Gate(Executor):
             return RoundResult(answer, 0.0, {"ledger": 0.0}, 0, passes=0.0)
         if self._inner is None:
             raise IncompatibleError(
-                f"fit {self._fit} was interrupted after {number} answers: repeat its call to fit, "
-                "which resumes it at no further cost"
+                f"fit {self._fit} was interrupted after {number} answers: repeat its call to fit "
+                "with the name in table.fits, which resumes it at no further cost"
             )
         exact = self._inner.ask(query, round)
         noisy, rho = add_noise(exact.total, query.noise_std)

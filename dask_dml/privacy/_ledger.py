@@ -1,4 +1,4 @@
-"""The ledger: an SQLite file with a table's budget, its fits, and every answer that they got.
+"""The ledger: an SQLite file with a budget, its fits, and every answer that they got.
 
 A fit is charged in full before its first query. Its answers are committed before they are used, and
 the first answer to a query is final. Rows are only ever added, and each updates a checksum.
@@ -54,10 +54,10 @@ class FitRecord(NamedTuple):
 
 
 class Ledger:
-    """The budget of one table, which any number of processes on this machine may share.
+    """The budget of one group of people, which any number of processes on this machine may share.
 
-    ``settings`` describe the table, and include its ``epsilon`` and ``delta``. A new ledger records
-    them, and an existing one must have the same.
+    ``settings`` are the ``unit``, ``epsilon`` and ``delta``. A new ledger records them, and an
+    existing one must have the same.
     """
 
     def __init__(self, path: Path, settings: Mapping[str, Any]) -> None:
@@ -68,19 +68,29 @@ class Ledger:
             self._create()
         with self._transaction() as database:
             self._verify(database)
-            self.settings = _select_settings(database)
 
     def list_fits(self) -> list[FitRecord]:
         """Return all charges, after verifying the whole ledger."""
         with self._transaction() as database:
             return self._verify(database)
 
+    def match_description(self, description: dict[str, Any]) -> dict[str, Any]:
+        """Return a description with its schema in the order of an equal, unfinished fit, if any.
+
+        The recorded answers depend on that order, so `charge` resumes no fit that has another.
+        """
+        wanted = json.dumps(description, sort_keys=True)
+        for fit in self.list_fits():
+            if json.dumps(fit.description, sort_keys=True) == wanted and not fit.is_finished:
+                return fit.description
+        return description
+
     def check_budget(self, description: dict[str, Any], rho: float) -> None:
         """Raise `BudgetError` if `charge` would, but spend nothing."""
         self._resume_or_allocate(self.list_fits(), description, rho)
 
     def charge(self, description: dict[str, Any], rho: float) -> FitRecord:
-        """Pay for a new fit, unless an unfinished fit of the same model can be resumed."""
+        """Pay for a new fit, unless an unfinished one has exactly the same description."""
         with self._transaction() as database:
             fits = self._verify(database)
             fit = self._resume_or_allocate(fits, description, rho)
@@ -131,17 +141,17 @@ class Ledger:
         self, fits: list[FitRecord], description: dict[str, Any], rho: float
     ) -> FitRecord:
         for fit in fits:
-            if fit.description == description and not fit.is_finished:
+            if json.dumps(fit.description) == json.dumps(description) and not fit.is_finished:
                 return fit
         if sum(Fraction(fit.rho) for fit in fits) + Fraction(rho) > self._budget:
             spent, left = self._balance(fits)
-            unfinished = (f"; {fit.description}" for fit in fits if not fit.is_finished)
+            unfinished = (f"; {_summarize(fit)}" for fit in fits if not fit.is_finished)
             raise BudgetError(
                 f"the fit asks for epsilon={description['epsilon']:g}, but the privacy budget in "
                 f"{self.path} has only epsilon={left:.3g} left: {len(fits)} fits have spent "
                 f"{spent:.3g} of {self.settings['epsilon']}. Use at most table.remaining_epsilon. "
                 "It is free to get an earlier model with privacy.rebuild(table), or to resume an "
-                f"interrupted fit by repeating its parameters{''.join(unfinished)}"
+                f"interrupted fit by repeating its call with its name{''.join(unfinished)}"
             )
         return FitRecord(len(fits), description, rho, False)
 
@@ -216,6 +226,11 @@ class Ledger:
             FitRecord(fit, json.loads(description), rho, fit in finished)
             for fit, description, rho in rows
         ]
+
+
+def _summarize(fit: FitRecord) -> str:
+    keys = ("name", "estimator", "target", "effects", "epsilon")
+    return ", ".join(f"{key}={fit.description.get(key)!r}" for key in keys)
 
 
 def _select_settings(database: sqlite3.Connection) -> dict[str, Any]:

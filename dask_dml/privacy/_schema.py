@@ -1,12 +1,14 @@
 """The public schema of a table, which turns raw values into bounded numbers.
 
-A value is encoded without looking at any other value, and no value raises an error or a warning.
+A value is encoded without looking at any other value, and no value raises an error or a warning,
+except an id that has been a float.
 The converters in `_data.dtypes` are not used, because they infer formats from whole columns.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +33,8 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 
 _BOOLEAN_SPELLINGS = ([*FALSE, "0"], [*TRUE, "1"])
+# How programs print a float that may be too large to hold an integer exactly.
+_LARGE_FLOAT = re.compile(r"-?(\d(\.\d+)?[eE]\+\d+|\d\.\d+[eE]\d+|\d{16,}\.0+)")
 
 
 @dataclass(frozen=True)
@@ -92,6 +96,11 @@ def parse_schema(given: Any) -> Schema:
 
 
 def _parse_column(name: str, entry: Any) -> Column:
+    match entry:
+        case {"range": [low, high], **others} if not others:
+            entry = (low, high)
+        case {"categories": [*categories], **others} if not others:
+            entry = categories
     if isinstance(entry, tuple) and len(entry) == 2 and all(isinstance(v, Real) for v in entry):
         magnitude = max(abs(entry[0]), abs(entry[1]))
         # Squares must be finite, and float64 must be able to divide the range into many bins.
@@ -107,6 +116,42 @@ def _parse_column(name: str, entry: Any) -> Column:
         "give a tuple (low, high) of finite numbers, or a list of distinct strings, numbers or "
         "booleans without missing values. Take them from public knowledge, never from the data"
     )
+
+
+def check_pairs(given: Mapping[str, Any]) -> dict[str, str]:
+    """Refuse lists of two numbers that may be ranges, as JSON writes them, in a valid schema.
+
+    Consecutive integers such as [0, 1] are nearly always categories, so they pass. The result maps
+    their columns to the advice for a warning.
+    """
+    doubts = {}
+    for name, entry in given.items():
+        is_pair = isinstance(entry, list) and len(entry) == 2
+        if not (is_pair and all(map(_is_number, entry)) and entry[0] < entry[1]):
+            continue
+        low, high = entry
+        advice = (
+            f"column {name!r} has [{low}, {high}] in the schema, which may be a range or two "
+            f'categories: write ({low}, {high}) or {{"range": [{low}, {high}]}} for a range, and '
+            f'{{"categories": [{low}, {high}]}} for categories'
+        )
+        are_consecutive = high == low + 1 and low % 1 == 0
+        if not are_consecutive:
+            raise IncompatibleError(advice)
+        doubts[name] = advice
+    return doubts
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool)
+
+
+def schema_to_json(schema: Schema) -> dict[str, dict[str, list[Any]]]:
+    """Return a schema in the form for `parse_schema` that needs no tuples."""
+    return {
+        name: {"range" if isinstance(entry, tuple) else "categories": [*entry]}
+        for name, entry in format_schema(schema).items()
+    }
 
 
 def format_schema(schema: Schema) -> dict[str, Any]:
@@ -138,13 +183,29 @@ def encode_rows(schema: Schema, frame: pd.DataFrame) -> Array:
     return np.column_stack([column.encode(frame[name]) for name, column in schema.items()])
 
 
+def check_id_type(column: Any) -> None:
+    """Refuse a pandas or Dask Series of ids whose dtype is a float, without reading any value."""
+    if value_type(column.dtype).kind in "fc":
+        raise _float_ids_error(column.name)
+
+
+def _float_ids_error(name: object) -> DataError:
+    return DataError(
+        f"unit={name!r} must hold integers or text, but has ids that are or have been floats. One "
+        "missing id can turn a column into floats, which merges other people's ids and voids the "
+        "guarantee: read the original ids with the dtype 'Int64' or 'str', or pass their files"
+    )
+
+
 def read_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
-    """Return ids as strings, with None for missing ones."""
-    largest = 2.0**24 if getattr(column.dtype, "itemsize", 8) == 4 else 2.0**53
+    """Return ids as strings, with None for missing ones. Raises DataError for floats."""
+    check_id_type(column)
 
     def read(value: Any) -> str | None:
-        if isinstance(value, float | np.floating) and math.fabs(value) >= largest:
-            return None  # Several people's ids may have been rounded to this one.
+        is_float = isinstance(value, float | np.floating) and not math.isnan(value)
+        was_float = isinstance(value, str) and _LARGE_FLOAT.fullmatch(value.strip())
+        if is_float or was_float:
+            raise _float_ids_error(column.name)
         name = _canonical_name(value)
         # pandas would confuse strings with null characters, and Arrow refuses lone surrogates.
         return None if name in MISSING_MARKS else ascii(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import uuid
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -28,13 +29,14 @@ from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.privacy._features import MAX_FEATURES, MAX_PIECES
-from dask_dml.privacy._files import open_partitions
+from dask_dml.privacy._files import identify_version, open_partitions
 from dask_dml.privacy._ledger import Ledger
 from dask_dml.privacy._schema import (
     Range,
     Schema,
+    check_id_type,
+    check_pairs,
     encode_rows,
-    format_schema,
     parse_schema,
     read_ids,
     select_columns,
@@ -58,22 +60,27 @@ class PrivateTable:
         it is numeric, or to a list of its categories. Other columns are not read. The schema is
         published with the models, so it must not be derived from the data. Numbers outside their
         range are clipped, and values that are neither numbers nor categories count as missing.
+        In JSON, write ``{"range": [low, high]}`` or ``{"categories": [...]}``. A plain list such as
+        ``[0, 120]`` could be either, and is refused.
     ledger : str or Path
         The local SQLite file that records what was spent. It is created if it does not exist.
+        Tables with other sources or schemas may share it, and then share its budget.
     epsilon, delta : float
         The total budget. All models that are ever fitted with this ledger are, taken together,
         (epsilon, delta)-differentially private. Choose a delta well below 1 / (number of people).
     unit : str, optional
         The column that identifies a person. All rows of a person are then protected together, and
         together have the weight of one row. Rows without an id are left out. By default, each row
-        is protected by itself.
+        is protected by itself. Ids must be integers or text, not floats.
 
     Raises
     ------
     IncompatibleError
         If an argument is invalid, such as a column without a range.
+    DataError
+        If a frame lacks a column, or its ids are floats.
     LedgerError
-        If the ledger is damaged, or was made for another source path, schema, unit or budget.
+        If the ledger is damaged, or was made for another unit or budget.
 
     Notes
     -----
@@ -105,7 +112,9 @@ class PrivateTable:
         delta: float = 1e-6,
         unit: str | None = None,
     ) -> None:
-        self._schema, self._unit = parse_schema(schema), unit
+        self._schema = parse_schema(schema)
+        self._doubtful_pairs = check_pairs(schema)
+        self._unit = unit
         if not (unit is None or (isinstance(unit, str) and unit not in self._schema)):
             raise IncompatibleError(
                 f"unit must name a column of ids that is not in the schema, found {unit!r}"
@@ -116,19 +125,13 @@ class PrivateTable:
         self._epsilon, self._delta = float(epsilon), float(delta)
         refuse_url(ledger, "ledger")
         self._source = _check_source(source)
-        is_files = isinstance(self._source, list)
-        if not is_files:
+        self._paths: list[str] = self._source if isinstance(self._source, list) else []
+        if not self._paths:
             select_columns(self._source, _list_columns(self._schema, unit), "source")
-        settings = {
-            "source": sorted(map(without_secrets, self._source)) if is_files else "DataFrame",
-            "schema": format_schema(self._schema),
-            "unit": unit,
-            "epsilon": self._epsilon,
-            "delta": self._delta,
-        }
+            if unit is not None:
+                check_id_type(self._source[unit])
+        settings = {"unit": unit, "epsilon": self._epsilon, "delta": self._delta}
         self._ledger = Ledger(Path(ledger).expanduser().resolve(), settings)
-        # The recorded answers depend on the order of the columns, so the ledger's order holds.
-        self._schema = {name: self._schema[name] for name in self._ledger.settings["schema"]}
 
     @property
     def spent_epsilon(self) -> float:
@@ -151,6 +154,7 @@ class PrivateTable:
             for fit in self._ledger.list_fits()
         ]
         columns = ["estimator", "target", "effects", "epsilon", "rho", "is_finished"]
+        columns += ["name", "source", "schema"]
         return pd.DataFrame(rows, columns=columns).rename_axis("fit")
 
     def __repr__(self) -> str:
@@ -171,6 +175,18 @@ class PrivateTable:
 
     def __bool__(self) -> bool:
         return True
+
+    def _describe_source(self) -> list[str] | str:
+        return sorted(map(without_secrets, self._paths)) or "DataFrame"
+
+    def _make_fit_name(self) -> str:
+        """Return a name that an earlier fit can have only if it is known to have the same rows.
+
+        Frames are not compared by their values: being charged or not would reveal whether a filter
+        has removed somebody.
+        """
+        version = identify_version(self._paths) if self._paths else None
+        return version or f"fit-{uuid.uuid4().hex[:16]}"
 
     def _open(self, schema: Schema, client: Any) -> Source:
         """Return blocks whose X has the encoded columns of ``schema``, and then a weight.

@@ -33,7 +33,7 @@ class Task(NamedTuple):
 
     @property
     def is_classification(self) -> bool:
-        return isinstance(self.schema[self.target], list)
+        return not isinstance(self.schema[self.target], tuple)
 
     def widened(self) -> Task:
         """Make all ranges ten times as wide, about their middle."""
@@ -56,7 +56,10 @@ class Task(NamedTuple):
 
 def make_task(frame: pd.DataFrame, target: str, categorical: str, ranges: dict) -> Task:
     """These tables are public, so their categories may be read from the data."""
-    schema = {name: sorted(frame[name].dropna().unique().tolist()) for name in categorical.split()}
+    schema = {
+        name: {"categories": sorted(frame[name].dropna().unique().tolist())}
+        for name in categorical.split()
+    }
     schema |= ranges
     return Task(frame.loc[frame[target].notna(), [*schema]], schema, target)
 
@@ -125,7 +128,7 @@ def measure_private(task: Task, epsilon: float) -> float:
 
 def measure_plain(task: Task) -> float:
     """Return the mean test loss of scikit-learn's linear model, without privacy."""
-    categorical = [n for n, e in task.schema.items() if isinstance(e, list) and n != task.target]
+    categorical = [n for n, e in task.schema.items() if isinstance(e, dict) and n != task.target]
     X = pd.get_dummies(task.frame.drop(columns=task.target), columns=categorical, dtype=float)
     X, y = ((X - X.mean()) / X.std()).fillna(0.0), task.frame[task.target]
     model = LogisticRegression(max_iter=1000) if task.is_classification else LinearRegression()

@@ -18,7 +18,7 @@ from support.patients import make_patients, open_table, read_ledger, seeded_nois
 from dask_dml import privacy
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, Step
-from dask_dml.errors import BudgetError, IncompatibleError
+from dask_dml.errors import BudgetError, DataError, IncompatibleError
 from dask_dml.privacy import _queries, _schema, _table
 from dask_dml.privacy._gate import Gate
 from dask_dml.privacy._queries import QUERIES, SENSITIVITY, Histograms, Residuals, Whiten
@@ -177,11 +177,38 @@ def test_a_value_is_read_alike_whatever_the_type_of_its_column():
     for dtype in (float, object, "category", "Float32", "double[pyarrow]", "str", "string[python]"):
         encoded = _schema.encode_rows(schema, frame.astype(dtype))
         np.testing.assert_array_equal(encoded, [[1, 1, 1], [9, 0, 0], [np.nan] * 3])
-    ids = _schema.read_ids(pd.Series([7, 7.0, "7.0", " 7", "007", "7\0", None, "NA"]))
+    ids = _schema.read_ids(pd.Series([7, np.int8(7), "7.0", " 7", "007", "7\0", None, "NA"]))
     assert pd.factorize(ids)[0].tolist() == [0, 0, 0, 0, 1, 2, -1, -1]
-    assert _schema.read_ids(pd.Series([2.0**53, 1e300, np.inf])).tolist() == [None] * 3
     for value in ("2.50", np.float32(2.5), "02.5"):
         assert schema["c"].get_code(value) == 1
+
+
+@pytest.mark.parametrize("dtype", [float, "Float32", "double[pyarrow]", "category"])
+def test_a_frame_with_float_ids_is_refused_by_its_type(tmp_path, dtype):
+    frame = PATIENTS.astype({"patient": float}).astype({"patient": dtype})
+    with pytest.raises(DataError, match="unit='patient' must hold integers or text"):
+        open_table(frame, tmp_path / "ledger", unit="patient")
+    assert not (tmp_path / "ledger").exists()
+
+
+def test_ids_that_a_missing_one_has_rounded_are_refused_before_the_charge(tmp_path):
+    frame = PATIENTS[:3].assign(patient=pd.Series([2**53, 2**53 + 1, None]))
+    frame.to_parquet(tmp_path / "rows.parquet")
+    frame.to_csv(tmp_path / "rows.csv")
+    frame.assign(patient=frame["patient"] * 100).to_csv(tmp_path / "rows-with-exponents.csv")
+    declared_as_integers = dd.from_map(lambda _: frame, [0], meta=PATIENTS[:0])
+    for source in [*tmp_path.glob("rows*"), frame.astype(object), declared_as_integers]:
+        table = open_table(source, tmp_path / "ledger", unit="patient")
+        with pytest.raises(DataError, match="unit='patient' must hold integers or text"):
+            privacy.LogisticRegression().fit(table, "died")
+        assert table.fits.empty
+
+
+def test_large_integer_ids_stay_apart_beside_a_missing_one(tmp_path):
+    rows = pa.table({"id": [2**60, 2**60 + 1, None], "y": [1, 1, 2]})
+    parquet.write_table(rows, tmp_path / "rows.parquet")
+    for source in (rows, tmp_path / "rows.parquet"):
+        assert count_classes(source, tmp_path / "ledger", "id") == [2, 0]
 
 
 def count_classes(source, ledger, unit=None):

@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from threading import Barrier
 
 import dask.dataframe as dd
 import numpy as np
@@ -75,21 +76,97 @@ def test_the_remaining_budget_can_be_spent_to_the_last_bit(ledger):
 @pytest.mark.sampled(1)
 def test_an_interrupted_fit_keeps_its_answers_and_pays_once(ledger, last_round):
     table = open_table(PATIENTS, ledger, epsilon=1.0)
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(KeyboardInterrupt) as interrupt:
         privacy.LinearRegression(callbacks=interrupt_after(last_round)).fit(table, "days")
+    (name,) = table.fits["name"]
+    assert f"name={name!r}" in interrupt.value.__notes__[0]
     before = read_ledger(ledger, "SELECT * FROM answers")
     assert len(before) == last_round + 1
     if last_round < 37:
         with pytest.raises(IncompatibleError, match="interrupted"):
             privacy.rebuild(table)
     with pytest.raises(BudgetError, match=r"resume an interrupted fit.*days"):
-        privacy.LinearRegression(effects="linear").fit(table, "days")
+        privacy.LinearRegression(effects="linear").fit(table, "days", name=name)
     reopened = open_table(PATIENTS, ledger, 1.0, dict(reversed(SCHEMA.items())))
-    model = privacy.LinearRegression().fit(reopened, "days")
+    model = privacy.LinearRegression().fit(reopened, "days", name=name)
     after = read_ledger(ledger, "SELECT * FROM answers")
     assert after[: len(before)] == before
     assert len(after) == model.n_iter_ <= 40
     assert len(table.fits) == 1
+
+
+def start_fit(table, **options):
+    """Interrupt a fit after its first answer, and return the number of charges so far."""
+    with pytest.raises(KeyboardInterrupt):
+        privacy.LogisticRegression(callbacks=interrupt_after(0)).fit(table, "died", **options)
+    return len(table.fits)
+
+
+def test_a_fit_of_a_frame_is_resumed_only_by_its_name_and_with_its_schema(ledger):
+    first = open_table(PATIENTS[:1000], ledger)
+    second = open_table(PATIENTS[1000:], ledger)
+    corrected = open_table(PATIENTS[:1000], ledger, schema=SCHEMA | {"age": (0, 99)})
+    assert start_fit(first) == 1
+    assert start_fit(second) == 2
+    assert start_fit(first, name="first") == 3
+    assert start_fit(first, name="first") == 3
+    assert start_fit(second, name="second") == 4
+    assert start_fit(corrected, name="first") == 5
+
+
+@pytest.mark.parametrize("protocol", ["", "memory://"])
+def test_a_fit_of_files_is_resumed_until_they_change(ledger, tmp_path, protocol):
+    folder = f"{protocol}{tmp_path.as_posix()}"
+    files = f"{folder}/*.parquet"
+    PATIENTS[:1000].to_parquet(f"{folder}/a.parquet")
+    assert start_fit(open_table(files, ledger)) == 1
+    assert start_fit(open_table(files, ledger)) == 1
+    PATIENTS[1000:].to_parquet(f"{folder}/a.parquet")
+    assert start_fit(open_table(files, ledger)) == 2
+    PATIENTS[:1000].to_parquet(f"{folder}/b.parquet")
+    assert start_fit(open_table(files, ledger)) == 3
+
+
+@pytest.mark.slow
+def test_simultaneous_fits_of_other_rows_get_their_own_models(ledger):
+    both_are_charged = Barrier(2, timeout=60)
+
+    def meet(event):
+        if isinstance(event, RoundEnded) and event.round == 0:
+            both_are_charged.wait()
+
+    def score(rows):
+        model = privacy.LogisticRegression(epsilon=3.0, callbacks=[meet])
+        return model.fit(open_table(rows, ledger), "died").score(rows, "died")
+
+    with ThreadPoolExecutor(2) as pool:
+        assert min(pool.map(score, [PATIENTS, PATIENTS.assign(died=~PATIENTS["died"])])) > 0.65
+
+
+def test_each_fit_keeps_its_own_schema_and_all_share_the_budget(used_ledger, ledger):
+    first = privacy.rebuild(open_table(PATIENTS, shutil.copy(used_ledger, ledger)))
+    schema = {"age": {"range": [0, 99]}, "ward": {"categories": ["A", "B"]}, "died": [0, 1]}
+    table = open_table(PATIENTS, ledger, schema=schema)
+    second = privacy.LogisticRegression().fit(table, "died")
+    assert second.terms_[0].startswith("clip(age")
+    assert table.spent_epsilon == pytest.approx(1.45, abs=0.01)
+    for number, model in enumerate([first, second]):
+        rebuilt = privacy.rebuild(table, number)
+        assert rebuilt.terms_ == model.terms_
+        np.testing.assert_array_equal(rebuilt.coef_, model.coef_)
+
+
+@pytest.mark.parametrize("pair", [[0, 120], [-1, 1], [0.5, 1.5], [0, np.inf]])
+def test_a_list_that_may_be_a_range_is_refused(ledger, pair):
+    with pytest.raises(IncompatibleError, match=r"'age'.*may be a range or two categories"):
+        open_table(PATIENTS, ledger, schema=SCHEMA | {"age": pair})
+    assert not ledger.exists()
+
+
+def test_a_feature_with_the_list_zero_one_gives_a_warning(ledger):
+    with pytest.warns(UserWarning, match=r"'dose' has \[0, 1\].*read as categories"):
+        start_fit(open_table(PATIENTS, ledger, schema=SCHEMA | {"dose": [0, 1]}))
+    start_fit(open_table(PATIENTS, ledger, schema=SCHEMA | {"dose": {"categories": [0, 1]}}))
 
 
 @pytest.mark.slow
@@ -97,7 +174,7 @@ def test_racing_fits_share_their_answers_and_never_exceed_the_budget(ledger):
     def fit(target):
         kind = privacy.LinearRegression if target != "died" else privacy.LogisticRegression
         try:
-            return kind().fit(open_table(PATIENTS, ledger, epsilon=1.5), target)
+            return kind().fit(open_table(PATIENTS, ledger, epsilon=1.5), target, name="shared")
         except BudgetError:
             return None
 
@@ -121,7 +198,6 @@ def test_a_model_is_rebuilt_from_the_ledger_and_the_schema_alone(ledger, tmp_pat
         each.save(folder := tmp_path / name)
         manifest = json.loads((folder / "zarr.json").read_text("utf-8"))["attributes"]["dask_dml"]
         # These describe the act of saving. The rest includes a checksum of each array.
-        assert manifest.pop("writer").keys() == {"machine", "pid", "began_s"}
         contents.append(manifest | {"uid": None, "checksum": None})
     assert contents[0] == contents[1]
     assert repr(vars(pickle.loads(pickle.dumps(model)))) == repr(vars(rebuilt))  # noqa: S301
@@ -130,14 +206,12 @@ def test_a_model_is_rebuilt_from_the_ledger_and_the_schema_alone(ledger, tmp_pat
 @pytest.mark.parametrize(
     ("changed", "name"),
     [
-        ({"source": "other.csv"}, "source"),
-        ({"schema": SCHEMA | {"age": (0, 99)}}, "schema"),
         ({"unit": "patient"}, "unit"),
         ({"epsilon": 1.5}, "epsilon"),
         ({"delta": 1e-5}, "delta"),
     ],
 )
-def test_the_ledger_of_another_table_is_refused(used_ledger, changed, name):
+def test_a_ledger_with_another_budget_or_unit_is_refused(used_ledger, changed, name):
     with pytest.raises(LedgerError, match=f"pass the same {name}"):
         open_table(**{"source": PATIENTS, "ledger": used_ledger} | changed)
 
@@ -189,6 +263,7 @@ def test_wrong_calls_name_the_remedy_and_spend_nothing(ledger):
         ("that step's input", lambda: open_table(scaled, ledger)),
         ("name of a column", lambda: model.fit(table, PATIENTS["died"])),
         ("name of a column", lambda: model.fit(table, "patient")),
+        ("name must be", lambda: model.fit(table, "died", name=3)),
         ("two categories", lambda: model.fit(table, "ward")),
         ("give it a range", lambda: privacy.LinearRegression().fit(table, "died")),
         ("stays with the ledger", lambda: on_worker.fit(table, "died")),
