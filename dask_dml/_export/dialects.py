@@ -116,7 +116,10 @@ _NUMBER_PATTERN = (
 _DUCKDB_HAS_TEXT = "TYPEOF({raw}) SIMILAR TO '(?s)(VARCHAR|ENUM|TIMESTAMP_NS).*'"
 _DUCKDB_HAS_ZONE = "TYPEOF({raw}) SIMILAR TO 'TIMESTAMP(TZ.*| WITH TIME ZONE)'"
 _DUCKDB_READINGS = {
-    "number": "NULLIF(CAST({raw} AS DOUBLE), 'NaN')",
+    "number": (
+        "CASE WHEN TYPEOF({raw}) NOT LIKE 'VARCHAR%' OR CAST({raw} AS TEXT) <> '' "
+        "THEN NULLIF(CAST({raw} AS DOUBLE), 'NaN') END"
+    ),
     "text": (
         "CASE WHEN TYPEOF({raw}) NOT IN ('FLOAT', 'DOUBLE') OR NOT ISNAN(TRY_CAST({raw} AS DOUBLE))"
         " THEN CAST({raw} AS TEXT) END"
@@ -170,7 +173,8 @@ _POSTGRESQL_READINGS = {
     # can be cast to text, which is exact for floats if they are read back with the same precision.
     "number": (
         f"NULLIF(CASE {_POSTGRESQL_TYPE} WHEN 'boolean'::regtype THEN {{raw}}::text::boolean::int "
-        "WHEN 'real'::regtype THEN {raw}::text::real::float8 ELSE {raw}::text::float8 END, 'NaN')"
+        "WHEN 'real'::regtype THEN {raw}::text::real::float8 "
+        "ELSE NULLIF({raw}::text, '')::float8 END, 'NaN')"
     ),
     "text": (
         f"CASE WHEN {_POSTGRESQL_TYPE} NOT IN ('real'::regtype, 'float8'::regtype, "

@@ -92,7 +92,7 @@ Nodes: TypeAlias = Sequence[Split | float]
 
 
 @dataclass(frozen=True)
-class Outputs:
+class GraphOutputs:
     """What a model predicts.
 
     If there are ``labels``, the only prediction is an index into them. ``is_matrix`` says whether
@@ -112,7 +112,7 @@ class Graph:
     """A whole pipeline."""
 
     inputs: Sequence[Expression]
-    outputs: Outputs
+    outputs: GraphOutputs
 
     def topological_order(self) -> list[Expression]:
         """List all expressions, each after its operands."""

@@ -14,8 +14,8 @@ from sklearn.base import is_classifier
 from dask_dml._data.dtypes import read_codes
 from dask_dml._export.expressions import (
     Expression,
+    GraphOutputs,
     Nodes,
-    Outputs,
     Split,
     argmax,
     clip,
@@ -58,7 +58,7 @@ from dask_dml.privacy._estimators import PrivateModel
 from dask_dml.privacy._schema import Range
 
 
-def translate_model(model: Any, features: Features) -> Outputs:
+def translate_model(model: Any, features: Features) -> GraphOutputs:
     """Return the outputs of one of our fitted models."""
 
     def checked(scores: Sequence[Expression]) -> list[Expression]:
@@ -78,10 +78,10 @@ def translate_model(model: Any, features: Features) -> Outputs:
             f"{len(features.columns)}: fit the pipeline as a whole"
         )
     if isinstance(model, PROJECTIONS):
-        return Outputs(checked(transform(model, features).as_numbers()), is_matrix=True)
+        return GraphOutputs(checked(transform(model, features).as_numbers()), is_matrix=True)
     if isinstance(model, KMeans):
         scores = checked(_score_clusters(model, features))
-        return Outputs([argmax(scores)], labels=np.arange(len(scores), dtype=np.int32))
+        return GraphOutputs([argmax(scores)], labels=np.arange(len(scores), dtype=np.int32))
     if isinstance(model, TreeEstimator):
         return _finish_trees(model, checked(_score_trees(model, features)))
     if isinstance(model, PrivateModel):
@@ -105,11 +105,11 @@ def _score_clusters(model: KMeans, features: Features) -> list[Expression]:
     return [x - 0.5 * center @ center for x, center in zip(products, centers, strict=True)]
 
 
-def _finish_linear(model: Any, scores: Sequence[Expression]) -> Outputs:
+def _finish_linear(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
     if not is_classifier(model):
         is_log = hasattr(model, "_deviance") and model._deviance().link == "log"
         means = [*map(exp, scores)] if is_log else scores
-        return Outputs(means, is_matrix=np.ndim(model.coef_) == 2)
+        return GraphOutputs(means, is_matrix=np.ndim(model.coef_) == 2)
     probabilities: Sequence[Expression] = ()
     if isinstance(model, SGDClassifier) and hasattr(model, "predict_proba"):
         to_share = sigmoid if model.loss == "log_loss" else _modified_huber_share
@@ -117,7 +117,7 @@ def _finish_linear(model: Any, scores: Sequence[Expression]) -> Outputs:
     elif hasattr(model, "predict_proba"):
         probabilities = softmax(_for_each_class(scores))
     index = argmax(_for_each_class(scores))
-    return Outputs([index], labels=model.classes_, probabilities=probabilities, scores=scores)
+    return GraphOutputs([index], labels=model.classes_, probabilities=probabilities, scores=scores)
 
 
 def _modified_huber_share(score: Expression) -> Expression:
@@ -132,7 +132,7 @@ def one_versus_rest(shares: Sequence[Expression]) -> list[Expression]:
     return normalize([if_less(total, 1e-300, 1.0, share) for share in shares])
 
 
-def _translate_private(model: PrivateModel, features: Features) -> Outputs:
+def _translate_private(model: PrivateModel, features: Features) -> GraphOutputs:
     columns = []
     for raw, column in zip(features.columns, model._columns.values(), strict=True):
         if isinstance(column, Range):
@@ -151,18 +151,20 @@ def _translate_private(model: PrivateModel, features: Features) -> Outputs:
     terms, coef = terms or [if_missing(columns[0], 0.0, 0.0)], np.ravel(model.coef_).tolist()
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
     if isinstance(target := model._target, Range):
-        return Outputs([clip(score, target.low, target.high)])
+        return GraphOutputs([clip(score, target.low, target.high)])
     return _finish_linear(model, [score])
 
 
 # -- trees ----------------------------------------------------------------------------------------
 
 
-def _finish_trees(model: Any, scores: Sequence[Expression]) -> Outputs:
+def _finish_trees(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
     if isinstance(model, RandomForestRegressor):
-        return Outputs([clip(scores[0], model._target_range.lowest, model._target_range.highest)])
+        return GraphOutputs(
+            [clip(scores[0], model._target_range.lowest, model._target_range.highest)]
+        )
     if not is_classifier(model):
-        return Outputs([exp(scores[0]) if model._link == "log" else scores[0]])
+        return GraphOutputs([exp(scores[0]) if model._link == "log" else scores[0]])
     if len(model.classes_) == 1:
         probabilities = [scores[0] * 0.0 + 1.0]
     elif model._link == "logit":
@@ -171,7 +173,7 @@ def _finish_trees(model: Any, scores: Sequence[Expression]) -> Outputs:
         votes = [clip(score, 0.0, 1.0) for score in scores]
         is_binary = len(votes) == 1
         probabilities = [constant(1.0) - votes[0], *votes] if is_binary else normalize(votes)
-    return Outputs(
+    return GraphOutputs(
         [argmax(probabilities)],
         labels=model.classes_,
         probabilities=probabilities,

@@ -18,7 +18,6 @@ from sklearn.frozen import FrozenEstimator
 from sklearn.isotonic import IsotonicRegression
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 from sklearn.preprocessing import FunctionTransformer
-from sklearn.utils.validation import check_is_fitted
 
 from dask_dml import preprocessing
 from dask_dml._compat.sklearn import TARGET_NDIM_ATTRIBUTE, get_tuned_pos_label
@@ -26,7 +25,7 @@ from dask_dml._data.dtypes import default_names
 from dask_dml._export.expressions import (
     Expression,
     Graph,
-    Outputs,
+    GraphOutputs,
     argmax,
     clip,
     exp,
@@ -39,8 +38,8 @@ from dask_dml._export.expressions import (
 )
 from dask_dml._export.features import CannotExportError, Features, RawColumn, RawTable
 from dask_dml._export.models import one_versus_rest, translate_model
-from dask_dml._export.transformers import blaming, transform
-from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped, iter_steps
+from dask_dml._export.transformers import blaming, is_identity, transform
+from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.wrappers import ParallelPostFit
 
 # Temperature scaling adds this to a probability before it takes the logarithm.
@@ -78,14 +77,14 @@ def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
             )
         if type(step) in (FrozenEstimator, ParallelPostFit):
             steps += _list_steps(step.estimator)
-            continue
-        if type(step) is not FixedThresholdClassifier:  # Its estimator may have been fitted before.
-            check_is_fitted(step)
-        steps.append(step)
-    return [s for s in steps if type(s) is not FunctionTransformer or s.func] or steps
+        else:
+            check_can_predict(step)
+            steps.append(step)
+    effective = [step for step in steps if not is_identity(step)]
+    return effective or steps
 
 
-def _translate(pipeline: BaseEstimator, features: Features) -> Outputs:
+def _translate(pipeline: BaseEstimator, features: Features) -> GraphOutputs:
     *transformers, model = _list_steps(pipeline)
     for step in transformers:
         features = transform(step, features)
@@ -97,7 +96,7 @@ def _translate(pipeline: BaseEstimator, features: Features) -> Outputs:
 # -- calibration ----------------------------------------------------------------------------------
 
 
-def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> Outputs:
+def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> GraphOutputs:
     by_fold = []
     for fold in model.calibrated_classifiers_:
         outputs = _translate(fold.estimator, features)
@@ -109,10 +108,12 @@ def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> 
         if fold.method == "temperature":
             by_fold.append(_scale_temperature(float(fold.calibrators[0].beta_), outputs))
         else:
-            responses = outputs.scores or outputs.probabilities[-len(fold.calibrators) :]
+            is_binary = len(model.classes_) == 2
+            uncalibrated = outputs.probabilities[1:] if is_binary else outputs.probabilities
+            responses = outputs.scores or uncalibrated
             by_fold.append(one_versus_rest([*map(_calibrate, fold.calibrators, responses)]))
     probabilities = [reduce(add, each) / len(by_fold) for each in zip(*by_fold, strict=True)]
-    return Outputs([argmax(probabilities)], labels=model.classes_, probabilities=probabilities)
+    return GraphOutputs([argmax(probabilities)], labels=model.classes_, probabilities=probabilities)
 
 
 def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
@@ -126,7 +127,7 @@ def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
     return slope * (x - knot) + height
 
 
-def _scale_temperature(inverse_temperature: float, outputs: Outputs) -> list[Expression]:
+def _scale_temperature(inverse_temperature: float, outputs: GraphOutputs) -> list[Expression]:
     logits = outputs.scores or [log(each + _TEMPERATURE_EPSILON) for each in outputs.probabilities]
     if len(logits) == 1:
         logits = [logits[0] * -1.0, logits[0]]
@@ -136,17 +137,19 @@ def _scale_temperature(inverse_temperature: float, outputs: Outputs) -> list[Exp
 # -- decision thresholds --------------------------------------------------------------------------
 
 
-def _translate_fixed_threshold(model: FixedThresholdClassifier, features: Features) -> Outputs:
+def _translate_fixed_threshold(model: FixedThresholdClassifier, features: Features) -> GraphOutputs:
     return _apply_threshold(model, features, model.threshold, model.pos_label)
 
 
-def _translate_tuned_threshold(model: TunedThresholdClassifierCV, features: Features) -> Outputs:
+def _translate_tuned_threshold(
+    model: TunedThresholdClassifierCV, features: Features
+) -> GraphOutputs:
     return _apply_threshold(model, features, model.best_threshold_, get_tuned_pos_label(model))
 
 
 def _apply_threshold(
     model: BaseEstimator, features: Features, threshold: float | str, pos_label: object
-) -> Outputs:
+) -> GraphOutputs:
     (classifier,) = get_wrapped(model)
     outputs = _translate(classifier, features)
     classes = classifier.classes_.tolist()
@@ -182,7 +185,9 @@ _INVERSE_FUNCTIONS: dict[object, Callable[[Expression], Expression]] = {
 }
 
 
-def _translate_transformed_target(model: TransformedTargetRegressor, features: Features) -> Outputs:
+def _translate_transformed_target(
+    model: TransformedTargetRegressor, features: Features
+) -> GraphOutputs:
     targets = _translate(model.regressor_, features).predictions
     for step in reversed(flatten_pipeline(model.transformer_)):
         restored = _inverse_transform(step, targets)
@@ -193,7 +198,7 @@ def _translate_transformed_target(model: TransformedTargetRegressor, features: F
                 "a logarithm such as func=np.log1p, inverse_func=np.expm1"
             )
         targets = restored
-    return Outputs(targets, is_matrix=getattr(model, TARGET_NDIM_ATTRIBUTE) == 2)
+    return GraphOutputs(targets, is_matrix=getattr(model, TARGET_NDIM_ATTRIBUTE) == 2)
 
 
 def _inverse_transform(
@@ -219,7 +224,7 @@ def _inverse_transform(
     return [x * scales[k] + shifts[k] for k, x in enumerate(targets)]
 
 
-_META_ESTIMATORS: dict[type, Callable[[BaseEstimator, Features], Outputs]] = {
+_META_ESTIMATORS: dict[type, Callable[[BaseEstimator, Features], GraphOutputs]] = {
     CalibratedClassifierCV: _translate_calibrated,
     FixedThresholdClassifier: _translate_fixed_threshold,
     TunedThresholdClassifierCV: _translate_tuned_threshold,

@@ -71,7 +71,7 @@ def _pad(spellings: Collection[Spelling]) -> Iterator[str]:
             yield from (f" {text}", f"{text} ")
 
 
-def read_number(text: str) -> CategoryValue | None:
+def read_number_value(text: str) -> CategoryValue | None:
     """Return the number in a text, unless there is none or a float cannot tell it from others."""
     if PLAIN_NUMBER.fullmatch(text) and abs(float(text)) < 2**53:
         return CategoryValue("number", float(text))
@@ -94,7 +94,7 @@ def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
 
 
 def _read_values(name: str) -> list[CategoryValue]:
-    if (number := read_number(name)) and not _WRITTEN_NUMBER.match(name):
+    if (number := read_number_value(name)) and not _WRITTEN_NUMBER.match(name):
         widened = float(np.float32(number.value))
         if widened != number.value and category_name(widened) == name:
             return [number, CategoryValue("number", widened)]

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._export.expressions import Expression, Graph, LookupTable, Nodes, Outputs, Split
+from dask_dml._export.expressions import Expression, Graph, GraphOutputs, LookupTable, Nodes, Split
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError
@@ -57,7 +57,7 @@ def _declare_input(name: str, kind: str) -> Any:
     return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
 
 
-def _declare_outputs(writer: _Writer, outputs: Outputs) -> list[Any]:
+def _declare_outputs(writer: _Writer, outputs: GraphOutputs) -> list[Any]:
     double = _import_onnx().TensorProto.DOUBLE
     prediction = writer.tensors[outputs.predictions[0]]
     dtype = double

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from dask_dml._export.dialects import WHITESPACE, Dialect, quote_name
 from dask_dml._export.expressions import CategoryValue, Expression, Graph, LookupTable, Nodes, Split
-from dask_dml._export.spellings import read_number
+from dask_dml._export.spellings import read_number_value
 from dask_dml.errors import IncompatibleError
 
 # Databases take minutes and gigabytes to plan a query with more branches than this.
@@ -327,7 +327,7 @@ def _ignores_padding(known: Mapping[str, float], other: float) -> bool:
 
 def _follows_from_value(text: str, table: LookupTable) -> bool:
     """Whether a key can be left out, since the number that it spells has the same result."""
-    number = read_number(text)
+    number = read_number_value(text)
     return number in table.known and _is_same(table.known[number], table.known[text])
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike, NDArray
+from sklearn.base import BaseEstimator
 from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, preprocessing
@@ -48,6 +49,11 @@ from dask_dml.compose import ColumnTransformer
 from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer
 
+# A bin threshold is the midpoint of two values. That of float32 values has a few more significant
+# bits than their 24, whereas scaling in float64 leaves 53, or very few if the numbers are round.
+_MAX_MIDPOINT_BITS = 32
+_MAX_ROUND_BITS = 16
+
 
 @contextmanager
 def blaming(step: Any) -> Iterator[None]:
@@ -60,9 +66,14 @@ def blaming(step: Any) -> Iterator[None]:
         raise IncompatibleError(f"{name} cannot be exported: {error}") from None
 
 
+def is_identity(step: BaseEstimator) -> bool:
+    """Whether a step passes its input through."""
+    return type(step) is FunctionTransformer and step.func is None
+
+
 def transform(step: Any, features: Features) -> Features:
     """Return the output of a fitted transformer."""
-    if type(step) is FunctionTransformer and step.func is None:
+    if is_identity(step):
         return features
     with blaming(step):
         for kind, translate in _TRANSFORMERS.items():
@@ -125,16 +136,15 @@ def _as_in_training(scaler: Any, features: Features, statistic: NDArray[Any] | N
 
 
 def check_precision(x: Expression, thresholds: NDArray[np.float64]) -> None:
-    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32.
-
-    A threshold is the midpoint of two values. That of float32 values has about 25 significant bits,
-    whereas scaling in float64 leaves 53, or very few if the numbers happen to be round.
-    """
+    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32."""
     is_scaled = x.operation in ("add", "subtract", "multiply", "divide")
     if not (is_scaled and x.operands[1].operation == "constant" and len(thresholds)):
         return
-    look_rounded = _fits_in_bits(thresholds, 32) & ~_fits_in_bits(thresholds, 16)
-    if look_rounded.mean() > 0.5 and not _fits_in_bits(x.operands[1].parameter, 32):
+    are_short = _fits_in_bits(thresholds, _MAX_MIDPOINT_BITS)
+    are_round = _fits_in_bits(thresholds, _MAX_ROUND_BITS)
+    are_most_from_float32 = np.mean(are_short & ~are_round) > 0.5
+    is_constant_short = _fits_in_bits(x.operands[1].parameter, _MAX_MIDPOINT_BITS)
+    if are_most_from_float32 and not is_constant_short:
         raise CannotExportError(
             "its features were scaled in float32, by a step that did not record this: fit again "
             "with the scalers of dask_dml.preprocessing, or on float64 columns"
@@ -177,7 +187,8 @@ def _translate_imputer(step: Any, features: Features) -> Features:
     marker = None if pd.isna(step.missing_values) else step.missing_values
     if step._fit_dtype == np.float32:
         features = features.as_dtype(np.float32)
-        marker = marker and float(np.float32(marker))
+        if marker is not None:
+            marker = float(np.float32(marker))
     imputed, indicators = list[Feature](), list[Callable[[], Expression]]()
     for feature, value in zip(features.columns, step.statistics_, strict=True):
         if isinstance(value, str | None):

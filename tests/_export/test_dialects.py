@@ -112,7 +112,12 @@ def test_the_missing_integer_of_r_is_missing(assert_query_agrees):
     assert_query_agrees(model, table, {"age": "integer"})
 
 
+def test_an_empty_string_among_numbers_is_missing(assert_query_agrees):
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(pd.DataFrame({"x": Y + 5}), Y)
+    assert_query_agrees(model, pd.DataFrame({"x": ["", "1.5"]}), {"x": "text"})
+
+
 @pytest.mark.parametrize("assert_query_agrees", ["sqlite"], indirect=True)
-def test_sqlite_does_not_read_empty_text_as_zero(assert_query_agrees):
+def test_sqlite_does_not_read_words_as_zero(assert_query_agrees):
     model = make_pipeline(TableVectorizer(), Ridge()).fit(pd.DataFrame({"x": Y + 5}), Y)
     assert_query_agrees(model, pd.DataFrame({"x": ["", "NA", "1.5", "0", "true"]}), {"x": "text"})
