@@ -46,7 +46,8 @@ def check_export(
                 f"the export differs from {method} in {len(differing):,} of the {len(rows):,} rows "
                 f"in check, and was not written. It gives {exported[first]} instead of "
                 f"{in_python[first]} for row {first}: {values!r:.500}. Give the columns the dtypes "
-                "and spellings that they had in fit, or predict in Python"
+                "and spellings that they had in fit, use dask_dml's scalers for float32, or "
+                "predict in Python"
             )
 
 
@@ -57,15 +58,19 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     opened = open_rows(X, argument="check")
     opened.require_poolable("export(check=...)")
     (loaded,) = to_memory(opened.X)
-    if np.ndim(loaded) != 2 or not np.shape(loaded)[0]:
+    shape = np.shape(loaded) if isinstance(loaded, list) or hasattr(loaded, "ndim") else ()
+    if len(shape) != 2 or not shape[0]:
         raise DataError(
             f"check must be a table with at least one row, found {type(X).__name__} of shape "
-            f"{np.shape(loaded)}: pass some raw rows, such as check=X_test.head(1000)"
+            f"{shape}: pass a DataFrame of raw rows, such as check=X_test.head(1000)"
         )
     rows = loaded if isinstance(loaded, pd.DataFrame) else pd.DataFrame(as_dense(loaded))
     fitted_names = list_columns(pipeline)
-    is_unnamed = rows.columns.tolist() == [*range(len(fitted_names))]
-    if is_unnamed and fitted_names != [*map(str, rows.columns)]:
+    if rows.columns.has_duplicates:
+        repeated = rows.columns[rows.columns.duplicated()][0]
+        raise DataError(f"check has several columns named {repeated!r}: keep one of them")
+    has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
+    if not has_names and rows.shape[1] == len(fitted_names):
         rows = rows.set_axis(fitted_names, axis=1)
     labels = {str(label): label for label in rows.columns}
     needed = (each.parameter.name for each in graph.inputs)

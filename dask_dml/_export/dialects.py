@@ -166,6 +166,10 @@ _POSTGRESQL_NAME_BYTES = 63
 _POSTGRESQL_TYPE = "PG_TYPEOF(COALESCE({raw}, NULL))"  # COALESCE turns a domain into its base type.
 _POSTGRESQL_HAS_ZONE = f"{_POSTGRESQL_TYPE} = 'timestamptz'::regtype"
 _POSTGRESQL_IS_LOCAL = f"{_POSTGRESQL_TYPE} IN ('timestamp'::regtype, 'date'::regtype)"
+_POSTGRESQL_IS_NAN = (
+    f"{_POSTGRESQL_TYPE} IN ('real'::regtype, 'float8'::regtype, 'numeric'::regtype) "
+    "AND {raw}::text = 'NaN'"
+)
 # Unlike a cast, this raises no error for 30 February.
 _POSTGRESQL_DATE = f"DATE '0001-01-01' + MAKE_INTERVAL({_YEAR} - 1, {_MONTH} - 1, 0, {_DAY} - 1)"
 _POSTGRESQL_READINGS = {
@@ -176,9 +180,11 @@ _POSTGRESQL_READINGS = {
         "WHEN 'real'::regtype THEN {raw}::text::real::float8 "
         "ELSE NULLIF({raw}::text, '')::float8 END, 'NaN')"
     ),
+    # CONCAT gives what a client reads, whereas a cast would strip the padding of a char(n).
     "text": (
-        f"CASE WHEN {_POSTGRESQL_TYPE} NOT IN ('real'::regtype, 'float8'::regtype, "
-        """'numeric'::regtype) OR {raw}::text <> 'NaN' THEN {raw}::text END COLLATE "C\""""
+        f"CASE WHEN {{raw}} IS NULL OR {_POSTGRESQL_IS_NAN} THEN NULL "
+        f"WHEN {_POSTGRESQL_TYPE} = 'boolean'::regtype THEN {{raw}}::text "
+        'ELSE CONCAT({raw}) END COLLATE "C"'
     ),
     "duration": "DATE_PART('epoch', {raw})",
     "trimmed": f"BTRIM({{text}}, {_WHITESPACE_SQL})",

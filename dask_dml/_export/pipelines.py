@@ -44,6 +44,7 @@ from dask_dml.wrappers import ParallelPostFit
 
 # Temperature scaling adds this to a probability before it takes the logarithm.
 _TEMPERATURE_EPSILON = 1e-12
+_TIE_TOLERANCE = 1e-13
 
 
 def translate_pipeline(pipeline: BaseEstimator) -> Graph:
@@ -144,7 +145,9 @@ def _translate_fixed_threshold(model: FixedThresholdClassifier, features: Featur
 def _translate_tuned_threshold(
     model: TunedThresholdClassifierCV, features: Features
 ) -> GraphOutputs:
-    return _apply_threshold(model, features, model.best_threshold_, get_tuned_pos_label(model))
+    # The threshold may be the very score of many rows, which must reach it whatever their last bit.
+    threshold = model.best_threshold_ - _TIE_TOLERANCE * abs(model.best_threshold_)
+    return _apply_threshold(model, features, threshold, get_tuned_pos_label(model))
 
 
 def _apply_threshold(

@@ -15,7 +15,7 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._data.dtypes import as_text, plain_column, read_floats, read_times
+from dask_dml._data.dtypes import as_text, plain_column, read_floats, read_times, value_type
 from dask_dml._export.dialects import DIALECTS, quote_name
 from dask_dml._export.expressions import Graph, InputKind
 from dask_dml._export.to_sql import to_sql
@@ -85,7 +85,11 @@ def run_sql(
 
 
 def _to_arrow(column: pd.Series[Any], kind: InputKind) -> pa.Array:
-    if isinstance(column.dtype, pd.PeriodDtype) and kind != "text":
+    if column.isna().all():  # Its dtype means nothing, and a query reads text as anything else.
+        return pa.nulls(len(column), pa.duration("s") if kind == "duration" else pa.string())
+    if isinstance(value_type(column.dtype), pd.PeriodDtype | pd.IntervalDtype):
+        if kind == "text":
+            return as_text(column.astype(object))
         column = plain_column(column)
     try:
         values = pa.array(column, from_pandas=True)
@@ -95,8 +99,6 @@ def _to_arrow(column: pd.Series[Any], kind: InputKind) -> pa.Array:
         values = values.cast(values.type.value_type)
     if pa.types.is_float16(values.type):
         return values.cast(pa.float32())
-    if pa.types.is_null(values.type) and kind == "duration":
-        return values.cast(pa.duration("s"))
     return as_text(column.astype(object)) if _name_sql_type(values.type) == "text" else values
 
 
@@ -163,7 +165,7 @@ def _run_postgresql(
         for j, field in enumerate(table.schema)
     )
     source = f"SELECT {columns} FROM JSONB_ARRAY_ELEMENTS({document}) AS cells OFFSET 0"
-    with _open_cursor(connection) as cursor, _reporting_failure("PostgreSQL"):
+    with _open_cursor(connection) as cursor:
         cursor.execute(f"WITH {_TABLE} AS ({source}) {query}")
         return cursor.fetchall()
 
@@ -179,6 +181,7 @@ def _open_cursor(connection: Connection | str) -> Iterator[Cursor]:
     with ExitStack() as stack:
         if isinstance(connection, str):
             connection = stack.enter_context(closing(_connect(connection)))
+        stack.enter_context(_reporting_failure("PostgreSQL"))
         if hasattr(connection, "transaction"):  # psycopg 3 can keep the user's transaction intact.
             stack.enter_context(connection.transaction(force_rollback=True))
         yield stack.enter_context(closing(connection.cursor()))

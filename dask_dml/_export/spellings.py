@@ -26,6 +26,8 @@ _BOOLEANS = {"0": FALSE, "1": TRUE, "False": [*FALSE, "0"], "True": [*TRUE, "1"]
 # These match what `str` makes of a date, a Timestamp and a Timedelta.
 _TIME = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d(\.\d+)?([-+]\d\d:\d\d)?)?", re.ASCII)
 _DURATION = re.compile(r"-?\d+ days \+?\d\d:\d\d:\d\d(\.\d+)?", re.ASCII)
+_CLOCK = re.compile(r"(\d\d:\d\d:\d\d)(\.\d{6})?([-+]\d\d:\d\d)?", re.ASCII)
+_HUGE_INTEGER = re.compile(r"-?[1-9][0-9]{15,99}")
 _MIDNIGHT = re.compile(r" \+?00:00:00$")
 # Such a number was text in training, so its spelling matters.
 _WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
@@ -45,7 +47,7 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
 
     It gets values only if all its categories have one, since their column may then not be text.
     """
-    if not all(_read_values(name) or name in _BOOLEANS for name in categories):
+    if not all(_read_values(name) or _respell(name) for name in categories):
         return {name: name for name in categories}
     spellings = _list_unpadded(categories)
     unseen: dict[Spelling, str] = {text: text for text in _pad(spellings)}
@@ -55,13 +57,25 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
 def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
     spellings: dict[Spelling, str] = {name: name for name in categories}
     for name in categories:
-        for text in _BOOLEANS.get(name, ()):
+        for text in _respell(name):
             spellings.setdefault(text, name)
     for value, name in _list_values(categories).items():
         spellings[value] = name
         for text in _spell(value, name):
             spellings.setdefault(text, name)
     return spellings
+
+
+def _respell(name: str) -> list[str]:
+    """Return how databases write a boolean, infinity, a huge float or a time of day."""
+    if name in ("inf", "-inf"):
+        return [name.title(), name.replace("inf", "Infinity")]
+    if _HUGE_INTEGER.fullmatch(name) and float(name) == int(name):
+        return [repr(float(name)), np.format_float_scientific(float(name), trim="0")]
+    if clock := _CLOCK.fullmatch(name):
+        seconds, fraction, offset = clock.groups("")
+        return [seconds + fraction.rstrip("0") + offset.removesuffix(":00")]
+    return _BOOLEANS.get(name, [])
 
 
 def _pad(spellings: Collection[Spelling]) -> Iterator[str]:

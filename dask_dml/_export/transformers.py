@@ -301,7 +301,10 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
     }
     missing = known.pop(None, unseen)
     if not _has_text(categories):
-        return lookup(as_number(feature), {float(x): i for x, i in known.items()}, unseen, missing)
+        exact = {float(x): i for x, i in known.items()}
+        # PostgreSQL's clients read the float32 value 0.1 as the float64 value 0.1.
+        singles = {float(np.float32(x)): i for x, i in exact.items() if x % 1.0}
+        return lookup(as_number(feature), singles | exact, unseen, missing)
     if isinstance(feature, RawColumn) and missing != unseen:
         # An imputer does not take None for NaN in a column of objects, so None has got this far.
         feature = feature._replace(imputed=tuple(p for p in feature.imputed if p[0] is not None))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -57,6 +58,7 @@ _Encoded = tuple[list[Expression], list[Expression]]
 # An exported model knows the UTC offsets of a time zone between these dates.
 _ZONE_RANGE = "1900-01-01", "2100-01-01"
 _DAY_S, _DAY_US, _HOUR_US = 86_400, 86_400e6, 3_600e6
+_BYTES = re.compile("b'.*'|b\".*\"")
 _TEXT_TYPES = ("text", "mixed")
 # The number of days from 1 March of the year 0 to 1 January 1970.
 _EPOCH_DAYS = 719_468
@@ -75,9 +77,12 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
         if isinstance(encoder, NumberEncoder):
             encoded = _encode_number(encoder, _read_number(encoder, columns[name], schema[name]))
         elif isinstance(encoder, CategoryEncoder):
+            _refuse_bytes(name, encoder.categories, schema[name])
             encoded = [], [_encode_category(encoder, columns[name])]
         elif isinstance(encoder, HighCardinalityEncoder):
-            encoded = _encode_high_cardinality(encoder, table_names[name], columns[name])
+            encoded = _encode_high_cardinality(
+                encoder, table_names[name], columns[name], schema[name]
+            )
         elif isinstance(encoder, TimeEncoder):
             encoded = _encode_time(encoder, times[name])
             if interval := encoder.interval:
@@ -101,13 +106,24 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
     return Features(features.table, [*numbers, *categorical], is_float32=True)
 
 
+def _refuse_bytes(column: str, categories: Sequence[str], schema: ColumnSchema) -> None:
+    if schema.type != "text" and categories and all(map(_BYTES.fullmatch, categories)):
+        raise CannotExportError(
+            f"column {column!r} holds bytes, which other programs would spell differently: "
+            "convert it to text, and fit again"
+        )
+
+
 def _encode_category(encoder: CategoryEncoder, feature: Feature) -> Expression:
     known = list_spellings(encoder._codes_by_spelling)
     return map_categories(feature, known, partial(_get_codes, encoder))
 
 
 def _encode_high_cardinality(
-    encoder: HighCardinalityEncoder, packed: PackedNames | None, feature: Feature
+    encoder: HighCardinalityEncoder,
+    packed: PackedNames | None,
+    feature: Feature,
+    schema: ColumnSchema,
 ) -> _Encoded:
     table = encoder.table
     if packed is None:
@@ -117,6 +133,7 @@ def _encode_high_cardinality(
             "that column out, or serve the model with dask_dml.save and dask_dml.load_model"
         )
     names = packed.unpack()
+    _refuse_bytes(encoder.column, names, schema)
     known = list_spellings(dict.fromkeys([*names, *map(plain_name, names)]))
     numbers = [
         map_categories(feature, known, partial(_get_values, table, j))

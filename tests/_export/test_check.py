@@ -62,6 +62,14 @@ def test_a_wrong_translation_leaves_the_old_file(options, monkeypatch, model, y,
     assert [path.read_text() for path in options["path"].parent.iterdir()] == ["old"]
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_bins_periods_and_empty_columns_pass(options):
+    days = pd.date_range("2024-01-01", periods=60)
+    table = pd.DataFrame({"bin": pd.cut(Y, 2), "month": pd.Categorical(days.to_period("M"))})
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(table.assign(day=days), Y)
+    dml.export(model, **options, check=table.assign(day=np.nan))
+
+
 def test_the_error_shows_a_row_that_only_python_can_read(tmp_path):
     days = pd.DataFrame({"day": pd.date_range("2024-01-01", periods=60).astype(str)})
     model = make_pipeline(TableVectorizer(), Ridge()).fit(days, Y)
@@ -86,6 +94,7 @@ def test_rows_come_in_any_container(tmp_path):
     [
         (TABLE[["size"]], "check lacks columns that the model reads: 'age'"),
         (TABLE[:0], "check must be a table with at least one row"),
+        (TABLE[["size", "age", "age"]], "check has several columns named 'age'"),
         (True, "check must be a table"),
         (TABLE.assign(age=np.nan), "cannot predict the rows in check"),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from datetime import time
 from decimal import Decimal
 
 import dask.dataframe as dd
@@ -34,6 +35,8 @@ CATEGORIES = {
     "singles": (np.float32([0.1, 0.2, 0.7]), "double precision"),
     "decimals": ([Decimal("0.50"), Decimal("2.00"), Decimal("-1.25")], "decimal(6, 3)"),
     "integers": ([1, 20, 300], "decimal(6, 2)"),
+    "extremes": ([np.inf, -np.inf, 1e20], "double precision"),
+    "clocks": ([time(1), time(1, 0, 0, 500_000)], "time"),
     "ids": ([2**60, 2**60 + 1, 7], "bigint"),
     "days": (TIMES[:3].dt.normalize(), "date"),
     "dates": (TIMES[:3].dt.date, "timestamp"),
@@ -98,6 +101,12 @@ def test_an_encoder_recognizes_categories_of_any_type(assert_query_agrees, is_la
     encoder.fit(dd.from_pandas(table, npartitions=2) if is_lazy else table)
     model = make_pipeline(encoder, Ridge().fit(encoder.transform(table), Y))
     assert_query_agrees(model, table, {name: CATEGORIES[name][1] for name in names})
+
+
+def test_an_encoder_finds_what_a_client_has_read(assert_query_agrees):
+    table = pd.DataFrame({"code": ["a  ", "bb ", "ccc"] * 80, "rate": [0.1, 0.7] * 120})
+    model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, Y)
+    assert_query_agrees(model, table, {"code": "char(3)", "rate": "real"})
 
 
 def test_few_durations_keep_their_own_features(assert_query_agrees):

@@ -162,6 +162,7 @@ REFUSED = {
         lambda: fit(pd.DataFrame({"x": pd.cut(Y, 3)}), OneHotEncoder(), Ridge()),
         "OneHotEncoder cannot .* categories such as .* convert them",
     ),
+    "bytes": (lambda: fit(TABLE.assign(key=[b"a", b"b"] * 100)), "column 'key' holds bytes"),
     "no model": (lambda: TableVectorizer().fit(TABLE), "the last step must be"),
     "an offset": (
         lambda: HistGradientBoostingRegressor(max_iter=1).fit(TABLE[["size"]], Y, offset=Y),

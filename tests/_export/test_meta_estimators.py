@@ -70,6 +70,14 @@ def test_decision_thresholds(tmp_path, model):
     assert_exports_agree(reload(clone(model).fit(TABLE, LOANS), tmp_path), NEW_ROWS, tmp_path)
 
 
+def test_rows_that_score_exactly_the_tuned_threshold_are_positive(tmp_path):
+    table = pd.DataFrame({"branch": [*"abcdef"] * 50})
+    model = TunedThresholdClassifierCV(LOGISTIC, cv=2, thresholds=3).fit(table, LOANS)
+    for threshold in np.unique(model.predict_proba(table)[:, 1]):
+        model.best_threshold_ = threshold
+        assert_exports_agree(model, table, tmp_path)
+
+
 def test_nested_wrappers_around_a_fitted_pipeline(tmp_path):
     frozen = FrozenEstimator(clone(LOGISTIC).fit(TABLE, LOANS))
     calibrated = CalibratedClassifierCV(frozen, method="isotonic").fit(TABLE, LOANS)
