@@ -187,14 +187,9 @@ def _test_rates(sums: _Sums) -> Array:
     actual = sums["actual"]
     if "least_actual" in sums:  # A target that equals its quantile may count on either side.
         actual = np.clip(expected, sums["least_actual"], sums["most_actual"])
-    # Weights are converted to counts by the typical weight of a surprising outcome. Surprises that
-    # were expected but did not occur get the weights of the rows in which they were expected.
-    absent_fraction = np.fmax(1.0 - sums["squares"] / sums["variance"], 0.0)
-    surprises_w2 = sums["squares_w2"] + absent_fraction * sums["variance_w2"]
-    unit = surprises_w2 / np.maximum(sums["squares"], sums["variance"])
-
-    n_events = actual / unit
-    n_others = np.maximum(sums["weight"] - actual, 0.0) / unit
+    event_weight = _estimate_event_weight(sums)
+    n_events = actual / event_weight
+    n_others = np.maximum(sums["weight"] - actual, 0.0) / event_weight
     rate = np.clip(expected / sums["weight"], 0.0, 1.0)
     binomial = np.where(
         actual > expected,
@@ -203,9 +198,22 @@ def _test_rates(sums: _Sums) -> Array:
     )
     # The binomial tail is exact for equal probabilities, and otherwise too large (Hoeffding 1956).
     # If they differ widely, the tail of a Poisson count with the same variance is tighter.
-    variance = sums["variance"] / unit
-    poisson = gammainc(variance + np.abs(actual - expected) / unit, variance)
+    variance = sums["variance"] / event_weight
+    poisson = gammainc(variance + np.abs(actual - expected) / event_weight, variance)
     return np.where(actual == expected, 1.0, np.fmin(binomial, poisson))
+
+
+def _estimate_event_weight(sums: _Sums) -> Array:
+    """Return the weight that counts as one event in each group; it is w if all rows weigh w.
+
+    This is the mean of the rows' weights, where each row counts by its weighted squared residual,
+    because the rows with unlikely outcomes decide the test. If the squared residuals fall short of
+    the predicted variance, as in a group without events, that variance makes up the shortfall.
+    """
+    shortfall_fraction = np.fmax(1.0 - sums["squares"] / sums["variance"], 0.0)
+    squares = np.maximum(sums["squares"], sums["variance"])
+    squares_times_weight = sums["squares_w2"] + shortfall_fraction * sums["variance_w2"]
+    return np.asarray(squares_times_weight / squares)
 
 
 def _test_amounts(sums: _Sums) -> Array:
@@ -223,19 +231,27 @@ def _test_amounts(sums: _Sums) -> Array:
     excess = ratio - 1.0
     correction = excess**2 * sums["predicted_squares_w2"] - 2.0 * excess * sums["products_w2"]
     scatter = np.maximum(sums["squares_w2"] + correction, 0.0)
-    variance = np.where(has_events, scatter / ratio, 0.0)
-    # A group with few events borrows the dispersion of all groups. The first variance is right if
-    # the weights are exposures, and the second if they are sampling weights.
-    for predicted_variance in (sums["variance"], sums["variance_w2"]):
-        dispersion = 1.0
-        if has_events.any():
-            dispersion = scatter[has_events].sum() / (ratio * predicted_variance)[has_events].sum()
-        variance = np.maximum(variance, dispersion * predicted_variance)
+    own_variance = np.where(has_events, scatter / ratio, 0.0)
 
-    unit = variance / expected
+    def scale_by_pooled_dispersion(predicted_variance: Array) -> Array:
+        if not has_events.any():
+            return predicted_variance
+        dispersion = scatter[has_events].sum() / (ratio * predicted_variance)[has_events].sum()
+        return np.asarray(dispersion * predicted_variance)
+
+    # A few events underestimate their own variance, so a group also borrows the dispersion of all
+    # groups. We do not know what the weights mean, and take the most cautious of the estimates.
+    variance_if_exposures = scale_by_pooled_dispersion(sums["variance"])
+    variance_if_sampling_weights = scale_by_pooled_dispersion(sums["variance_w2"])
+    variance = np.max([own_variance, variance_if_exposures, variance_if_sampling_weights], axis=0)
+
+    # A Poisson number of events of size s has a total whose variance is s times its mean.
+    event_size = variance / expected
+    n_events = actual / event_size
+    n_expected = expected / event_size
     p_values = np.where(
         actual > expected,
-        gammainc(actual / unit, expected / unit),
-        gammaincc(actual / unit + 1.0, expected / unit),
+        gammainc(n_events, n_expected),
+        gammaincc(n_events + 1.0, n_expected),
     )
     return np.where((actual >= 0.0) & (expected > 0.0), p_values, np.nan)

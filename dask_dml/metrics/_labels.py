@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 Label: TypeAlias = str | int | float | bool
 
 
-def get_positive_index(classes: NDArray[Any] | None, pos_label: Label | None) -> int:
-    """Return the index of ``pos_label`` among two sorted classes; by default it is the last.
+def check_pos_label(classes: NDArray[Any] | None, pos_label: Label | None) -> None:
+    """Raise ValueError unless ``pos_label`` is None or one of exactly two classes.
 
     ``classes`` is None for a regressor.
     """
     if pos_label is None:
-        return 1
+        return
     if classes is None or len(classes) != 2:
         actual = "the model is not a classifier" if classes is None else f"found {len(classes)}"
         raise ValueError(f"pos_label={pos_label!r} needs two classes, but {actual}: leave it out")
@@ -26,7 +26,12 @@ def get_positive_index(classes: NDArray[Any] | None, pos_label: Label | None) ->
         raise ValueError(
             f"pos_label={pos_label!r} is not one of the classes: use {labels[0]!r} or {labels[1]!r}"
         )
-    return labels.index(pos_label)
+
+
+def get_positive_index(classes: NDArray[Any], pos_label: Label | None) -> int:
+    """Return the index of ``pos_label`` among two sorted classes; by default it is the last."""
+    check_pos_label(classes, pos_label)
+    return 1 if pos_label is None else int(classes.tolist().index(pos_label))
 
 
 def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:

@@ -16,7 +16,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._compat.sklearn import get_tuned_pos_label
 from dask_dml._utils.pipelines import is_wrapper
 from dask_dml._utils.typing import Array
-from dask_dml.metrics._labels import Label, get_positive_index, is_guess
+from dask_dml.metrics._labels import Label, check_pos_label, get_positive_index, is_guess
 from dask_dml.metrics._nested_models import iter_layers, split_model
 
 # These names are those of this package, scikit-learn, LightGBM and XGBoost.
@@ -102,7 +102,7 @@ def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Ou
     """Describe the predictions of a fitted model; raise ValueError for an invalid ``pos_label``."""
     _, predictor, threshold_classifier = split_model(model)
     if not is_classifier(predictor):
-        get_positive_index(None, pos_label)
+        check_pos_label(None, pos_label)
         return _describe_regressor(predictor)
     if not hasattr(predictor, "classes_"):
         check_is_fitted(predictor)

@@ -22,7 +22,7 @@ from dask_dml._jobs.placement import near_workers
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
-from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
+from dask_dml.metrics._labels import Label, check_pos_label, is_guess, warn_of_guess
 from dask_dml.metrics._summary import is_known_class
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._joblib_backend import as_indices
@@ -145,7 +145,7 @@ def _compare(
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])
     classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
-    get_positive_index(classes, pos_label)  # An invalid label is refused before any fit.
+    check_pos_label(classes, pos_label)
     if classes is not None and is_guess(classes, pos_label):
         warn_of_guess(classes, stacklevel=4)
     splitter = check_cv(cv, labels, classifier=is_classification)
