@@ -16,7 +16,7 @@ from dask_dml._data.coordinates import compare_labels, format_label, read_coordi
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.io.read_frame import are_table_files
-from dask_dml._utils.pipelines import flatten_pipeline
+from dask_dml._utils.pipelines import flatten_pipeline, is_parallel_post_fit
 
 
 def remember_coordinates(model: object, coordinates: list[str] | None) -> None:
@@ -67,7 +67,6 @@ def _iter_receivers(model: Any) -> Iterator[Any]:
     else:
         yield model
         attributes = getattr(model, "__dict__", {})
-        is_wrapper = hasattr(type(model), "_coordinates") and hasattr(type(model), "_model")
-        inner = model._model if is_wrapper else attributes.get("best_estimator_")
+        inner = model._model if is_parallel_post_fit(model) else attributes.get("best_estimator_")
     if inner is not None:
         yield from _iter_receivers(inner)

@@ -16,7 +16,13 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._compat import sklearn as compat
 from dask_dml._utils.functions import SavedFunction
-from dask_dml._utils.pipelines import WRAPPERS, get_wrapped, is_wrapper
+from dask_dml._utils.pipelines import (
+    WRAPPER_MODULES,
+    WRAPPERS,
+    get_wrapped,
+    has_listed_class,
+    is_wrapper,
+)
 from dask_dml._utils.serialization import require
 
 LOGARITHMS: dict[str, np.ufunc] = {
@@ -30,7 +36,7 @@ LOGARITHMS: dict[str, np.ufunc] = {
     "exp10": scipy.special.exp10,
 }
 # The module of each class that this module saves.
-MODULES = {name: wrapper.module for name, wrapper in WRAPPERS.items()} | compat.CALIBRATION_PARTS
+MODULES = WRAPPER_MODULES | compat.CALIBRATION_PARTS
 # Prediction does not need these parameters, so objects such as splitters get a stand-in.
 _TRAINING_PARAMETERS = ("cv", "scoring", "random_state")
 _PRIVATE_ATTRIBUTES = (compat.TARGET_NDIM_ATTRIBUTE, "_coordinates")
@@ -38,8 +44,7 @@ _PRIVATE_ATTRIBUTES = (compat.TARGET_NDIM_ATTRIBUTE, "_coordinates")
 
 def is_wrapper_or_part(value: object) -> bool:
     """Whether a value is of one of the listed classes, and not merely of a subclass."""
-    name = type(value).__name__
-    return name in MODULES and type(value) is _get_class(name)
+    return has_listed_class(value, MODULES)
 
 
 def _get_class(name: str) -> type:

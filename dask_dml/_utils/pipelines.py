@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Mapping
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -30,12 +31,28 @@ WRAPPERS = {
     "FrozenEstimator": Wrapper("sklearn.frozen", "estimator"),
     "ParallelPostFit": Wrapper("dask_dml.wrappers", "estimator"),
 }
+WRAPPER_MODULES = {name: wrapper.module for name, wrapper in WRAPPERS.items()}
+
+
+def has_listed_class(value: object, modules: Mapping[str, str]) -> bool:
+    """Whether a value's class is in ``modules``, which maps the names of classes to their modules.
+
+    A subclass does not count, since it may do anything.
+    """
+    name = type(value).__name__
+    return name in modules and type(value) is getattr(import_module(modules[name]), name)
 
 
 def is_wrapper(model: object) -> bool:
-    """Whether a model is one of the `WRAPPERS`. A subclass is not, since it may do anything."""
-    name = type(model).__name__
-    return name in WRAPPERS and type(model) is getattr(import_module(WRAPPERS[name].module), name)
+    """Whether a model is exactly one of the `WRAPPERS`."""
+    return has_listed_class(model, WRAPPER_MODULES)
+
+
+def is_parallel_post_fit(model: object) -> bool:
+    """Whether a model is a `ParallelPostFit`, or of a subclass such as `Incremental`."""
+    # No instance can exist before its module has been imported.
+    module = sys.modules.get(WRAPPER_MODULES["ParallelPostFit"])
+    return isinstance(model, getattr(module, "ParallelPostFit", ()))
 
 
 def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:

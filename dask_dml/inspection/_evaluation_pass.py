@@ -46,6 +46,7 @@ from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
+from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml._utils.typing import Array
@@ -60,7 +61,7 @@ from dask_dml.metrics._evaluate import (
     score_rows,
 )
 from dask_dml.metrics._labels import Label
-from dask_dml.metrics._nested_models import copy_for_blocks, get_first_step, split_model
+from dask_dml.metrics._nested_models import copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
 from dask_dml.metrics._summary import is_known_class, unknown_classes_error
@@ -95,7 +96,7 @@ class FittedSteps:
             self.decider = copy(threshold_classifier)
             self.decider.estimator = self.last
             self.decider.estimator_ = self.last
-        first_step = get_first_step(model)
+        first_step = list_first_steps(transformers[0] if transformers else predictor)[0]
         self._fitted_columns = getattr(first_step, "feature_names_in_", None)
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         encoder = getattr(first_step, "_encoder", None)

@@ -16,8 +16,8 @@ from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.dask_frames import is_dask_frame, is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._utils.pipelines import is_wrapper, iter_steps
-from dask_dml.metrics._nested_models import copy_for_blocks, get_first_step
+from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
+from dask_dml.metrics._nested_models import copy_for_blocks
 
 _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function")
 
@@ -26,11 +26,11 @@ def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
     """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X."""
     *_, last = iter_steps(model)
     # Inside `ParallelPostFit`, an encoder would compare each partition with its training data.
-    wraps_encoder = is_wrapper(last) and hasattr(get_first_step(last), "_schema")
+    wraps_encoder = is_wrapper(last) and hasattr(list_first_steps(last)[0], "_schema")
     is_natively_lazy = takes_lazy_data(last) and not wraps_encoder
     if is_natively_lazy or not open_rows(X).is_lazy:
         return model
-    first_step = get_first_step(model)
+    first_step = list_first_steps(model)[0]
     if is_dask_frame(X) and getattr(first_step, "on_mismatch", None) == "raise":
         first_step.transform(X)  # The checks that `copy_for_blocks` turns off need the whole frame.
     target_shape = np.shape(y)[1:]
@@ -64,7 +64,7 @@ class _BlockwiseModel:
 
     def _map(self, method: str, X: Any) -> Any:
         rows = open_rows(X)
-        expects_names = hasattr(get_first_step(self._fitted), "feature_names_in_")
+        expects_names = hasattr(list_first_steps(self._fitted)[0], "feature_names_in_")
         names = rows.names if expects_names and rows.dataset is not None else None
         features = rows.collections("an estimator of another package").X
         empty = self._make_empty_result(method)
@@ -89,7 +89,7 @@ def _predict(
 ) -> NDArray[Any]:
     if not X.shape[0]:  # scikit-learn rejects empty input
         return empty
-    if isinstance(X, CategoricalBlock) and names and takes_lazy_data(get_first_step(model)):
+    if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     else:
         X = as_standard(X, names)

@@ -17,11 +17,10 @@ from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import Rows, open_rows, open_with_target
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._utils.pipelines import iter_steps
+from dask_dml._utils.pipelines import iter_steps, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._blockwise import adapt_to_input
 from dask_dml.metrics._labels import Label, warn_of_guess
-from dask_dml.metrics._nested_models import get_first_step
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns, reduce_columns
 from dask_dml.metrics._summary import finish_metrics, sum_metrics
@@ -100,7 +99,7 @@ def evaluate(
 
 def open_test_set(model: Any, X: Any, y: Any, sample_weight: Any) -> Rows:
     """Open the data arguments of `evaluate`. Files are parsed like the model's training data."""
-    first_step = get_first_step(model)
+    first_step = list_first_steps(model)[0]
     check_coordinates(model, X)
     check_coordinates(first_step, X)
     if are_table_files(X):

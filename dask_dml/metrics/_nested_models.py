@@ -12,7 +12,7 @@ from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 
 from dask_dml._base.runtime import Runtime
-from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped
+from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped, is_parallel_post_fit
 
 _THRESHOLD_CLASSIFIERS = (FixedThresholdClassifier, TunedThresholdClassifierCV)
 # The attributes in which meta-estimators keep other estimators.
@@ -45,8 +45,7 @@ def split_model(model: BaseEstimator) -> SplitModel:
     """
     *transformers, last = flatten_pipeline(model) or [model]
     is_thresholded = isinstance(last, _THRESHOLD_CLASSIFIERS)
-    is_our_wrapper = hasattr(type(last), "_coordinates") and hasattr(type(last), "_model")
-    if is_thresholded or is_our_wrapper or isinstance(last, FrozenEstimator):
+    if is_thresholded or is_parallel_post_fit(last) or isinstance(last, FrozenEstimator):
         inner = split_model(vars(last).get("estimator_", last.estimator))
     elif hasattr(last, "best_estimator_"):
         inner = split_model(last.best_estimator_)
@@ -68,14 +67,6 @@ def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
     yield layer
     if wrapped := get_wrapped(layer.predictor):
         yield from iter_layers(wrapped[0])
-
-
-def get_first_step(model: BaseEstimator) -> BaseEstimator:
-    """Return the innermost estimator that receives the input of a fitted model unchanged."""
-    for layer in iter_layers(model):
-        if layer.transformers:
-            return get_first_step(layer.transformers[0])
-    return layer.predictor
 
 
 def copy_for_blocks(model: Any) -> Any:
