@@ -27,6 +27,9 @@ _MAX_GROUPS = 12
 _MAX_P_VALUE = float(ndtr(-4.0))
 # A group with fewer rows than this is not tested, because its dispersion is unreliable.
 _MIN_GROUP_ROWS = 33
+_ROUNDING_ERROR = 1e-7  # relative, as in float32
+# A quantile may miss the most frequent target by this fraction of the distance to the others.
+_MODE_TOLERANCE = 0.02
 
 # Maps the name of a term of `compute_terms` to its sum in each group.
 _Sums = Mapping[str, Array]
@@ -100,9 +103,23 @@ def _predicts_rates(outputs: Outputs) -> bool:
 
 
 def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
-    """Whether a target equals the predicted quantile. A fit may give 1.99 for a count of 2."""
-    is_equal = np.isclose(predicted, actual, rtol=1e-7, atol=0.0)
-    return np.asarray(is_equal | (np.round(predicted) == actual))
+    """Whether a target equals the predicted quantile, as far as a fit can be expected to hit it.
+
+    A fit may give 1.99 for a count of 2, or 0.01 for claims that are mostly 0. The tolerances come
+    from the targets, so that they do not depend on the unit.
+    """
+    values, counts = np.unique(actual, return_counts=True)
+    gaps = np.diff(values)
+    gaps = gaps[gaps > _ROUNDING_ERROR * np.abs(values[1:])]
+    errors = np.abs(predicted - actual)
+    is_equal = errors <= _ROUNDING_ERROR * np.abs(actual)
+    if not len(gaps):  # Constant targets reveal no unit, but whole ones may be counts.
+        return np.asarray(is_equal | (np.round(predicted) == actual))
+    rounds_to_target = errors < 0.5 * gaps.min()
+    mode = values[counts.argmax()]
+    distance_to_others = np.median(np.abs(actual[actual != mode] - mode))
+    hits_mode = (actual == mode) & (errors < _MODE_TOLERANCE * distance_to_others)
+    return np.asarray(is_equal | rounds_to_target | hits_mode)
 
 
 def _transform_target(values: Array, outputs: Outputs) -> Array:

@@ -112,6 +112,21 @@ def test_an_error_in_a_group_with_50_expected_events_is_listed(kind, factor):
     assert errors_of_wrong_model(kind, 1, 0.05, max(factor, 1e-9)) == ["shop = 0"]
 
 
+@pytest.mark.parametrize("unit", [0.001, 1.0, 100.0])
+@pytest.mark.parametrize("kind", ["mostly zero", "counts"])
+def test_ties_with_a_quantile_do_not_depend_on_the_unit(kind, unit):
+    rng = np.random.default_rng(0)
+    shop = np.arange(3_000) % 3
+    if kind == "counts":
+        y = rng.poisson(2.0, len(shop))
+        medians = np.array([3.0, 1.9, 2.1])
+    else:
+        y = np.where(rng.random(len(shop)) < 0.7, 0.0, rng.uniform(0.0, 0.3, len(shop)))
+        medians = np.array([0.45, -0.001, 0.001])
+    X = pd.DataFrame({"shop": shop, "given": unit * rng.normal(medians[shop], 1e-5)})
+    assert list_errors(GivenValue("quantile", 0.5), X, unit * y) == ["shop = 0"]
+
+
 def errors_of_fitted_model(kind, seed, mean_rate, n_train=20_000, n_test=5_000):
     rng = np.random.default_rng(seed)
     n = n_train + n_test
