@@ -61,6 +61,7 @@ from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._nested_models import check_whole_frame, skip_batch_checks
 from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
 from dask_dml.preprocessing import TableVectorizer
 
@@ -246,7 +247,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
             model = deepcopy(model)  # so that refitting does not change lazy results
         if model is not self._model and is_dask_frame(rows.X):
-            _check_whole_frame(model, rows.X)
+            rows = replace(rows, X=check_whole_frame(self._model, rows.X))
+            for step in list_first_steps(model):
+                skip_batch_checks(step)
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
@@ -444,18 +447,6 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         arrays = {name: array.blocks[order.tolist() or [0]] for name, array in arrays.items()}
         source = dask_source(arrays["X"], arrays["y"], arrays.get("sample_weight"), None)
         return replace(source, min_parts=0), classes
-
-
-def _check_whole_frame(copied_model: BaseEstimator, frame: Any) -> None:
-    """Let a leading `TableVectorizer` raise for a mismatch of all rows, and not of one partition.
-
-    A column may well be empty in one partition of sorted rows.
-    """
-    steps = list_first_steps(copied_model)
-    if isinstance(steps[0], TableVectorizer) and steps[0].on_mismatch == "raise":
-        steps[0].transform(frame)
-        for step in steps:
-            step.set_params(on_mismatch="warn")
 
 
 def _are_files(X: Any) -> bool:

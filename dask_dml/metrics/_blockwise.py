@@ -13,11 +13,11 @@ from sklearn.base import BaseEstimator, is_classifier, is_regressor
 from dask_dml._base.interop import as_standard, takes_lazy_data
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.dask_arrays import map_rows
-from dask_dml._data.dask_frames import is_dask_frame, is_of_frame, map_frame, open_blocks
+from dask_dml._data.dask_frames import is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
-from dask_dml.metrics._nested_models import copy_for_blocks
+from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks
 
 _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function")
 
@@ -25,19 +25,16 @@ _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function"
 def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
     """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X."""
     *_, last = iter_steps(model)
-    # Inside `ParallelPostFit`, an encoder would compare each partition with its training data.
+    # Inside `ParallelPostFit`, an encoder would check each chunk of an array by itself.
     wraps_encoder = is_wrapper(last) and hasattr(list_first_steps(last)[0], "_schema")
     is_natively_lazy = takes_lazy_data(last) and not wraps_encoder
     if is_natively_lazy or not open_rows(X).is_lazy:
         return model
-    first_step = list_first_steps(model)[0]
-    if is_dask_frame(X) and getattr(first_step, "on_mismatch", None) == "raise":
-        first_step.transform(X)  # The checks that `copy_for_blocks` turns off need the whole frame.
     target_shape = np.shape(y)[1:]
     if target_shape == (1,):
         target_shape = ()
     has_known_shapes = is_regressor(model) or (is_classifier(model) and not target_shape)
-    return _BlockwiseModel(model, target_shape) if has_known_shapes else model
+    return _BlockwiseModel(model, X, target_shape) if has_known_shapes else model
 
 
 class _BlockwiseModel:
@@ -47,8 +44,10 @@ class _BlockwiseModel:
     the shapes of the results.
     """
 
-    def __init__(self, model: BaseEstimator, target_shape: tuple[int, ...]) -> None:
+    def __init__(self, model: BaseEstimator, X: Any, target_shape: tuple[int, ...]) -> None:
         self._fitted = copy_for_blocks(model)
+        self._X = X
+        self._checked_X = check_whole_frame(model, X)  # once for all methods
         self._target_shape = target_shape
 
     def __getattr__(self, name: str) -> Any:
@@ -63,7 +62,7 @@ class _BlockwiseModel:
         return predict_lazily
 
     def _map(self, method: str, X: Any) -> Any:
-        rows = open_rows(X)
+        rows = open_rows(self._checked_X if X is self._X else X)
         expects_names = hasattr(list_first_steps(self._fitted)[0], "feature_names_in_")
         names = rows.names if expects_names and rows.dataset is not None else None
         features = rows.collections("an estimator of another package").X

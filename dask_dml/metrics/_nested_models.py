@@ -12,7 +12,13 @@ from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 
 from dask_dml._base.runtime import Runtime
-from dask_dml._utils.pipelines import flatten_pipeline, get_wrapped, is_parallel_post_fit
+from dask_dml._data.dask_frames import is_dask_frame
+from dask_dml._utils.pipelines import (
+    flatten_pipeline,
+    get_wrapped,
+    is_parallel_post_fit,
+    list_first_steps,
+)
 
 _THRESHOLD_CLASSIFIERS = (FixedThresholdClassifier, TunedThresholdClassifierCV)
 # The attributes in which meta-estimators keep other estimators.
@@ -69,6 +75,36 @@ def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
         yield from iter_layers(wrapped[0])
 
 
+def check_whole_frame(model: BaseEstimator, X: Any) -> Any:
+    """Let a leading `TableVectorizer` check a Dask DataFrame as one batch; return the X to use.
+
+    This makes up for `skip_batch_checks`. A strict vectorizer raises at once, and any other warns
+    when the returned frame is computed.
+    """
+    first_step = list_first_steps(model)[0]
+    if _is_vectorizer(first_step) and is_dask_frame(X) and X.ndim == 2:
+        return first_step._check_whole_frame(X)
+    return X
+
+
+def skip_batch_checks(copied_step: BaseEstimator) -> None:
+    """Make a step accept columns that are empty or all unseen, if it is a `TableVectorizer`.
+
+    These are normal in one partition of sorted rows, or when partial dependence sets a column to a
+    constant.
+    """
+    if _is_vectorizer(copied_step):
+        copied_step._schema = {
+            name: replace(column, missing=1.0, rare=1.0)
+            for name, column in copied_step._schema.items()
+        }
+
+
+def _is_vectorizer(step: BaseEstimator) -> bool:
+    """Whether a step is a fitted `TableVectorizer`, which is in a layer above this module."""
+    return hasattr(type(step), "_check_whole_frame") and hasattr(step, "_schema")
+
+
 def copy_for_blocks(model: Any) -> Any:
     """Return a copy of a fitted model, or of a list of steps, for workers to apply to blocks.
 
@@ -89,11 +125,5 @@ def copy_for_blocks(model: Any) -> Any:
         "runtime": Runtime(client="local"),
     }
     state.update({name: value for name, value in resets.items() if name in state})
-    # Turn off the checks that compare the fractions of missing and rare values with the training
-    # data. They would raise false alarms on a single partition, or when partial dependence sets a
-    # column to a constant.
-    if "_schema" in state:
-        copied._schema = {
-            name: replace(column, missing=1.0, rare=1.0) for name, column in copied._schema.items()
-        }
+    skip_batch_checks(copied)
     return copied

@@ -45,6 +45,7 @@ from dask_dml._data.columns.schema import (
     encode_table,
     learn_schema,
     reconcile,
+    watch_unusable_columns,
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
@@ -273,6 +274,15 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if notations := get_notations(X):
             table, check = reconcile(table, notations, self._encoder, check)
         return encode_table(self._encoder, table, check, known_lengths(X))
+
+    def _check_whole_frame(self, frame: Any) -> Any:
+        """Check a Dask DataFrame as one batch without encoding it; see `check_whole_frame`."""
+        if self.on_mismatch == "raise":
+            self.transform(frame)
+            return frame
+        named = frame if hasattr(self, "feature_names_in_") else self._name_by_position(frame)
+        check = BatchCheck(self._schema, raises=False)
+        return watch_unusable_columns(self._encoder, check, frame, [*map(str, named.columns)])
 
     def _name_by_position(self, table: Any) -> Any:
         """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ..."""

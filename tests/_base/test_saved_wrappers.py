@@ -27,6 +27,7 @@ from dask_dml.compose import make_column_selector, make_column_transformer
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 from dask_dml.linear_model import LogisticRegression, Ridge
+from dask_dml.metrics import evaluate
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
 from dask_dml.wrappers import ParallelPostFit
 
@@ -199,12 +200,28 @@ def test_the_error_for_lazy_rows_says_what_to_do():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda model, frame: frame.assign(label=ParallelPostFit(model).predict(frame)).compute(),
+        lambda model, frame: evaluate(model, frame, LABELS, pos_label="bad"),
+    ],
+    ids=["predict", "evaluate"],
+)
+def test_only_a_column_that_is_empty_in_all_partitions_causes_a_warning(use):
+    half_empty = X.assign(age=X["age"].where(X.index >= 100))
+    use(fit("sigmoid"), dd.from_pandas(half_empty, npartitions=4))
+    with pytest.warns(UserWarning, match="empty in all 200 rows") as caught:
+        use(fit("sigmoid"), dd.from_pandas(X.assign(age=np.nan), npartitions=4))
+    assert len(caught) == 1
+
+
+@pytest.mark.slow
 def test_a_mismatch_is_an_error_only_if_it_is_one_for_the_whole_frame():
     strict = make_pipeline(TableVectorizer(on_mismatch="raise"), LogisticRegression())
     model = ParallelPostFit(calibrated(strict)).fit(X, LABELS)
     half_empty = X.assign(age=X["age"].where(X.index >= 100))
-    with pytest.warns(UserWarning, match="empty in all 100 rows"):
-        lazy = model.predict_proba(dd.from_pandas(half_empty, npartitions=2)).compute()
+    lazy = model.predict_proba(dd.from_pandas(half_empty, npartitions=2)).compute()
     np.testing.assert_allclose(lazy, model.predict_proba(half_empty))
     with pytest.raises(DataError, match="empty in all 200 rows"):
         model.predict(dd.from_pandas(X.assign(age=np.nan), npartitions=2))

@@ -16,7 +16,7 @@ from datetime import timedelta
 from functools import partial
 from numbers import Real
 from operator import call
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -58,6 +58,9 @@ from dask_dml._matrix.categorical import coded_row_nbytes
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
 
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
 # A column that has no usable value in a whole batch is reported, unless this could happen by chance
 # with a probability above `_UNLIKELY`. The probability is computed from the frequencies of missing
 # values and rare categories in the training data. Frequencies below `_RAREST` are raised to
@@ -65,6 +68,7 @@ from dask_dml.errors import DataError
 _UNLIKELY, _RAREST = 1e-3, 0.25
 # Each partition reports at most this many distinct invalid values per column.
 _MAX_VALUES = 1_000
+_FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _NUMBER = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
@@ -425,6 +429,53 @@ def encode_table(
             has_codes=has_codes,
         )
     )
+
+
+def watch_unusable_columns(
+    encoder: TableEncoder, check: BatchCheck, frame: dd.DataFrame, names: list[str]
+) -> dd.DataFrame:
+    """Return the same rows, which warn when computed if a column is unusable in all partitions.
+
+    ``names`` are the labels by which the encoder knows the columns of the frame.
+    """
+    from dask_dml._compat.dask import map_with_position
+
+    collected = PartitionFindings(partial(_describe_unusable_columns, check.schema))
+    watch = partial(_watch_partition, encoder, check, collected, names)
+    watched: dd.DataFrame = map_partitions(watch, map_with_position(_number_partition, frame))
+    return watched
+
+
+def _watch_partition(
+    encoder: TableEncoder,
+    check: BatchCheck,
+    collected: PartitionFindings,
+    names: list[str],
+    part: pd.DataFrame,
+) -> pd.DataFrame:
+    if _NUMBER not in part.attrs:  # Dask's empty example
+        return part
+    part = part.copy(deep=False)
+    number, n_partitions = part.attrs.pop(_NUMBER)
+    named = part.set_axis(names, axis=1)
+    # The first rows usually show that all columns are usable, which saves encoding the rest twice.
+    _, findings = _inspect_partition(encoder, check, named.iloc[:_FIRST_ROWS])
+    if any(_Finding(*each).n_unusable for each in findings.values()):
+        _, findings = _inspect_partition(encoder, check, named)
+    collected.add(number, n_partitions, len(part), findings)
+    return part
+
+
+def _describe_unusable_columns(
+    schema: Mapping[str, ColumnSchema], parts: Sequence[tuple[int, Mapping[str, Any]]]
+) -> dict[str, str]:
+    n_rows = sum(n for n, _ in parts)
+    messages = {}
+    for name, column in schema.items():
+        findings = [_Finding(*each[name]) for _, each in parts if name in each]
+        if findings and not _describe_unread(findings, n_rows):
+            messages[name] = _describe_unusable(findings, n_rows, column)
+    return {name: message for name, message in messages.items() if message}
 
 
 def _number_partition(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
