@@ -118,10 +118,13 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
     is_mostly_constant = (quantiles.values == medians).mean(axis=0) > 0.5
     n_rare = np.zeros_like(quantiles.n_values)
     rare_values = np.full((len(_RARE_RANKS), len(medians)), np.nan)
+    columns = np.flatnonzero(is_mostly_constant)
+    if not len(columns):
+        return quantiles, Quantiles(n_rare, rare_values)
     rows: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
-    stored = scipy.sparse.csc_array(rows)
-    for j in np.flatnonzero(is_mostly_constant):
-        values = stored.data[stored.indptr[j] : stored.indptr[j + 1]]
+    stored = scipy.sparse.csc_array(rows[:, columns])
+    for position, j in enumerate(columns):
+        values = stored.data[stored.indptr[position] : stored.indptr[position + 1]]
         values = values[~np.isnan(values)]
         if medians[j] != 0.0:
             values = np.append(values, np.zeros(quantiles.n_values[j] - len(values)))

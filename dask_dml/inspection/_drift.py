@@ -257,13 +257,21 @@ def _drift(
         are_ids = "id" in (one.kind, other.kind) and one.is_id_like and other.is_id_like
         if are_ids or not one.family == other.family == "number":
             mean.size[j], mean.p_value[j] = _compare_times(one, other)
-            counts = np.array([before.count[j], after.count[j]])
-            index.size[j], index.p_value[j] = _compare_frequencies(one, other, counts)
-            rare.size[j], rare.p_value[j] = compare_rare_categories(one, other, counts)
+            index.size[j], index.p_value[j] = _compare_cycles(one, other)
+            rare.size[j], rare.p_value[j] = np.nan, 1.0
+            has_counts = not (one.counts.empty or other.counts.empty)
+            if has_counts and "category" in (one.kind, other.kind):
+                counts = one.align_counts(other)
+                n_values = np.array([before.count[j], after.count[j]])
+                index.size[j], index.p_value[j] = _compare_categories(counts, n_values)
+                rare.size[j], rare.p_value[j] = compare_rare_categories(counts, n_values)
     n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
     index_severity = index.severities(STABILITY, n_comparisons)
     is_rare_worse = rare.severities(STABILITY, n_comparisons) > index_severity
-    index = Effect(*np.where(is_rare_worse, rare, index))
+    index = Effect(
+        size=np.where(is_rare_worse, rare.size, index.size),
+        p_value=np.where(is_rare_worse, rare.p_value, index.p_value),
+    )
     severity = np.max(
         [
             effect.severities(thresholds, n_comparisons)
@@ -296,17 +304,19 @@ def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
     return float(size), float(p_value)
 
 
-def _compare_frequencies(old: RawColumn, new: RawColumn, n_values: Any) -> tuple[float, float]:
-    """Return the stability index of categories, weekdays or hours, and its p-value."""
+def _compare_cycles(old: RawColumn, new: RawColumn) -> tuple[float, float]:
+    """Return the stability index of weekdays or hours and its p-value, if these are times."""
     if old.kind == new.kind == "time":
         before, after = old.count_cycles([new]), new.count_cycles([old])
         pairs: list[Any] = [
             (before[c].to_numpy(float), after[c].to_numpy(float)) for c in before if c in after
         ]
         return max((stability_index(*pair) for pair in pairs), default=(np.nan, 1.0))
-    if "category" not in (old.kind, new.kind) or old.counts.empty or new.counts.empty:
-        return np.nan, 1.0
-    counts = old.align_counts(new)
+    return np.nan, 1.0
+
+
+def _compare_categories(counts: pd.DataFrame, n_values: Any) -> tuple[float, float]:
+    """Return the stability index of the frequent categories, and its p-value."""
     shares = counts.sum(axis=1) / sum(n_values)
     # A category that occurs only in the smaller table gets a bin if it is frequent there.
     is_frequent = (shares * min(n_values) >= _MIN_BIN_ROWS) | (
@@ -329,8 +339,8 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
     indices = []
     for j, deciles in enumerate(old.values[20:-1:20].T):
         edges = np.append(np.unique(deciles), np.inf)
-        is_mostly_constant = deciles[0] == old.values[MEDIAN_RANK, j]
-        if is_mostly_constant and min(old.values[1, j], new.values[1, j]) < deciles[0]:
+        has_tied_lower_half = deciles[0] == old.values[MEDIAN_RANK, j]
+        if has_tied_lower_half and min(old.values[1, j], new.values[1, j]) < deciles[0]:
             # The smaller values would otherwise share the bin of the constant.
             edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
         bins = [

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import numpy as np
+import pandas as pd
 
 from dask_dml._data.block_statistics import MEDIAN_RANK, Columns
 from dask_dml._data.columns.select_encoder import assign_to_bins
 from dask_dml._matrix.statistics import Counts
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import Effect, stability_index
-from dask_dml.inspection._raw_columns import RawColumn
 
 _N_BINS = 10
 _NOT_COMPARED = np.nan, 1.0
@@ -34,18 +34,16 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     return effect
 
 
-def compare_rare_categories(
-    old: RawColumn, new: RawColumn, n_values: Counts
-) -> tuple[float, float]:
+def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
     """Return the stability index of categories that are binned by their growth, and its p-value.
 
-    A category that has most of the rows is left out.
+    ``aligned`` has the old and the new counts. A category that has most of the rows is left out.
     """
     # A category that a profile has not counted would seem to have disappeared.
-    are_all_counted = [old.counts.sum(), new.counts.sum()] == n_values.tolist()
-    if "category" not in (old.kind, new.kind) or not are_all_counted or not n_values.all():
+    are_all_counted = aligned.sum().tolist() == n_values.tolist()
+    if not are_all_counted or not n_values.all():
         return _NOT_COMPARED
-    counts = old.align_counts(new).to_numpy(np.int64)
+    counts = aligned.to_numpy(np.int64)
     counts = counts[2 * counts.sum(axis=1) <= counts.sum()]
     # Some categories grow by chance, so the rows that choose the bins must not also fill them.
     choosing = np.random.default_rng(0).binomial(counts, 0.5)
