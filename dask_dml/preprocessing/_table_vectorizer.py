@@ -555,8 +555,9 @@ def _warn_about_shared_targets(target_means: Mapping[str, TargetMeans]) -> None:
 def _warn_about_trends(columns: Sequence[str]) -> None:
     warn_of_columns(
         dict.fromkeys(columns, "the target's trend is too short or too uneven to extrapolate"),
-        "TableVectorizer's features will take later dates back to an earlier level of the target. "
-        "To forecast, add a column that counts the days, and one with the target's recent level.",
+        "TableVectorizer's features may take later dates far from the target's recent level. To "
+        "forecast, add a column with that level, such as the mean of the last known weeks, or fit "
+        "only on the rows since the trend changed.",
     )
 
 

@@ -67,7 +67,8 @@ def test_times_of_two_centuries(tmp_path, zone):
     assert_exports_agree(model, draw(-2 * 10**9, 4 * 10**9, 3_000), tmp_path)
 
 
-@pytest.mark.parametrize("step", ["7h", "50h", "150h"])
+@pytest.mark.filterwarnings("ignore:.*trend is extrapolated only")
+@pytest.mark.parametrize("step", ["7h", "50h", "92h", "150h"])
 def test_a_steady_trend(tmp_path, step):
     table = pd.DataFrame({"at": pd.date_range("2023-11-20", periods=100, freq=step)})
     model = make_pipeline(TableVectorizer(), Ridge()).fit(table, np.arange(100.0))

@@ -116,9 +116,43 @@ def test_a_short_trend_is_found_in_partitions_is_saved_and_levels_off(tmp_path, 
     dml.save(TableVectorizer().fit(frame[["day"]], frame["sales"]), tmp_path / "saved.zarr")
     loaded = dml.load_model(tmp_path / "saved.zarr")
     assert loaded.get_feature_names_out()[0] == "day: steady trend"
-    later = pd.DataFrame({"day": ["2023-06-01", "2023-07-01", "2024-01-01", "2099-01-01"]})
-    trend = np.asarray(loaded.transform(later))[:, 0]
-    assert trend[0] < trend[1] < trend[2] == trend[3]
+    later = pd.DataFrame({"day": ["2023-05-25", "2023-06-15", "2024-01-01", "2099-01-01"]})
+    with pytest.warns(UserWarning, match="'day': the target's trend .* to 2023-06-21"):
+        trend = np.asarray(loaded.transform(later))[:, 0]
+    assert trend[0] < trend[1] == trend[2] == trend[3]
+
+
+@pytest.mark.parametrize("on_mismatch", ["warn", "raise"])
+def test_half_a_season_warns_about_the_other_half(on_mismatch):
+    table, _ = growing(365)
+    temperature = -np.cos(2.0 * np.pi * np.arange(180) / 365)
+    vectorizer = TableVectorizer(on_mismatch=on_mismatch).fit(table[:180], temperature)
+    vectorizer.transform(table[:210])
+    with pytest.warns(UserWarning, match="'day': the target's trend is extrapolated only"):
+        vectorizer.transform(dd.from_pandas(table, npartitions=2)).compute()
+
+
+def test_the_peak_that_ends_a_year_of_growth_does_not_go_on():
+    table = daily("2023-01-01", "2024-03-31", n_rows=1)
+    sales = 0.3 * np.arange(len(table)) + 40.0 * (table["day"].dt.month == 12)
+    with pytest.warns(UserWarning, match="too uneven"):
+        assert forecast(table, sales, "2024-01-01").abs().mean() < 20.0
+
+
+@pytest.mark.parametrize("n_days", [608, 1_095])
+@pytest.mark.parametrize("shape", ["exponential", "late", "step"])
+def test_growth_that_changes_its_pace_warns_unless_a_lag_follows_it(n_days, shape):
+    table, _ = growing(n_days)
+    days = np.arange(-n_days, 0)
+    levels = {
+        "exponential": 1_000.0 * 1.004**days,
+        "late": np.maximum(days + 128, 0),
+        "step": 80.0 * (days > -108),
+    }
+    sales = pd.Series(levels[shape] + np.random.default_rng(0).normal(size=n_days))
+    with pytest.warns(UserWarning, match="'day': the target's trend is too short or too uneven"):
+        TableVectorizer().fit(table.assign(counter=np.arange(n_days)), sales)
+    TableVectorizer().fit(table.assign(recent=sales.rolling(7).mean().shift(7)), sales)
 
 
 def test_a_class_that_becomes_more_frequent_stays_frequent():

@@ -39,6 +39,10 @@ _TREND_DAYS = _CYCLE_DAYS["month"] + _CYCLE_DAYS[DAY_OF_MONTH]
 # is therefore extended by a margin: this many times the mean gap between consecutive training
 # times.
 _MARGIN_GAPS = 3
+# A trend of less than a year may be a season. It goes on for this fraction of the training period,
+# but at least for a month.
+_SHORT_REACH = 0.25
+_MIN_REACH_DAYS = 31
 _DAY_US = 86_400e6
 
 
@@ -74,7 +78,8 @@ class TrainingPeriod:
     """The time span of the training data, in days since 1970.
 
     Times up to ``margin`` days outside the span are clipped to its nearest end. With
-    ``has_short_trend`` all times are, so that the trend continues from the level at that end.
+    ``has_short_trend``, a steady trend of less than a year, all times are, so that the trend
+    continues from the level at that end.
     """
 
     first: float
@@ -99,8 +104,11 @@ class TrainingPeriod:
 
     @property
     def horizon(self) -> tuple[float, float]:
-        """The times at which the steady trend levels off: one more span away on either side."""
-        return self.first - self.n_days, self.last + self.n_days
+        """The times before and after training at which a steady trend levels off."""
+        reach_days = float(self.n_days)
+        if self.has_short_trend:
+            reach_days = max(_SHORT_REACH * self.n_days, _MIN_REACH_DAYS, self.margin)
+        return self.first - reach_days, self.last + reach_days
 
     def repeats(self, part: str) -> bool:
         """Whether the training data spans enough days to extrapolate a date part's effect."""
@@ -131,8 +139,6 @@ class TrainingPeriod:
         """
         has_days = DAY_OF_MONTH in varying and self.repeats(DAY_OF_MONTH)
         within_month = [DAY_OF_MONTH] if has_days else []
-        if self.has_short_trend:
-            return [STEADY_TREND, *within_month]
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
         return [TREND, *within_month] if self.compares_years else within_month

@@ -22,7 +22,7 @@ import numpy as np
 import pandas as pd
 from dask.delayed import delayed
 
-from dask_dml._data.columns import parse_text
+from dask_dml._data.columns import dates, parse_text
 from dask_dml._data.columns.encoders import (
     GROUP_COLUMN,
     CategoryEncoder,
@@ -158,6 +158,7 @@ class _Finding(NamedTuple):
     - ``values``: the counts of the most frequent values in those ``n_odd`` rows.
     - ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
     - ``hint``: a warning that the unit or time zone has changed since training, or "" if not.
+    - ``caveat``: a warning about valid values, which never becomes an error, or "".
     """
 
     n_unusable: int
@@ -165,6 +166,7 @@ class _Finding(NamedTuple):
     values: Mapping[str, int]
     expected: str
     hint: str
+    caveat: str
 
 
 @dataclass(frozen=True)
@@ -190,10 +192,11 @@ class BatchCheck:
         is_counted = is_unusable or (n_unusable and encoder.expected)
         odd = _count_values(values, unusable) if is_counted else Counter()
         hint = _compare_kinds(encoder, self.schema[encoder.column], values)
-        if is_unusable or odd or hint:
+        caveat = _describe_far_times(encoder, values)
+        if is_unusable or odd or hint or caveat:
             frequent = dict(odd.most_common(_MAX_VALUES))
             finding = _Finding(
-                n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint
+                n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint, caveat
             )
             findings[encoder.column] = tuple(finding)  # workers send only built-in types
 
@@ -214,7 +217,9 @@ class BatchCheck:
                 _describe_unusable(column_findings, n_rows, schema),
             )
             is_error |= bool(hint or unusable or (unread and not schema.has_unread))
-            if message := "; ".join(filter(None, [messages.get(name), hint, unread or unusable])):
+            caveat = max(each.caveat for each in column_findings)
+            problems = [messages.get(name), hint, unread or unusable, caveat]
+            if message := "; ".join(filter(None, problems)):
                 messages[name] = message
         if self.raises and is_error:
             raise DataError(
@@ -282,6 +287,22 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
     return (
         f"only unseen categories, such as {_most_frequent(findings)[0]}, in {n_rows:,} rows; write "
         "them as in the training data"
+    )
+
+
+def _describe_far_times(encoder: Encoder, values: Column) -> str:
+    """Return a warning message if times lie beyond the end of a steady trend, and otherwise ""."""
+    if not (isinstance(encoder, TimeEncoder) and dates.STEADY_TREND in encoder.slopes):
+        return ""
+    assert encoder.training is not None
+    horizon = np.floor(encoder.training.horizon)
+    days = np.floor(dates.as_days(encoder.read(values)))
+    if not np.any((days < horizon[0]) | (days > horizon[1])):
+        return ""
+    start, end = horizon.astype("M8[D]")
+    return (
+        f"the target's trend is extrapolated only from {start} to {end}, so predictions for other "
+        "dates may be far off: fit again on a longer or more recent period"
     )
 
 

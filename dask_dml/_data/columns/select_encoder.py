@@ -73,7 +73,6 @@ _MAX_ROW_NUMBER_STEP = 10
 # A counter of time may be this many of its steps off a line, because of weekends or summer time.
 _COUNTER_TOLERANCE = 1.5
 _MIN_COUNTER_VALUES = 5
-TOO_SHORT = "; too short to extrapolate seasons or a trend"
 
 
 @dataclass(frozen=True)
@@ -312,7 +311,7 @@ def _choose_time(
     if periods:
         reason += f", in {len(periods)} periods of {periods[1]} days"
     if not (is_plain or training.repeats("month")):
-        reason += TOO_SHORT
+        reason += "; too short to extrapolate seasons"
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
 

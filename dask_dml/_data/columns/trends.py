@@ -1,15 +1,17 @@
-"""Decides from the target whether the trend of a short training period is extrapolated.
+"""Decides from the target whether a trend is extrapolated, and whether forecasts will miss it.
 
 Until some months have been seen twice, dates alone cannot tell a trend from a season, and
 extrapolating every slope would hurt most forecasts. We therefore cut the period into bins, and test
 whether the mean target of the bins follows a line. The bins, not the rows, are the observations of
 this test, since the rows of a day or a week share much of their noise.
+
+A longer period always extrapolates its mean yearly growth, so we compare that with the latest.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -17,10 +19,17 @@ import numpy as np
 import pandas as pd
 from scipy.special import betainc
 
-from dask_dml._data.columns.dates import STEADY_TREND, TREND, Days, TrainingPeriod
-from dask_dml._data.columns.encoders import NumberEncoder, TimeEncoder
+from dask_dml._data.columns.dates import (
+    DAY_OF_MONTH,
+    STEADY_TREND,
+    Days,
+    TrainingPeriod,
+    count_months,
+    time_parts,
+)
+from dask_dml._data.columns.encoders import NumberEncoder, RowMask, TimeEncoder
 from dask_dml._data.columns.interactions import split_target
-from dask_dml._data.columns.select_encoder import TOO_SHORT, EncoderChoice, counts_time
+from dask_dml._data.columns.select_encoder import EncoderChoice, counts_time
 from dask_dml._data.columns.summaries import TableSummary
 from dask_dml._utils.typing import Array
 
@@ -35,10 +44,37 @@ _MIN_DAYS = 14
 _N_RECENT_BINS = 2
 _MIN_SHIFT_STDS = 0.8
 _MIN_SHIFT_ERRORS = 3.0
+# Seasons cancel when months are compared with a year earlier, so a smaller shift counts there.
+_MIN_YEARLY_SHIFT_STDS = 0.3
+# A column that leaves more of the target's variance than this could hide a shift only by chance.
+_MAX_UNEXPLAINED = 0.9
+_STDS_PER_MAD = 1.48
+_SHORTEST_MONTH_DAYS = 28
 # The feature of a steady trend is enlarged by up to this factor, so that regularization leaves
 # little of the trend to the one-hot years and months, which do not extrapolate it.
 _EMPHASIS = 3.0
 _MIN_ROWS_FOR_MONTHS = 120
+
+
+class _Target(NamedTuple):
+    """The times and the standardized target of the sampled ``rows`` that have both."""
+
+    rows: RowMask
+    days: Days
+    y: Array
+    is_class: bool
+
+    def without_effect_of(self, numbers: Array) -> _Target:
+        """Return the residuals of a linear regression on one column."""
+        is_known = np.isfinite(numbers)
+        if is_known.mean() < 0.5:
+            return self
+        centered = np.where(is_known, numbers - numbers[is_known].mean(), 0.0)
+        slope = np.linalg.lstsq(centered[:, None], self.y, rcond=None)[0]
+        # A lag feature is missing at first. Those rows are taken to be explained.
+        residuals = self.y - self.y[is_known].mean() - slope * centered
+        is_leading = self.days < self.days[is_known].min()
+        return self._replace(y=np.where(is_leading, 0.0, residuals))
 
 
 class _Levels(NamedTuple):
@@ -50,7 +86,7 @@ class _Levels(NamedTuple):
 
     def is_steady(self) -> bool:
         """Whether the means follow a line, by the t-test of their correlation with time."""
-        if np.ptp(self.means) == 0.0:
+        if len(self.means) < _MIN_BINS or np.ptp(self.means) == 0.0:
             return False
         unexplained = 1.0 - np.corrcoef(self.days, self.means)[0, 1] ** 2
         return bool(betainc(len(self.means) / 2 - 1, 0.5, unexplained) < _SIGNIFICANCE)
@@ -63,7 +99,14 @@ class _Levels(NamedTuple):
             shifts = shifts - self.means[0]
             variances = variances + 1.0 / self.n_rows[0]
         limits = np.maximum(_MIN_SHIFT_STDS, _MIN_SHIFT_ERRORS * np.sqrt(variances))
-        return bool(np.all(shifts > limits) or np.all(shifts < -limits))
+        return _exceeds(shifts, limits)
+
+    def leaves_line(self) -> bool:
+        """Whether the last bin, from which a trend goes on, is far from the line of the others."""
+        line = np.polynomial.Polynomial.fit(self.days[:-1], self.means[:-1], deg=1)
+        residuals = self.means - line(self.days)
+        noise = residuals[:-1].std(ddof=2)
+        return bool(abs(residuals[-1]) > max(_MIN_SHIFT_STDS, _MIN_SHIFT_ERRORS * noise))
 
 
 def choose_trends(
@@ -79,13 +122,16 @@ def choose_trends(
         encoder = choice.encoder
         if isinstance(encoder, TimeEncoder) and encoder.training and not encoder.interval:
             period = encoder.training
-            days = table.sampled_days(choice.column, encoder.form)
-            levels = _measure_levels(days, table, period)
-            is_steady = any(each.is_steady() for each in levels)
-            has_moved = is_steady or any(each.has_shifted(period) for each in levels)
-            if is_steady and period.n_days >= _MIN_DAYS:
+            targets = _sample_targets(table, table.sampled_days(choice.column, encoder.form))
+            steady = [each for each in targets if _measure_levels(each, period).is_steady()]
+            has_trend = bool(steady) and period.n_days >= _MIN_DAYS
+            if has_trend:
+                targets = steady
                 choice = _with_trend(choice, encoder, period, table)
-            elif has_moved and not (period.compares_years or _has_counter(choices, table, days)):
+            if any(
+                _is_unfollowed(each, period, _sample_numbers(choices, table), has_trend=has_trend)
+                for each in targets
+            ):
                 unfollowed.append(choice.column)
         adapted.append(choice)
     return adapted, unfollowed
@@ -94,56 +140,117 @@ def choose_trends(
 def _with_trend(
     choice: EncoderChoice, encoder: TimeEncoder, period: TrainingPeriod, table: TableSummary
 ) -> EncoderChoice:
-    period = replace(period, has_short_trend=not period.compares_years)
+    period = replace(period, has_short_trend=not period.repeats("month"))
     times = table.times(choice.column, encoder.form)
-    slopes = period.choose_slopes(times.varying_parts, has_periods=bool(encoder.periods))
     # A trend in yearly steps needs the one-hot months to fit the growth within a year. They fail
     # to if they share it with periods, or have so few rows that regularization shrinks them.
-    if encoder.periods or times.days.n_finite < _MIN_ROWS_FOR_MONTHS:
-        slopes = [STEADY_TREND if each == TREND else each for each in slopes]
+    months_fit_growth = not encoder.periods and times.days.n_finite >= _MIN_ROWS_FOR_MONTHS
+    if period.compares_years and months_fit_growth:
+        slopes = encoder.slopes
+    elif DAY_OF_MONTH in times.varying_parts and period.repeats(DAY_OF_MONTH):
+        slopes = [STEADY_TREND, DAY_OF_MONTH]
+    else:
+        slopes = [STEADY_TREND]
     # Round numbers keep the trend exact in float32. Without a penalty, a model would otherwise fit
     # the rounding errors, which are all that tells it from the one-hot features.
     scale = 2.0 ** math.ceil(math.log2(encoder.scale / _EMPHASIS))
     center = float(round(encoder.center))
     encoder = replace(encoder, training=period, slopes=slopes, center=center, scale=scale)
-    reason = f"{choice.reason.replace(TOO_SHORT, '')}; the target's steady trend is extrapolated"
+    reason = f"{choice.reason}; the target's steady trend is extrapolated"
     return replace(choice, encoder=encoder, reason=reason)
 
 
-def _has_counter(choices: Sequence[EncoderChoice], table: TableSummary, days: Days) -> bool:
-    return any(
-        counts_time(table.sampled(each.column, each.encoder.form), days)
-        for each in choices
-        if isinstance(each.encoder, NumberEncoder)
-    )
+def _is_unfollowed(
+    target: _Target, period: TrainingPeriod, columns: Iterable[Array], *, has_trend: bool
+) -> bool:
+    """Whether the date misses the target's recent level, and no numeric column makes up for it."""
+
+    def is_missed(series: _Target) -> bool:
+        if period.compares_years:
+            return _has_growth_changed(series)
+        levels = _measure_levels(series, period)
+        if len(levels.means) < _MIN_BINS:
+            return False
+        if has_trend:
+            return levels.leaves_line()
+        return levels.is_steady() or levels.has_shifted(period)
+
+    def helps(numbers: Array) -> bool:
+        if counts_time(numbers, target.days):
+            return not (has_trend or period.compares_years)
+        residuals = target.without_effect_of(numbers)
+        return residuals.y.var() < _MAX_UNEXPLAINED * target.y.var() and not is_missed(residuals)
+
+    return is_missed(target) and not any(helps(each[target.rows]) for each in columns)
 
 
-def _measure_levels(days: Days, table: TableSummary, period: TrainingPeriod) -> list[_Levels]:
-    """Return the levels of the target, or of each class; none if there are too few times."""
+def _has_growth_changed(target: _Target) -> bool:
+    """Whether the last months have grown much more or less within a year than the average one."""
+    # Months end on the day on which training does, so that the last one is complete.
+    day_of_month = time_parts(np.floor(target.days).astype("M8[D]"))[DAY_OF_MONTH]
+    last_day = day_of_month[target.days.argmax()]
+    months = count_months(target.days)
+    if last_day < _SHORTEST_MONTH_DAYS:
+        months = np.where(day_of_month > last_day, months + 1, months)
+    months, bins, n_rows = np.unique(months, return_inverse=True, return_counts=True)
+    means = np.bincount(bins, target.y) / n_rows
+    _, later, earlier = np.intersect1d(months, months + 12, return_indices=True)
+    if len(later) <= _N_RECENT_BINS:
+        return False
+    growth = means[later] - means[earlier]
+    variances = 1.0 / n_rows[later] + 1.0 / n_rows[earlier]
+    shifts = growth - np.average(growth, weights=1.0 / variances)
+    # Noise that lasts for weeks shows only in the changes from month to month.
+    changes = np.diff(growth)
+    noise = _STDS_PER_MAD * np.median(np.abs(changes - np.median(changes))) / math.sqrt(2.0)
+    # A class is a matter of chance even if it does not vary within the few rows of a month.
+    row_std = 1.0 if target.is_class else np.std(target.y - means[bins])
+    errors = np.maximum(noise, row_std * np.sqrt(variances))
+    limits = np.maximum(_MIN_YEARLY_SHIFT_STDS, _MIN_SHIFT_ERRORS * errors)
+    return _exceeds(shifts[-_N_RECENT_BINS:], limits[-_N_RECENT_BINS:])
+
+
+def _exceeds(shifts: Array, limits: Array) -> bool:
+    """Whether all shifts exceed their limits in one direction, or the last is twice its limit."""
+    ratios = shifts / limits
+    return bool(ratios.min() > 1.0 or ratios.max() < -1.0 or abs(ratios[-1]) > 2.0)
+
+
+def _measure_levels(target: _Target, period: TrainingPeriod) -> _Levels:
+    edges = np.linspace(period.first, period.last, _N_BINS + 1)[1:-1]
+    bins = np.unique(np.digitize(target.days, edges), return_inverse=True)[1]
+    n_rows = np.bincount(bins).astype(np.float64)
+    mean_days = np.bincount(bins, target.days) / n_rows
+    return _Levels(mean_days, np.bincount(bins, target.y) / n_rows, n_rows)
+
+
+def _sample_numbers(choices: Sequence[EncoderChoice], table: TableSummary) -> Iterator[Array]:
+    for each in choices:
+        if isinstance(each.encoder, NumberEncoder):
+            yield table.sampled(each.column, each.encoder.form)
+
+
+def _sample_targets(table: TableSummary, days: Days) -> list[_Target]:
+    """Return the target, or one for each class; none if there are too few rows."""
     target = table.sampled_target
     if target is None:
         return []
     has_target = np.isfinite(target) if target.dtype.kind == "f" else pd.notna(target)
     is_known = has_target & ~np.isnan(days)
     days = days[is_known]
-    edges = np.linspace(period.first, period.last, _N_BINS + 1)[1:-1]
-    bins = np.unique(np.digitize(days, edges), return_inverse=True)[1]
-    n_rows = np.bincount(bins).astype(np.float64)
-    if len(n_rows) < _MIN_BINS:
+    if len(days) < _MIN_BINS:
         return []
-    mean_days = np.bincount(bins, days) / n_rows
-    levels = []
-    for y in _as_numbers(pd.Index(target[is_known].tolist())):
-        if y.std() > 0.0:
-            scores = _remove_weekdays((y - y.mean()) / y.std(), days)
-            levels.append(_Levels(mean_days, np.bincount(bins, scores) / n_rows, n_rows))
-    return levels
+    return [
+        _Target(is_known, days, _remove_weekdays((y - y.mean()) / y.std(), days), is_class)
+        for y, is_class in _as_numbers(pd.Index(target[is_known].tolist()))
+        if y.std() > 0.0
+    ]
 
 
-def _as_numbers(target: pd.Index) -> list[Array]:
+def _as_numbers(target: pd.Index) -> list[tuple[Array, bool]]:
     """Return the target if it is numeric, and an indicator of each class if it may have classes."""
-    numbers = [target.to_numpy(np.float64)] if target.dtype.kind in "iuf" else []
-    return numbers + [y for y, is_class in split_target(target) if is_class]
+    numbers = [(target.to_numpy(np.float64), False)] if target.dtype.kind in "iuf" else []
+    return numbers + [(y, True) for y, is_class in split_target(target) if is_class]
 
 
 def _remove_weekdays(y: Array, days: Days) -> Array:
