@@ -222,11 +222,14 @@ def _summarise(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs)
         f"compared with {_format(other)} for the baseline “{baseline}”."
     )
     if outputs.quantile is not None:
-        _, _, coverage, _ = metrics[1]
+        _, _, coverage, baseline_coverage = metrics[1]
         summary += (
             f" Its coverage is {_format(100 * coverage)} %, where {100 * outputs.quantile:g} % is "
             "expected."
         )
+        has_many_ties = baseline_coverage > outputs.quantile + 0.01 + 1.0 / n_rows
+        if has_many_ties and coverage > outputs.quantile:
+            summary += " Many targets are equal, so a correct model can cover more."
     return summary
 
 

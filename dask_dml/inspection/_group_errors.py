@@ -19,7 +19,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import SIGNIFICANCE
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import ScoredSamples
-from dask_dml.metrics._summary import compute_class_indices
+from dask_dml.metrics._summary import compute_class_indices, is_at_or_below
 
 _MAX_GROUPS = 12
 # A difference must be at least as unlikely as four standard errors, however few groups there are.
@@ -72,7 +72,7 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
         weight = np.where(is_defined, weight, 0.0)
         terms["rows"] = np.where(is_defined, 1.0, 0.0)
     if outputs.quantile is not None:
-        is_covered = actual <= predicted
+        is_covered = is_at_or_below(actual, predicted)
         is_tied = _is_tied(predicted, actual)
         terms["least_actual"] = np.where(is_covered & ~is_tied, weight, 0.0)
         terms["most_actual"] = np.where(is_covered | is_tied, weight, 0.0)

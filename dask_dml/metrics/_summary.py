@@ -219,8 +219,15 @@ def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, An
     return sums | {"errors": errors}
 
 
+def is_at_or_below(y: Array, predicted: Array) -> NDArray[np.bool_]:
+    """Compare targets with quantiles up to rounding errors: a fit may give -1e-17 for 0."""
+    scale = np.abs(y).mean(axis=0)
+    tolerance = 1e-12 * np.where(scale > 0.0, scale, 1.0)
+    return np.asarray(y - predicted <= tolerance)
+
+
 def _compute_coverage(y: Array, predicted: Array, sample_weight: Array | None = None) -> float:
-    return float(np.average(y <= predicted, axis=0, weights=sample_weight).mean())
+    return float(np.average(is_at_or_below(y, predicted), axis=0, weights=sample_weight).mean())
 
 
 def _finish_regression(totals: dict[Any, Any], quantile: float | None) -> dict[str, Any]:

@@ -315,3 +315,11 @@ def test_a_strict_vectorizer_in_a_wrapper_still_refuses_an_empty_column():
     model = logarithmic(make_pipeline(TableVectorizer(on_mismatch="raise"), Ridge())).fit(X, PRICE)
     with pytest.raises(DataError, match="empty in all 900 rows"):
         evaluate(model, dd.from_pandas(X.assign(age=np.nan), npartitions=2), PRICE)
+
+
+def test_coverage_ignores_rounding_errors_and_explains_ties(report):
+    y = np.where(np.arange(N) < 0.95 * N, 0.0, 3.0)
+    model = DummyRegressor(strategy="quantile", quantile=0.9).fit(NUMBERS, y - 1e-17)
+    for rows in (NUMBERS, da.from_array(NUMBERS, chunks=300)):
+        assert evaluate(model, rows, y)["coverage"] == pytest.approx(0.95)
+    assert "Many targets are equal" in report(model, NUMBERS, y)["results"]["summary"]
