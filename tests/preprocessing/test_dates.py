@@ -132,6 +132,12 @@ def test_half_a_season_warns_about_the_other_half(on_mismatch):
         vectorizer.transform(dd.from_pandas(table, npartitions=2)).compute()
 
 
+@pytest.mark.parametrize("n_days", [400, 450])
+def test_a_year_of_exponential_growth_warns(n_days):
+    with pytest.warns(UserWarning, match="too uneven"):
+        TableVectorizer().fit(growing(n_days)[0], 1.005 ** np.arange(n_days))
+
+
 def test_the_peak_that_ends_a_year_of_growth_does_not_go_on():
     table = daily("2023-01-01", "2024-03-31", n_rows=1)
     sales = 0.3 * np.arange(len(table)) + 40.0 * (table["day"].dt.month == 12)

@@ -44,10 +44,13 @@ _MIN_DAYS = 14
 _N_RECENT_BINS = 2
 _MIN_SHIFT_STDS = 0.8
 _MIN_SHIFT_ERRORS = 3.0
+_MIN_RESIDUAL_STDS = 0.5  # the same for leaving a line
 # Seasons cancel when months are compared with a year earlier, so a smaller shift counts there.
 _MIN_YEARLY_SHIFT_STDS = 0.3
 # A column that leaves more of the target's variance than this could hide a shift only by chance.
 _MAX_UNEXPLAINED = 0.9
+# In a shorter period, too few months are seen twice to show a gradual change of the yearly growth.
+_MIN_DAYS_FOR_PACE = 540
 _STDS_PER_MAD = 1.48
 _SHORTEST_MONTH_DAYS = 28
 # The feature of a steady trend is enlarged by up to this factor, so that regularization leaves
@@ -105,8 +108,9 @@ class _Levels(NamedTuple):
         """Whether the last bin, from which a trend goes on, is far from the line of the others."""
         line = np.polynomial.Polynomial.fit(self.days[:-1], self.means[:-1], deg=1)
         residuals = self.means - line(self.days)
-        noise = residuals[:-1].std(ddof=2)
-        return bool(abs(residuals[-1]) > max(_MIN_SHIFT_STDS, _MIN_SHIFT_ERRORS * noise))
+        # Second differences, so that a smooth curve does not count as noise.
+        noise = math.sqrt(np.mean(np.diff(residuals[:-1], n=2) ** 2) / 6.0)
+        return bool(abs(residuals[-1]) > max(_MIN_RESIDUAL_STDS, _MIN_SHIFT_ERRORS * noise))
 
 
 def choose_trends(
@@ -166,14 +170,14 @@ def _is_unfollowed(
     """Whether the date misses the target's recent level, and no numeric column makes up for it."""
 
     def is_missed(series: _Target) -> bool:
-        if period.compares_years:
-            return _has_growth_changed(series)
+        if period.compares_years and _has_growth_changed(series):
+            return True
         levels = _measure_levels(series, period)
         if len(levels.means) < _MIN_BINS:
             return False
         if has_trend:
-            return levels.leaves_line()
-        return levels.is_steady() or levels.has_shifted(period)
+            return period.n_days < _MIN_DAYS_FOR_PACE and levels.leaves_line()
+        return not period.compares_years and (levels.is_steady() or levels.has_shifted(period))
 
     def helps(numbers: Array) -> bool:
         if counts_time(numbers, target.days):
