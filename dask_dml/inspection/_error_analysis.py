@@ -117,7 +117,7 @@ def _describe_metrics(
     totals: dict[Any, Any], constant: Any, overview: dict[str, Any], outputs: Outputs, target: str
 ) -> dict[str, Any]:
     metrics, baseline = _compare_with_baseline(totals, constant, outputs)
-    loss, is_worse = _compare_losses(metrics)
+    loss, is_worse = _compare_losses(metrics, outputs)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
     return {
         "target": target,
@@ -190,7 +190,7 @@ def _compare_with_baseline(
     return rows, description
 
 
-def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
+def _compare_losses(metrics: list[Any], outputs: Outputs) -> tuple[str, bool]:
     """Return the name of the model's loss, and whether it is worse than the baseline's.
 
     Classifiers without probabilities are compared by error rate. A baseline with zero loss means
@@ -200,7 +200,12 @@ def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
     losses = ("log_loss", "pinball_loss", "rmse")
     names = [_METRICS[key][0] for key in losses if _METRICS[key][0] in values]
     own, baseline = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
-    return names[0] if names else "error rate", bool(own > baseline > 1e-12)
+    is_worse = own > baseline > 1e-12
+    if outputs.target_transformers:
+        # A model of logarithms does not aim at the mean, so squared errors alone would be unfair.
+        own_mae, baseline_mae = values[_METRICS["mae"][0]]
+        is_worse = is_worse and own_mae > baseline_mae
+    return names[0] if names else "error rate", bool(is_worse)
 
 
 def _format(number: float) -> str:

@@ -323,3 +323,10 @@ def test_coverage_ignores_rounding_errors_and_explains_ties(report):
     for rows in (NUMBERS, da.from_array(NUMBERS, chunks=300)):
         assert evaluate(model, rows, y)["coverage"] == pytest.approx(0.95)
     assert "Many targets are equal" in report(model, NUMBERS, y)["results"]["summary"]
+
+
+@pytest.mark.parametrize(("factor", "is_worse"), [(1.0, False), (20.0, True)])
+def test_only_a_wrong_model_of_logarithms_is_worse_than_the_mean(report, factor, is_worse):
+    y = np.random.default_rng(1).lognormal(0.1 * NUMBERS[:, 0], 1.5)
+    model = logarithmic(Ridge()).fit(NUMBERS, factor * y)
+    assert report(model, NUMBERS, y)["results"]["is_worse"] is is_worse
