@@ -41,6 +41,8 @@ def identify_version(paths: Sequence[str]) -> str | None:
 
     Sizes and checksums are not used. Whether a fit is resumed would then depend on the rows.
     """
+    for file in list_files(paths, None)[1]:
+        file.filesystem.invalidate_cache()  # An object store's listing may predate a change.
     _, files = list_files(paths, None)
     try:
         versions = sorted((file.path, _read_version(file)) for file in files)
