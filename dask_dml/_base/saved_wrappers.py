@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import scipy.special
+import sklearn
 from sklearn.base import BaseEstimator
 
 from dask_dml._compat import sklearn as compat
@@ -24,6 +25,7 @@ from dask_dml._utils.pipelines import (
     is_wrapper,
 )
 from dask_dml._utils.serialization import require
+from dask_dml.errors import IncompatibleError
 
 LOGARITHMS: dict[str, np.ufunc] = {
     "log": np.log,
@@ -71,6 +73,8 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
             del state[attributes.parameter]
     if "best_threshold_" in state:
         state["pos_label"] = compat.get_tuned_pos_label(wrapper)
+    if "calibrators" in state and hasattr(wrapper.estimator, "predict_proba"):
+        state["calibrates_probabilities"] = compat.calibrates_probabilities()
     if cls.__name__ == "IsotonicRegression":
         state.pop("f_", None)
     return state
@@ -78,6 +82,8 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
 
 def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
     """Rebuild an instance of the class ``name`` from the output of `get_wrapper_state`."""
+    if "calibrates_probabilities" in state:
+        _check_calibration(state["calibrates_probabilities"])
     cls = _get_class(name)
     wrapper: BaseEstimator = object.__new__(cls)
     # A later version of scikit-learn may have added parameters, which get their default values.
@@ -97,6 +103,17 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
             require(state[key].ndim == 1 and state[key].dtype.kind == "f", key)
         compat.build_interpolation(wrapper)
     return wrapper
+
+
+def _check_calibration(calibrated_probabilities: bool) -> None:
+    """Raise IncompatibleError if saved calibrators would get other inputs than in their fit."""
+    if calibrated_probabilities != compat.calibrates_probabilities():
+        needed = ">=1.10" if calibrated_probabilities else "<1.10"
+        raise IncompatibleError(
+            f"this CalibratedClassifierCV was saved with scikit-learn{needed}, and the installed "
+            f"{sklearn.__version__} calibrates other scores, so its probabilities could be wrong: "
+            f"install 'scikit-learn{needed}', or calibrate the model again"
+        )
 
 
 def get_logarithm(name: str) -> np.ufunc:

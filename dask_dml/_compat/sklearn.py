@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from copy import copy
 from typing import Any, TypeVar
 
+import sklearn
 from sklearn.utils import _param_validation, _safe_indexing, _set_output, multiclass, validation
 
 T = TypeVar("T")
@@ -248,6 +249,12 @@ CALIBRATION_PARTS = {
 }
 # Where `TransformedTargetRegressor` keeps the number of dimensions of its target.
 TARGET_NDIM_ATTRIBUTE = "_training_dim"
+
+
+def calibrates_probabilities() -> bool:
+    """Whether calibration prefers `predict_proba` to `decision_function`, as it does since 1.10."""
+    major, minor = map(int, sklearn.__version__.split(".")[:2])
+    return (major, minor) >= (1, 10)
 
 
 def build_interpolation(isotonic: Any) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+import traceback
 import uuid
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -182,6 +184,18 @@ WRAPPER_ADVICE = (
 )
 
 
+def refuse_calibration() -> None:
+    """Raise DataError if `CalibratedClassifierCV` is asking for predictions of unknown length.
+
+    It would fail on them with an obscure error, at a place that depends on its version and options.
+    """
+    callers = (
+        frame.f_code.co_qualname for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )
+    if any(caller.startswith("CalibratedClassifierCV.") for caller in callers):
+        raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
+
+
 class LazyRows(da.Array):
     """A dask array of per-row results, such as predictions, whose length is computed on demand.
 
@@ -201,18 +215,6 @@ class LazyRows(da.Array):
             with using_cluster():
                 self.compute_chunk_sizes()
         return int(self.shape[0])
-
-    def reshape(self, *shape: Any, **options: Any) -> Any:
-        """Reshape as Dask does. This is where scikit-learn's wrappers fail on lazy predictions."""
-        try:
-            return super().reshape(*shape, **options)
-        except ValueError as error:
-            if known_lengths(self) is not None:
-                raise
-            raise DataError(
-                "lazy rows of unknown number cannot be reshaped before compute_chunk_sizes(). "
-                + WRAPPER_ADVICE
-            ) from error
 
     def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
         return super().__array_ufunc__(numpy_ufunc, method, *_with_lengths(inputs), **kwargs)

@@ -20,7 +20,11 @@ from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClas
 from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import preprocessing
-from dask_dml._compat.sklearn import TARGET_NDIM_ATTRIBUTE, get_tuned_pos_label
+from dask_dml._compat.sklearn import (
+    TARGET_NDIM_ATTRIBUTE,
+    calibrates_probabilities,
+    get_tuned_pos_label,
+)
 from dask_dml._data.dtypes import default_names
 from dask_dml._export.expressions import (
     Expression,
@@ -28,6 +32,7 @@ from dask_dml._export.expressions import (
     GraphOutputs,
     argmax,
     clip,
+    constant,
     exp,
     if_less,
     if_missing,
@@ -42,8 +47,10 @@ from dask_dml._export.transformers import blaming, is_identity, transform
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.wrappers import ParallelPostFit
 
-# Temperature scaling adds this to a probability before it takes the logarithm.
+# Before it takes logarithms of probabilities, calibration adds the first of these in scikit-learn
+# 1.9, and clips at the second in later versions.
 _TEMPERATURE_EPSILON = 1e-12
+_MIN_PROBABILITY = float(np.finfo(np.float64).eps)
 _TIE_TOLERANCE = 1e-13
 
 
@@ -106,15 +113,34 @@ def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> 
                 "one of its classifiers was fitted on other classes than it was calibrated on: "
                 "fit again with stratified splits"
             )
+        responses = _compute_responses(outputs, fold.method)
         if fold.method == "temperature":
-            by_fold.append(_scale_temperature(float(fold.calibrators[0].beta_), outputs))
+            by_fold.append(_scale_temperature(float(fold.calibrators[0].beta_), responses))
         else:
-            is_binary = len(model.classes_) == 2
-            uncalibrated = outputs.probabilities[1:] if is_binary else outputs.probabilities
-            responses = outputs.scores or uncalibrated
             by_fold.append(one_versus_rest([*map(_calibrate, fold.calibrators, responses)]))
     probabilities = [reduce(add, each) / len(by_fold) for each in zip(*by_fold, strict=True)]
     return GraphOutputs([argmax(probabilities)], labels=model.classes_, probabilities=probabilities)
+
+
+def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expression]:
+    """Return what the installed scikit-learn gives to the calibrators of a classifier."""
+    prefers_probabilities = calibrates_probabilities() and outputs.probabilities
+    if outputs.scores and not prefers_probabilities:
+        return outputs.scores
+    is_binary = len(outputs.probabilities) == 2
+    probabilities = outputs.probabilities[1:] if is_binary else outputs.probabilities
+    if method == "isotonic":
+        return probabilities
+    if not calibrates_probabilities():
+        if method == "sigmoid":
+            return probabilities
+        return [log(each + _TEMPERATURE_EPSILON) for each in outputs.probabilities]
+    clipped = [clip(each, _MIN_PROBABILITY, 1.0 - _MIN_PROBABILITY) for each in probabilities]
+    if method == "sigmoid":
+        return [log(each / (constant(1.0) - each)) for each in clipped]
+    if is_binary:
+        clipped.insert(0, constant(1.0) - clipped[0])
+    return [log(each) for each in clipped]
 
 
 def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
@@ -128,8 +154,9 @@ def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
     return slope * (x - knot) + height
 
 
-def _scale_temperature(inverse_temperature: float, outputs: GraphOutputs) -> list[Expression]:
-    logits = outputs.scores or [log(each + _TEMPERATURE_EPSILON) for each in outputs.probabilities]
+def _scale_temperature(
+    inverse_temperature: float, logits: Sequence[Expression]
+) -> list[Expression]:
     if len(logits) == 1:
         logits = [logits[0] * -1.0, logits[0]]
     return softmax([each * inverse_temperature for each in logits])

@@ -34,8 +34,14 @@ from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
 from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows, with_whole_samples
-from dask_dml._data.dask_frames import has_partitions, map_frame
+from dask_dml._data.dask_arrays import (
+    has_column_chunks,
+    map_rows,
+    mean_of_rows,
+    refuse_calibration,
+    with_whole_samples,
+)
+from dask_dml._data.dask_frames import has_partitions, is_of_frame, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.integer_features import widen_integers
@@ -622,6 +628,8 @@ class Estimator(FitsNearWorkers, Storable):
         self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
     ) -> Any:
         """Apply a function to each partition of a Dask DataFrame; see `map_frame`."""
+        if not isinstance(self, RowTransformer) and is_of_frame(X):
+            refuse_calibration()
         columns: Any = None
         if width:
             columns = self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)

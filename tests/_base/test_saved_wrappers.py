@@ -109,6 +109,16 @@ def test_a_loaded_wrapper_predicts_the_same_in_memory_and_lazily(name, tmp_path)
         np.testing.assert_allclose(lazy.predict_proba(frame).compute(), model.predict_proba(X))
 
 
+@pytest.mark.parametrize(("saving", "loading"), [("1.9.1", "1.10.0"), ("1.11.dev0", "1.9.0")])
+def test_calibrators_of_other_scores_are_not_loaded(saving, loading, tmp_path, monkeypatch):
+    model = fit("isotonic")
+    monkeypatch.setattr("sklearn.__version__", saving)
+    dml.save(model, tmp_path / "model.zip")
+    monkeypatch.setattr("sklearn.__version__", loading)
+    with pytest.raises(IncompatibleError, match=f"installed {loading} .* install 'scikit-learn"):
+        dml.load_model(tmp_path / "model.zip")
+
+
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options",
@@ -185,7 +195,6 @@ def test_a_new_fit_needs_the_splitter_and_the_scorer_again(tmp_path):
     assert clone(loaded).fit(X, LABELS).best_threshold_ == fit("tuned").best_threshold_
 
 
-@pytest.mark.slow
 def test_the_error_for_lazy_rows_says_what_to_do():
     frame = dd.from_pandas(X.assign(y=SCORE > 1.0), npartitions=2)
     advice = "rows in memory.*ParallelPostFit"
@@ -193,6 +202,13 @@ def test_the_error_for_lazy_rows_says_what_to_do():
         calibrated(linear()).fit(frame[[*X]], frame["y"])
     with pytest.raises(DataError, match=advice):
         fit("sigmoid").predict(frame[[*X]])
+    with pytest.raises(DataError, match=advice):
+        clone(fit("frozen")).fit(frame[[*X]], LABELS)
+    trees = make_pipeline(
+        TableVectorizer(for_trees=True), HistGradientBoostingClassifier(max_iter=1)
+    )
+    with pytest.raises(DataError, match=advice):
+        calibrated(trees).fit(X, LABELS).predict(frame[[*X]])
     with pytest.raises(IncompatibleError, match=advice):
         dml.submit(FixedThresholdClassifier(calibrated(linear())), da.from_array(NUMBERS), LABELS)
     with pytest.raises(AttributeError, match=advice):

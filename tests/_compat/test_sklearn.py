@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
+from sklearn.calibration import CalibratedClassifierCV
 from sklearn.callback import FitCallback
 from sklearn.compose import ColumnTransformer, TransformedTargetRegressor
 from sklearn.dummy import DummyRegressor
@@ -18,7 +19,7 @@ from sklearn.exceptions import NotFittedError
 from sklearn.feature_extraction.text import CountVectorizer, TfidfTransformer, TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.isotonic import IsotonicRegression
-from sklearn.linear_model import SGDRegressor
+from sklearn.linear_model import LogisticRegression, SGDRegressor
 from sklearn.metrics import check_scoring, get_scorer, max_error, mean_squared_error
 from sklearn.model_selection import GridSearchCV, KFold, TunedThresholdClassifierCV
 from sklearn.naive_bayes import GaussianNB
@@ -394,6 +395,13 @@ def test_a_search_may_replace_checked_cv_orig_and_add_results():
 def test_calibration_parts():
     for name, module in compat.CALIBRATION_PARTS.items():
         assert hasattr(import_module(module), name)
+
+
+def test_calibrates_probabilities():
+    model = CalibratedClassifierCV(LogisticRegression(), method="isotonic", cv=2)
+    model.fit([[-1.0], [1.0]] * 4, [0, 1] * 4)
+    lowest_response = model.calibrated_classifiers_[0].calibrators[0].X_min_
+    assert (lowest_response > 0.0) == compat.calibrates_probabilities()
 
 
 def test_target_ndim_attribute():

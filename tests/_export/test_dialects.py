@@ -98,7 +98,8 @@ def test_an_encoder_recognizes_categories_of_any_type(assert_query_agrees, is_la
     names = ["decimals", "days", "dates", "instants", "durations", "names"]
     table = pd.DataFrame({name: ([*CATEGORIES[name][0]] * len(Y))[: len(Y)] for name in names})
     encoder = OneHotEncoder(handle_unknown="ignore")
-    encoder.fit(dd.from_pandas(table, npartitions=2) if is_lazy else table)
+    in_memory = table.astype({"durations": object})  # scikit-learn 1.10 cannot encode timedelta64
+    encoder.fit(dd.from_pandas(table, npartitions=2) if is_lazy else in_memory)
     model = make_pipeline(encoder, Ridge().fit(encoder.transform(table), Y))
     assert_query_agrees(model, table, {name: CATEGORIES[name][1] for name in names})
 
