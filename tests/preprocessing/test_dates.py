@@ -103,6 +103,12 @@ def test_steady_growth_goes_on_after_any_period(n_days, step_days, splines):
     assert forecast(table, sales, cut_off, splines=splines).abs().mean() < 15.0
 
 
+def test_one_extreme_day_does_not_hide_steady_growth():
+    table, sales = growing(300)
+    sales[100] += 20_000.0
+    assert "day: steady trend" in TableVectorizer().fit(table, sales).get_feature_names_out()
+
+
 def test_growth_beneath_strong_seasons_goes_on_after_15_months():
     table, sales = growing(500)
     sales += 900.0 * table["day"].dt.month.isin([7, 8])
@@ -183,6 +189,15 @@ def test_a_counter_of_time_is_no_id(frequency):
     times = pd.date_range("2021-03-01", periods=1_200, freq=frequency, tz="Europe/Berlin")
     table = pd.DataFrame({"counter": np.arange(1_200), "day": times})
     assert "counter" in TableVectorizer().fit(table).get_feature_names_out()
+
+
+def test_names_tell_row_numbers_from_counters_if_there_is_one_row_a_day():
+    ids = ["index", "Unnamed: 0", "row_number", "order_id", "OrderID"]
+    counters = ["t", "day_index", "days_since_paid"]
+    table = pd.DataFrame({name: np.arange(1_200) for name in ids + counters})
+    with pytest.warns(UserWarning, match="an id"):
+        vectorizer = TableVectorizer().fit(table.assign(day=pd.date_range("2021", periods=1_200)))
+    assert vectorizer.describe().query("became == 'left out'").index.tolist() == ids
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -73,6 +74,11 @@ _MAX_ROW_NUMBER_STEP = 10
 # A counter of time may be this many of its steps off a line, because of weekends or summer time.
 _COUNTER_TOLERANCE = 1.5
 _MIN_COUNTER_VALUES = 5
+# If rows are evenly spaced in time, only its name tells a row number from a counter of time.
+_ROW_NUMBER_NAME = re.compile(
+    r"(?i:|index|level_\d+|unnamed: \d+|row[ _]?(id|index|no|nr|num|number|names)?|(.*[ _])?id)"
+    r"|.*[a-z]I[dD]"
+)
 
 
 @dataclass(frozen=True)
@@ -176,7 +182,9 @@ def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list
             is_float = column.type in ("float", "single") and not column.n_missing
             sample = table.sampled(choice.column, encoder.form)
             all_days = (table.sampled_days(each.column, each.form) for each in times)
-            if not (is_float or any(counts_time(sample, days) for days in all_days)):
+            follows_time = any(counts_time(sample, days) for days in all_days)
+            is_counter = follows_time and not _ROW_NUMBER_NAME.fullmatch(choice.column)
+            if not (is_float or is_counter):
                 first = table.numbers(choice.column, encoder.form).minimum
                 reason = f"an id: every row has its own integer, such as {first:.0f}"
                 choice = EncoderChoice(choice.column, None, reason)

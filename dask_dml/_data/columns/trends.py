@@ -51,6 +51,7 @@ _MIN_YEARLY_SHIFT_STDS = 0.3
 _MAX_UNEXPLAINED = 0.9
 # In a shorter period, too few months are seen twice to show a gradual change of the yearly growth.
 _MIN_DAYS_FOR_PACE = 540
+_OUTLIER_FRACTION = 0.02
 _STDS_PER_MAD = 1.48
 _SHORTEST_MONTH_DAYS = 28
 # The feature of a steady trend is enlarged by up to this factor, so that regularization leaves
@@ -253,8 +254,17 @@ def _sample_targets(table: TableSummary, days: Days) -> list[_Target]:
 
 def _as_numbers(target: pd.Index) -> list[tuple[Array, bool]]:
     """Return the target if it is numeric, and an indicator of each class if it may have classes."""
-    numbers = [(target.to_numpy(np.float64), False)] if target.dtype.kind in "iuf" else []
-    return numbers + [(y, True) for y, is_class in split_target(target) if is_class]
+    classes = [(y, True) for y, is_class in split_target(target) if is_class]
+    if target.dtype.kind not in "iuf":
+        return classes
+    return [(_clip_outliers(target.to_numpy(np.float64)), False), *classes]
+
+
+def _clip_outliers(y: Array) -> Array:
+    """Keep a few extreme rows, such as those of a sale, from deciding the mean of their bin."""
+    low, high = np.quantile(y, [_OUTLIER_FRACTION, 1.0 - _OUTLIER_FRACTION])
+    margin = high - low
+    return np.clip(y, low - margin, high + margin) if margin else y
 
 
 def _remove_weekdays(y: Array, days: Days) -> Array:
