@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from dask_dml._data.block_statistics import MEDIAN_RANK, Columns
 from dask_dml._data.columns.select_encoder import assign_to_bins
@@ -13,6 +14,8 @@ from dask_dml.inspection._effects import Effect, stability_index
 
 _N_BINS = 10
 _NOT_COMPARED = np.nan, 1.0
+# Values with fewer rows than this on average are ids, so new ones are expected.
+_MIN_ROWS_PER_CATEGORY = 2
 
 
 def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
@@ -31,7 +34,23 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
         effect.size[j], effect.p_value[j] = _compare_ordered_bins(
             fractions[0] * before.n_values[j], fractions[1] * after.n_values[j]
         )
+    is_in_one_only = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
+    for j in np.flatnonzero(is_in_one_only):
+        effect.size[j], effect.p_value[j] = _compare_one_sided(
+            n_rare=np.array([before.n_values[j], after.n_values[j]], np.float64),
+            n_rows=np.array([old.quantiles.n_values[j], new.quantiles.n_values[j]], np.float64),
+        )
     return effect
+
+
+def _is_constant(columns: Columns) -> NDArray[np.bool_]:
+    return np.asarray(columns.statistics.minimum == columns.statistics.maximum)
+
+
+def _compare_one_sided(n_rare: Array, n_rows: Array) -> tuple[float, float]:
+    """Return the stability index and p-value of rare values that are all in one of two tables."""
+    shares = n_rows / n_rows.sum()
+    return stability_index(n_rare, n_rows)[0], float(np.prod(shares**n_rare))
 
 
 def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
@@ -45,6 +64,9 @@ def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[fl
         return _NOT_COMPARED
     counts = aligned.to_numpy(np.int64)
     counts = counts[2 * counts.sum(axis=1) <= counts.sum()]
+    are_ids = counts.sum(axis=0) < _MIN_ROWS_PER_CATEGORY * np.count_nonzero(counts, axis=0)
+    if are_ids.all():
+        return _NOT_COMPARED
     # Some categories grow by chance, so the rows that choose the bins must not also fill them.
     choosing = np.random.default_rng(0).binomial(counts, 0.5)
     filling = counts - choosing

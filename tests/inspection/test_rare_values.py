@@ -60,3 +60,16 @@ def test_random_halves_of_equally_frequent_categories_have_not_drifted():
     table = pd.DataFrame({"country": [f"c{k}" for k in range(300)] * 12})
     is_new = np.random.default_rng(0).random(len(table)) < 0.5
     assert dml.compare(table[~is_new], table[is_new]).drifted("small") == []
+
+
+@pytest.mark.parametrize(("n_refunds", "expected"), [(3, []), (60, ["refund"])])
+def test_rare_values_that_vanish_or_appear_are_a_drift(n_refunds, expected):
+    none = pd.DataFrame({"refund": np.zeros(20_000)})
+    some = pd.DataFrame({"refund": np.maximum(n_refunds - np.arange(20_000.0), 0.0)})
+    assert dml.compare(some, none).drifted() == expected
+    assert dml.compare(none, some).drifted() == expected
+
+
+def test_new_ids_that_sometimes_repeat_are_no_drift():
+    items = pd.DataFrame({"order": [f"O{int(row / 1.3)}" for row in range(8_000)]})
+    assert dml.compare(items[:4_000], items[4_000:]).drifted("small") == []
