@@ -235,7 +235,7 @@ class PrivateModel(Storable):
             if column != target:
                 warnings.warn(f"{advice}. It is read as categories", UserWarning, stacklevel=3)
         description = {
-            "name": name or table._make_fit_name(),
+            **table._identify_rows(name),
             "source": table._describe_source(),
             "schema": schema_to_json(schema),
             "estimator": "LogisticRegression" if self._is_logistic else "LinearRegression",

@@ -179,14 +179,14 @@ class PrivateTable:
     def _describe_source(self) -> list[str] | str:
         return sorted(map(without_secrets, self._paths)) or "DataFrame"
 
-    def _make_fit_name(self) -> str:
-        """Return a name that an earlier fit can have only if it is known to have the same rows.
+    def _identify_rows(self, name: str | None) -> dict[str, str | None]:
+        """Return what an earlier fit has in common with this one only if it has the same rows.
 
         Frames are not compared by their values: being charged or not would reveal whether a filter
         has removed somebody.
         """
         version = identify_version(self._paths) if self._paths else None
-        return version or f"fit-{uuid.uuid4().hex[:16]}"
+        return {"name": name or version or f"fit-{uuid.uuid4().hex[:16]}", "files": version}
 
     def _open(self, schema: Schema, client: Any) -> Source:
         """Return blocks whose X has the encoded columns of ``schema``, and then a weight.

@@ -115,16 +115,17 @@ def test_a_fit_of_a_frame_is_resumed_only_by_its_name_and_with_its_schema(ledger
 
 
 @pytest.mark.parametrize("protocol", ["", "memory://"])
-def test_a_fit_of_files_is_resumed_until_they_change(ledger, tmp_path, protocol):
+@pytest.mark.parametrize("name", [None, "nightly"])
+def test_a_fit_of_files_is_resumed_until_they_change(ledger, tmp_path, protocol, name):
     folder = f"{protocol}{tmp_path.as_posix()}"
     files = f"{folder}/*.parquet"
     PATIENTS[:1000].to_parquet(f"{folder}/a.parquet")
-    assert start_fit(open_table(files, ledger)) == 1
-    assert start_fit(open_table(files, ledger)) == 1
+    assert start_fit(open_table(files, ledger), name=name) == 1
+    assert start_fit(open_table(files, ledger), name=name) == 1
     PATIENTS[1000:].to_parquet(f"{folder}/a.parquet")
-    assert start_fit(open_table(files, ledger)) == 2
+    assert start_fit(open_table(files, ledger), name=name) == 2
     PATIENTS[:1000].to_parquet(f"{folder}/b.parquet")
-    assert start_fit(open_table(files, ledger)) == 3
+    assert start_fit(open_table(files, ledger), name=name) == 3
 
 
 @pytest.mark.slow

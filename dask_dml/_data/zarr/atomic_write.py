@@ -256,10 +256,12 @@ class StagingCopy:
     @property
     def is_being_written(self) -> bool:
         """Whether the writing process may still be running."""
-        if "writer" not in self.manifest:
+        is_finished = "writer" not in self.manifest
+        if is_finished:
             return self._is_being_renamed
         writer = self.manifest["writer"]
-        if writer is None:
+        is_abandoned = writer is None
+        if is_abandoned:
             return False
         if writer["machine"] == _this_machine() and writer["pid"] == os.getpid():
             return self.manifest["uid"] in _WRITING
