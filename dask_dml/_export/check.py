@@ -58,8 +58,9 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     opened = open_rows(X, argument="check")
     opened.require_poolable("export(check=...)")
     (loaded,) = to_memory(opened.X)
-    shape = np.shape(loaded) if isinstance(loaded, list) or hasattr(loaded, "ndim") else ()
-    if len(shape) != 2 or not shape[0]:
+    has_shape = isinstance(loaded, list) or hasattr(loaded, "ndim")
+    shape: tuple[int, ...] = np.shape(loaded) if has_shape else ()
+    if len(shape) != 2 or shape[:1] == (0,):
         raise DataError(
             f"check must be a table with at least one row, found {type(X).__name__} of shape "
             f"{shape}: pass a DataFrame of raw rows, such as check=X_test.head(1000)"
