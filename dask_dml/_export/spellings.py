@@ -129,6 +129,11 @@ def _spell(value: CategoryValue, name: str) -> Iterator[str]:
         yield repr(value.value).removesuffix(".0")
         return
     yield _MIDNIGHT.sub("", name)
+    if value.kind == "duration":
+        # pandas may give all durations of a column the same number of decimals.
+        seconds, _, decimals = name.partition(".")
+        for n_decimals in (3, 6, 9):
+            yield f"{seconds}.{decimals.rstrip('0').ljust(n_decimals, '0')}"
     if value.kind == "time":
         time = pd.Timestamp(name)
         for precision in ("auto", "milliseconds", "microseconds"):

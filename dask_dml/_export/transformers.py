@@ -252,7 +252,7 @@ def _name_times(categories: NDArray[Any]) -> NDArray[Any]:
     """Replace dates and durations by their names, as a fit on Dask data does."""
     if categories.dtype.kind not in "mM" and not isinstance(categories[0], date | timedelta):
         return categories
-    if categories.dtype.kind in "mM" and np.isnat(categories).any():
+    if any(each is pd.NaT for each in pd.Series(categories, dtype=categories.dtype)):
         raise CannotExportError(
             "it has NaT as a category, which scikit-learn does not treat as missing: convert that "
             "column to text or to numbers"

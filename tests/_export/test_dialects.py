@@ -116,6 +116,22 @@ def test_few_durations_keep_their_own_features(assert_query_agrees):
     assert_query_agrees(model, table, {"delay": "interval"})
 
 
+def test_whole_seconds_among_finer_durations_are_recognized_in_onnx(tmp_path):
+    table = pd.DataFrame({"delay": pd.to_timedelta([0, 9, 1000] * 80, "ms")})
+    encoder = OneHotEncoder(handle_unknown="ignore").fit(table.astype(object))
+    model = make_pipeline(encoder, Ridge().fit(encoder.transform(table), Y))
+    outputs = databases.run_onnx(model, table, tmp_path)
+    assert measure_difference(outputs, predict(model, table)) < 1e-12
+
+
+@pytest.mark.parametrize("utc", [False, True])
+def test_an_encoder_with_nat_as_a_category_is_refused(tmp_path, utc):
+    table = pd.DataFrame({"day": pd.to_datetime([None, 0, 1] * 80, unit="D", utc=utc)})
+    model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, Y)
+    with pytest.raises(ValueError, match="NaT as a category"):
+        databases.run_onnx(model, table, tmp_path)
+
+
 def test_the_missing_integer_of_r_is_missing(assert_query_agrees):
     table = pd.DataFrame({"age": np.where(Y > 1, -(2**31), np.arange(len(Y)) % 50)})
     model = make_pipeline(TableVectorizer(), Ridge()).fit(table, Y)
