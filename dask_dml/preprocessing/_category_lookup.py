@@ -28,6 +28,7 @@ class CategoryLookup:
         self._is_text = isinstance(known, pa.Array) and len(known) > 0
         # Hashes keep long names out of the task graph.
         self._lookup = CodeLookup(hash_names(known) if self._is_text else known, positions)
+        self._floats = categories if categories.dtype == np.float64 else np.empty(0)
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
     def locate(self, column: pd.Series[Any]) -> NDArray[np.int32]:
@@ -38,8 +39,26 @@ class CategoryLookup:
             values = hash_names(names)
         else:
             codes, distinct = pd.factorize(column)
-            values = _pack(np.asarray(distinct))
+            values = _pack(undo_float32_rounding(np.asarray(distinct), self._floats))
         return np.append(self._lookup.get_codes(values), self._missing_position).take(codes)
+
+
+def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
+    """Replace each unknown value that is a fractional category in float32 by that category.
+
+    A pass over Dask data counts both under one name; see `category_name`.
+    """
+    if categories.dtype != np.float64 or values.dtype.kind not in "fO":
+        return values
+    fractions = categories[np.floor(categories) < categories]
+    if not len(fractions):
+        return values
+    by_rounded = pd.Series(fractions, fractions.astype(np.float32).astype(np.float64))
+    by_rounded = by_rounded[~(by_rounded.index.isin(categories) | by_rounded.index.duplicated())]
+    if by_rounded.empty:
+        return values
+    positions = by_rounded.index.get_indexer(pd.Index(values))
+    return np.where(positions < 0, values, by_rounded.to_numpy()[positions])
 
 
 def _pack(values: NDArray[Any]) -> Values:

@@ -26,7 +26,7 @@ from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._matrix.operations import as_dense
 from dask_dml.errors import DataError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
-from dask_dml.preprocessing._category_lookup import CategoryLookup
+from dask_dml.preprocessing._category_lookup import CategoryLookup, undo_float32_rounding
 
 
 class Encoder(LazyTransformer):
@@ -107,7 +107,10 @@ class Encoder(LazyTransformer):
         n_distinct = max(map(len, firsts))
         rows = [first[np.minimum(np.arange(n_distinct), len(first) - 1)] for first in firsts]
         if isinstance(X, np.ndarray):
-            return X[np.column_stack(rows), np.arange(X.shape[1])], at
+            distinct = X[np.column_stack(rows), np.arange(X.shape[1])]
+            for values, categories in zip(distinct.T, self.categories_, strict=False):
+                values[:] = undo_float32_rounding(values, categories)
+            return distinct, at
         return self._as_fitted(frame, rows), at
 
     def _as_fitted(self, frame: pd.DataFrame, rows: Any = None) -> pd.DataFrame:
@@ -141,7 +144,7 @@ class Encoder(LazyTransformer):
             is_known = ~pd.isna(converted)
             converted = converted.astype(object)
             converted[is_known] = [category_name(value) for value in converted[is_known]]
-        return converted
+        return undo_float32_rounding(converted, np.asarray(known))
 
 
 class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):

@@ -184,3 +184,13 @@ def test_few_columns_keep_more_categories_and_lost_ones_are_reported(monkeypatch
     np.testing.assert_allclose(alone.encodings_, expected.encodings_)
     with pytest.warns(UserWarning, match=r"'customer': only its \d\d most frequent .* counted$"):
         TargetEncoder().fit(frame[["customer", "shop"]], frame["y"])
+
+
+def test_categories_that_were_once_float32_are_recognized_after_a_lazy_fit():
+    rates = np.float32([0.1, 0.2, 0.5] * 10).astype(np.float64)
+    frame = dd.from_pandas(pd.DataFrame({"rate": rates, "y": 7.0 * rates}), npartitions=2)
+    encoder = TargetEncoder(smooth=0.0).fit(frame[["rate"]], frame["y"])
+    in_memory = encoder.transform(frame[["rate"]].compute())
+    lazily = encoder.transform(frame[["rate"]]).compute()
+    np.testing.assert_allclose(np.ravel(in_memory), 7.0 * rates)
+    np.testing.assert_allclose(np.ravel(lazily), 7.0 * rates)
