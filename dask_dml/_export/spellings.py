@@ -35,7 +35,7 @@ _WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
 
 def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     """Map the categories to themselves, and their values and other spellings to their category."""
-    spellings = _list_unpadded(categories)
+    spellings = _list_with_leading_zeros(categories) | _list_unpadded(categories)
     padded: dict[Spelling, str] = {
         text: spellings.get(text.strip(), text) for text in _pad(spellings)
     }
@@ -64,6 +64,14 @@ def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
         for text in _spell(value, name):
             spellings.setdefault(text, name)
     return spellings
+
+
+def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]:
+    """Spell the integers in each width to which any of the categories is filled with zeros."""
+    integers = [name for name in categories if name.isascii() and name.isdecimal()]
+    widths = sorted({len(name) for name in integers if name != plain_name(name)})
+    filled = (plain_name(name).zfill(width) for name in integers for width in widths)
+    return {text: text for text in filled}
 
 
 def _respell(name: str) -> list[str]:

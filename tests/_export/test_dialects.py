@@ -132,6 +132,13 @@ def test_an_encoder_with_nat_as_a_category_is_refused(tmp_path, utc):
         databases.run_onnx(model, table, tmp_path)
 
 
+def test_new_codes_with_leading_zeros_match_as_in_python(tmp_path):
+    table = pd.DataFrame({"code": ["16", "011", "A"] * 80})
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(table, Y)
+    new_rows = pd.DataFrame({"code": ["016", "11", "017", "A"]})
+    databases.assert_exports_agree(model, new_rows, tmp_path)
+
+
 def test_the_missing_integer_of_r_is_missing(assert_query_agrees):
     table = pd.DataFrame({"age": np.where(Y > 1, -(2**31), np.arange(len(Y)) % 50)})
     model = make_pipeline(TableVectorizer(), Ridge()).fit(table, Y)
