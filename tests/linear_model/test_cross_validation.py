@@ -172,6 +172,7 @@ def test_dropped_coefficients_are_exactly_zero():
         fit_intercept=False,
         tol=1e-10,
         max_iter=10_000,
+        random_state=0,
     ).fit(X, y)
     np.testing.assert_allclose(mine.coefs_paths_, other.coefs_paths_, atol=1e-6)
     assert 0.2 < np.mean(mine.coefs_paths_ == 0.0) < 0.8
