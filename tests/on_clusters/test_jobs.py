@@ -154,13 +154,19 @@ def test_another_worker_continues_if_the_driver_is_lost(client, problem, local, 
             from dask_dml._engine.job_context import current_driver
 
             replicas = current_driver().replicas
-            self.callbacks = [*self.callbacks, lambda e: replicas.restart or pause(e)]
+            self.callbacks = [*self.callbacks, lambda e: replicas.restart or pause(e, replicas)]
             super().fit(X, y).callbacks = ()
             return self
 
-    def pause(event):
-        if isinstance(event, RoundEnded) and event.round in (1, 2):
-            threading.Event().wait(3.0 if event.round == 1 else 120.0)
+    def pause(event, replicas):
+        match event:
+            case RoundEnded(round=0):  # On a busy machine, a copy may be due already.
+                replicas.put = lambda key, record: None
+            case RoundEnded(round=1):
+                del replicas.put
+                threading.Event().wait(3.0)
+            case RoundEnded(round=2):
+                threading.Event().wait(120.0)
 
     def note(event):
         if isinstance(event, FitStarted):

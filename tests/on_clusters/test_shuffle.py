@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from contextlib import suppress
+from importlib import import_module
 
 import dask
 import dask.array as da
@@ -107,6 +108,8 @@ def test_the_number_of_workers_changes_nothing(n_workers, local):
 @pytest.mark.slow
 def test_a_costly_network_uses_the_cluster_and_sends_its_frozen_layers_once(own_client, local):
     require_torch()
+    # On a busy machine, this import silences a worker for so long that its blocks are moved.
+    own_client.run(lambda: import_module("torch._dynamo").__name__)
     body = nn().Sequential(nn().Linear(N_FEATURES, 1_500), nn().ReLU(), nn().Linear(1_500, 1_500))
     body.requires_grad_(False)
     trainable_bytes = 4 * (1_500 + 1) * 2
