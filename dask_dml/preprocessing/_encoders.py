@@ -108,6 +108,8 @@ class Encoder(LazyTransformer):
         rows = [first[np.minimum(np.arange(n_distinct), len(first) - 1)] for first in firsts]
         if isinstance(X, np.ndarray):
             distinct = X[np.column_stack(rows), np.arange(X.shape[1])]
+            if distinct.dtype == np.float32:  # It could not hold the restored values.
+                distinct = distinct.astype(np.float64)
             for values, categories in zip(distinct.T, self.categories_, strict=False):
                 values[:] = undo_float32_rounding(values, categories)
             return distinct, at

@@ -194,3 +194,9 @@ def test_categories_that_were_once_float32_are_recognized_after_a_lazy_fit():
     lazily = encoder.transform(frame[["rate"]]).compute()
     np.testing.assert_allclose(np.ravel(in_memory), 7.0 * rates)
     np.testing.assert_allclose(np.ravel(lazily), 7.0 * rates)
+
+
+def test_float32_arrays_have_the_categories_of_float64_ones():
+    rates = np.array([[0.1], [0.2], [0.5]] * 10)
+    encoder = TargetEncoder(smooth=0.0).fit(rates, 7.0 * rates.ravel())
+    np.testing.assert_allclose(encoder.transform(rates.astype(np.float32)), 7.0 * rates)
