@@ -490,6 +490,12 @@ def category_name(value: Any) -> str:
     return str(value)
 
 
+def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
+    """Also list each fractional category rounded to float32, so that float32 input matches it."""
+    rounded = {float(np.float32(x)): code for x, code in codes.items() if x % 1.0}
+    return rounded | codes
+
+
 def cast_categories(names: Sequence[str] | pa.Array, dtype: Any) -> NDArray[Any]:
     """Convert category names back to values of a column's dtype; unconvertible names stay text."""
     values = np.array(names, dtype=object)

@@ -21,6 +21,7 @@ from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, preprocessing
 from dask_dml._compat.sklearn import with_default_output
+from dask_dml._data.dtypes import with_float32_keys
 from dask_dml._export.expressions import (
     Expression,
     clip,
@@ -303,8 +304,7 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
     if not _has_text(categories):
         exact = {float(x): i for x, i in known.items()}
         # PostgreSQL's clients read the float32 value 0.1 as the float64 value 0.1.
-        singles = {float(np.float32(x)): i for x, i in exact.items() if x % 1.0}
-        return lookup(as_number(feature), singles | exact, unseen, missing)
+        return lookup(as_number(feature), with_float32_keys(exact), unseen, missing)
     if isinstance(feature, RawColumn) and missing != unseen:
         # An imputer does not take None for NaN in a column of objects, so None has got this far.
         feature = feature._replace(imputed=tuple(p for p in feature.imputed if p[0] is not None))

@@ -17,7 +17,7 @@ from dask_dml._data.dask_frames import is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
-from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks
+from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, is_vectorizer
 
 _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function")
 
@@ -26,7 +26,7 @@ def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
     """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X."""
     *_, last = iter_steps(model)
     # Inside `ParallelPostFit`, an encoder would check each chunk of an array by itself.
-    wraps_encoder = is_wrapper(last) and hasattr(list_first_steps(last)[0], "_schema")
+    wraps_encoder = is_wrapper(last) and is_vectorizer(list_first_steps(last)[0])
     is_natively_lazy = takes_lazy_data(last) and not wraps_encoder
     if is_natively_lazy or not open_rows(X).is_lazy:
         return model

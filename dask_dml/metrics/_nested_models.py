@@ -82,7 +82,7 @@ def check_whole_frame(model: BaseEstimator, X: Any) -> Any:
     when the returned frame is computed.
     """
     first_step = list_first_steps(model)[0]
-    if _is_vectorizer(first_step) and is_dask_frame(X) and X.ndim == 2:
+    if is_vectorizer(first_step) and is_dask_frame(X) and X.ndim == 2:
         return first_step._check_whole_frame(X)
     return X
 
@@ -93,14 +93,14 @@ def skip_batch_checks(copied_step: BaseEstimator) -> None:
     These are normal in one partition of sorted rows, or when partial dependence sets a column to a
     constant.
     """
-    if _is_vectorizer(copied_step):
+    if is_vectorizer(copied_step):
         copied_step._schema = {
             name: replace(column, missing=1.0, rare=1.0)
             for name, column in copied_step._schema.items()
         }
 
 
-def _is_vectorizer(step: BaseEstimator) -> bool:
+def is_vectorizer(step: BaseEstimator) -> bool:
     """Whether a step is a fitted `TableVectorizer`, which is in a layer above this module."""
     return hasattr(type(step), "_check_whole_frame") and hasattr(step, "_schema")
 

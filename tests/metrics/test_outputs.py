@@ -10,6 +10,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from matplotlib.figure import Figure
 from sklearn import metrics as reference
 from sklearn.calibration import CalibratedClassifierCV
 from sklearn.compose import TransformedTargetRegressor
@@ -115,7 +116,7 @@ def test_a_guess_between_text_labels_is_announced(report):
 
 @pytest.mark.parametrize("plot", [plot_roc, plot_calibration])
 def test_plots_take_pos_label(plot):
-    figure = pytest.importorskip("matplotlib.figure").Figure()
+    figure = Figure()
     probability = X["debt"].rank(pct=True)
     ours = plot(LOAN, probability, figure.add_subplot(), pos_label="bad")
     expected = plot(LOAN.eq("bad"), probability, figure.add_subplot())

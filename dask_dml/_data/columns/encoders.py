@@ -42,6 +42,7 @@ from dask_dml._data.dtypes import (
     read_codes,
     read_floats,
     read_times,
+    with_float32_keys,
 )
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._utils.serialization import get_fields
@@ -155,8 +156,7 @@ class NumberEncoder:
 
         A non-integer category is also listed rounded to float32, so that float32 input matches it.
         """
-        single = {float(np.float32(x)): code for code, x in enumerate(self.categories) if x % 1.0}
-        codes = single | {x: code for code, x in enumerate(self.categories)}
+        codes = with_float32_keys({x: code for code, x in enumerate(self.categories)})
         known = sorted(codes)
         return np.array(known), np.array([codes[x] for x in known], np.int32)
 

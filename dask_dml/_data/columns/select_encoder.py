@@ -182,8 +182,8 @@ def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list
             is_float = column.type in ("float", "single") and not column.n_missing
             sample = table.sampled(choice.column, encoder.form)
             all_days = (table.sampled_days(each.column, each.form) for each in times)
-            follows_time = any(counts_time(sample, days) for days in all_days)
-            is_counter = follows_time and not _ROW_NUMBER_NAME.fullmatch(choice.column)
+            has_id_name = _ROW_NUMBER_NAME.fullmatch(choice.column)
+            is_counter = not has_id_name and any(counts_time(sample, days) for days in all_days)
             if not (is_float or is_counter):
                 first = table.numbers(choice.column, encoder.form).minimum
                 reason = f"an id: every row has its own integer, such as {first:.0f}"
