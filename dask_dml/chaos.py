@@ -160,7 +160,8 @@ class Chaos:
             )
             for _ in range(n_faults)
         )
-        self._length_s, self._problem = length_s, ""
+        self._length_s = length_s
+        self._problem = ""
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="dml-chaos", daemon=True)
         self.faults: list[Fault] = []
@@ -323,7 +324,8 @@ def compare(
         with Chaos(client, seed, length_s, kinds, corrupt_rate=corrupt_rate) as chaos:
             while not results or not chaos.is_over:
                 results.append(tokenize(job(client)))
-        seconds, is_same = time.monotonic() - start_s, set(results) == {expected}
+        seconds = time.monotonic() - start_s
+        is_same = set(results) == {expected}
         yield Trial(seed, seconds, len(results), is_same, tuple(chaos.faults))
 
 

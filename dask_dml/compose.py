@@ -52,7 +52,8 @@ from dask_dml.preprocessing._base import LazyTransformer, open_table
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 
 # Limits on the size of the sample from which the density of sparse features is estimated.
-_SAMPLE_ROWS, _SAMPLE_VALUES = 1000, 2**18
+_SAMPLE_ROWS = 1000
+_SAMPLE_VALUES = 2**18
 
 
 class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
@@ -165,7 +166,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
         Transformers that are set to "drop" or have no columns are left out.
         """
-        frame, names = table.frame, table.columns
+        frame = table.frame
+        names = table.columns
         if not table.is_raw:
             converter = as_partition_argument(table.converter)
             frame = frame.map_partitions(
@@ -184,7 +186,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         frame = frame[[*names[sorted({j for name, *_ in chosen for j in indices[name]})]]]
         branches = []
         for name, transformer, given, weight in chosen:
-            columns, surrogate = names[indices[name]], None
+            columns = names[indices[name]]
+            surrogate = None
             if isinstance(table.surrogate, SurrogateSample) and not fitted:
                 surrogate = table.surrogate.iloc[:, indices[name]]
                 # Discard the target statistics. They were computed per cross-fitting fold, and a
@@ -353,7 +356,8 @@ class _Branch(NamedTuple):
 
         If ``summary`` is given, the first step is fitted from these precomputed column statistics.
         """
-        steps, table = flatten_pipeline(self.transformer), self.table
+        steps = flatten_pipeline(self.transformer)
+        table = self.table
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
         elif summary is not None:

@@ -73,7 +73,8 @@ class ClassQuery(Query[ClassSums]):
 
     def __call__(self, block: Block) -> ClassSums:
         summary = summarise_block(TargetKind.CLASSES, self.feature_names, *block[:4])
-        weight, by_label = aligned_weight(block.sample_weight), {}
+        weight = aligned_weight(block.sample_weight)
+        by_label = {}
         for label in summary.classes.tolist():
             rows = np.flatnonzero(block.y == label)
             class_weights = None if weight is None else weight[rows]
@@ -132,10 +133,8 @@ class _NaiveBayes(Estimator):
             class_sums = opened.executor.ask(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
-        self.classes_, self.class_count_ = (
-            class_sums.summary.classes,
-            class_sums.summary.class_weight,
-        )
+        self.classes_ = class_sums.summary.classes
+        self.class_count_ = class_sums.summary.class_weight
         self.n_passes_ = 1.0
         classes = [class_sums.by_label[label] for label in self.classes_.tolist()]
         self._learn(classes, class_sums.summary, rows.dtype)
@@ -171,7 +170,8 @@ class _NaiveBayes(Estimator):
 
     def _check_priors(self, name: str) -> Array:
         """Validate and return the class priors given by the parameter ``name``."""
-        priors, n_classes = np.asarray(getattr(self, name), np.float64), len(self.classes_)
+        priors = np.asarray(getattr(self, name), np.float64)
+        n_classes = len(self.classes_)
         if priors.shape != (n_classes,):
             fault = "Number of priors must match number of classes"
         elif priors.min() < 0.0:

@@ -74,7 +74,8 @@ def _by_blocks(name: str, result: str) -> Any:
     def method(self: ParallelPostFit, X: Any) -> Any:
         return self._map(name, X)
 
-    method.__name__, method.__qualname__ = name, f"ParallelPostFit.{name}"
+    method.__name__ = name
+    method.__qualname__ = f"ParallelPostFit.{name}"
     method.__doc__ = f"Return {result}, computed block by block and lazily if X is lazy."
     return available_if(lambda self: hasattr(self._model, name))(method)
 
@@ -182,7 +183,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         ----------
         X, y, sample_weight : see the estimator
         """
-        model, rows = self._model, _open_rows(X, y, sample_weight)
+        model = self._model
+        rows = _open_rows(X, y, sample_weight)
         check_coordinates(self, X)
         scoring = _default_scoring(model) if self.scoring is None else self.scoring
         scorer = check_scoring(model, scoring)
@@ -287,7 +289,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         else:
             row = np.ones((1, *blocks.shape[1:]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
-        apply, meta = partial(_apply, model, method, names, None), None
+        apply = partial(_apply, model, method, names, None)
+        meta = None
         # A model may raise any exception on a dummy row, and its warnings would be misleading.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             meta = _without_rows(apply, row)
@@ -377,7 +380,8 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         return self
 
     def _learn(self, model: Any, X: Any, y: Any, options: Mapping[str, Any]) -> Self:
-        name, options = type(model).__name__, dict(options)
+        name = type(model).__name__
+        options = dict(options)
         if not hasattr(model, "partial_fit"):
             advice = f"fit it to a sample of the rows with ParallelPostFit({name}(...))"
             if isinstance(model, Pipeline):
@@ -406,7 +410,8 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         if needs_classes:
             options["classes"] = classes
         learn = partial(_learn, options, rows.y is not None, shape)
-        small, run_id = load_into_this_process(source), new_run_id()
+        small = load_into_this_process(source)
+        run_id = new_run_id()
         executor = LocalExecutor(small) if small else default_runtime().executor(source, run_id, 1)
         try:
             self.estimator_ = executor.chain(learn, model)
@@ -416,7 +421,8 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
 
     def _open_source(self, rows: Rows, needs_classes: bool) -> tuple[DaskSource, Any]:
         """Return the blocks in training order, and the classes if they are needed."""
-        blocks, classes = open_blocks(rows.X), None
+        blocks = open_blocks(rows.X)
+        classes = None
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])

@@ -193,7 +193,8 @@ def make_classification(
     >>> int(y.sum().compute())
     1000
     """
-    n_clusters, n_useful = n_classes * n_clusters_per_class, n_informative + n_redundant
+    n_clusters = n_classes * n_clusters_per_class
+    n_useful = n_informative + n_redundant
     fractions = (
         np.full(n_classes, 1.0 / n_classes) if weights is None else np.asarray(weights, float)
     )
@@ -372,7 +373,8 @@ def _choose_groups(
     rng: Generator, rows: NDArray[np.int64], sizes: NDArray[np.int64], shuffle: bool
 ) -> NDArray[np.int64]:
     """Assign rows to groups so that, over the whole dataset, the groups have the given sizes."""
-    n_samples, ends = int(sizes.sum()), np.cumsum(sizes)
+    n_samples = int(sizes.sum())
+    ends = np.cumsum(sizes)
     if not shuffle:
         return np.searchsorted(ends, rows, side="right")
     # `rows * step % n_samples` permutes the row indices if `step` is coprime to n_samples, so the

@@ -122,7 +122,8 @@ def load(seed: int = 0, days: int | None = None) -> Flights:
     flights["scheduled"] = pd.to_datetime(flights[["year", "month", "day", "hour", "minute"]])
     if days is not None:
         flights = flights[flights["scheduled"] < pd.Timestamp("2013") + pd.Timedelta(days=days)]
-    departed, arrived = flights["dep_time"].notna(), flights["arr_delay"].notna()
+    departed = flights["dep_time"].notna()
+    arrived = flights["arr_delay"].notna()
     weather = pd.read_csv(folder / "weather.csv").drop(columns=["year", "month", "day", "hour"])
     is_impossible = weather[["wind_speed", "wind_gust"]] > WIND_LIMIT_MPH
     weather = weather.mask(is_impossible.reindex(columns=weather.columns, fill_value=False))
@@ -130,7 +131,8 @@ def load(seed: int = 0, days: int | None = None) -> Flights:
     airports = pd.read_csv(folder / "airports.csv")[["faa", "alt"]]
     airports.columns = ["dest", "dest_altitude"]
 
-    joined, has_match = flights[arrived], pd.DataFrame(index=flights.index[arrived])
+    joined = flights[arrived]
+    has_match = pd.DataFrame(index=flights.index[arrived])
     for name, table, keys in (
         ("weather", weather, ["origin", "time_hour"]),
         ("planes", planes, ["tailnum"]),
@@ -227,7 +229,8 @@ def write_owners(
     >>> [os.path.basename(path) for path in train]
     ['airlines.zarr', 'weather.zarr', 'planes.zarr']
     """
-    data, rng = load(seed, days), np.random.default_rng(seed)
+    data = load(seed, days)
+    rng = np.random.default_rng(seed)
     written: dict[str, list[str]] = {"train": [], "test": []}
     for party, names in OWNERS.items():
         known = data.has_match.index[data.has_match.get(party, np.ones(len(data.has_match), bool))]
@@ -236,7 +239,8 @@ def write_owners(
             ("train", data.train_X, data.train_y),
             ("test", data.test_X, data.test_y),
         ):
-            rows, has_target = X.loc[X.index.isin(known), names], party == "airlines"
+            rows = X.loc[X.index.isin(known), names]
+            has_target = party == "airlines"
             if not has_target:
                 rows = rows.iloc[rng.permutation(len(rows))]
             features = np.asarray(vectorizer.transform(rows), np.float32)

@@ -123,7 +123,8 @@ def encoded_orders(
     arrays = []
     first: tuple[Any, ...] = _encoded(0, 1, target, n_rows, seed, n_merchants)
     for part, like in enumerate(first):
-        name, across = f"orders-{token}-{'Xy'[part]}", (0,) * (like.ndim - 1)
+        name = f"orders-{token}-{'Xy'[part]}"
+        across = (0,) * (like.ndim - 1)
         tasks: dict[Any, Any] = {
             (name, i, *across): (getitem, pair.key, part) for i, pair in enumerate(pairs)
         }

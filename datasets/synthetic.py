@@ -310,7 +310,8 @@ def make_lazy_arrays(
     tasks: Any = {(name, i): (make_chunk, *rows) for i, rows in enumerate(edges)}
     arrays = []
     for number, (dtype, *trailing) in enumerate(parts):
-        key, zeros = f"{name}-{number}", (0,) * len(trailing)
+        key = f"{name}-{number}"
+        zeros = (0,) * len(trailing)
         own: Any = {(key, i, *zeros): (itemgetter(number), (name, i)) for _, i in tasks}
         graph = HighLevelGraph({name: tasks, key: own}, {name: set(), key: {name}})
         chunks = (tuple(row_chunks), *((width,) for width in trailing))
@@ -329,7 +330,8 @@ def cut_segments(
     make_segment: Callable[[int], Segment], segment_rows: int, start: int, stop: int
 ) -> Segment:
     """Generate the rows ``start`` to ``stop`` - 1 from the segments that contain them."""
-    xs, ys = [], []
+    xs = []
+    ys = []
     for segment in range(start // segment_rows, -(-stop // segment_rows)):
         X, y = make_segment(segment)
         first = segment * segment_rows
@@ -383,14 +385,16 @@ def _mixed(factors: NDArray[np.float32], seed: int, condition: float) -> NDArray
     rng.shuffle(spread)
     half = n_columns // 2
     angles = rng.uniform(-np.pi, np.pi, ((n_columns - 1).bit_length(), half))
-    cosines, sines = np.cos(angles).astype(np.float32), np.sin(angles).astype(np.float32)
+    cosines = np.cos(angles).astype(np.float32)
+    sines = np.sin(angles).astype(np.float32)
     columns = np.empty_like(factors)
     for start in range(0, len(factors), _MIXED_ROWS):
         rows = slice(start, start + _MIXED_ROWS)
         part = factors[rows] * spread
         for cosine, sine in zip(cosines, sines, strict=True):
             rotated = np.empty_like(part)
-            left, right = part[:, :half], part[:, half : 2 * half]
+            left = part[:, :half]
+            right = part[:, half : 2 * half]
             rotated[:, : n_columns % 2] = part[:, 2 * half :]
             rotated[:, n_columns % 2 :: 2] = cosine * left - sine * right
             rotated[:, n_columns % 2 + 1 :: 2] = sine * left + cosine * right
@@ -458,7 +462,8 @@ def _tabular_segment(rng: np.random.Generator, n_columns: int, seed: int) -> Seg
     """
     n_numbers = n_columns - len(TABULAR_CARDINALITIES)
     X = _normal(rng, n_columns)
-    numbers, half = X[:, :n_numbers], n_numbers // 2
+    numbers = X[:, :n_numbers]
+    half = n_numbers // 2
     numbers[:, -half:] = 0.6 * numbers[:, -half:] + 0.8 * numbers[:, :half]
     x = numbers[:, :_TABULAR_NUMBERS].T.astype(np.float64)
     score = 1.2 * x[0] * x[1] + 1.5 * ((x[2] > 0.3) & (x[3] < 0.5)) + (x[4] > 1.0) - (x[5] > -0.5)

@@ -48,7 +48,8 @@ def check_fit(folder):
     table = pd.DataFrame({"amount": rng.normal(size=2_000), "shop": rng.choice([*"abc"], 2_000)})
     table["returned"] = table["amount"] + (table["shop"] == "a") + rng.logistic(size=2_000) > 0.0
     table.to_csv(folder / "orders.csv", index=False)
-    X, y = table[["amount", "shop"]], table["returned"]
+    X = table[["amount", "shop"]]
+    y = table["returned"]
     model = make_pipeline(TableVectorizer(), LogisticRegression()).fit(X, y)
     dml.save(model, folder / "model.zarr")
     found = dml.load_model(folder / "model.zarr").predict_proba(X)

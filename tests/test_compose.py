@@ -55,7 +55,8 @@ def as_array(values):
 @pytest.mark.slow
 def test_three_branches_read_the_data_once():
     frame, reads = count_reads(VISITS)
-    mine, theirs = make_columns(MINE), make_columns(THEIRS)
+    mine = make_columns(MINE)
+    theirs = make_columns(THEIRS)
     found = mine.fit_transform(frame)
     assert sorted(reads) == [0, 1, 2, 3]
     expected = as_array(theirs.fit_transform(VISITS))

@@ -105,7 +105,8 @@ def with_empty_partition(table):
 def assert_same(rows, expected):
     rows = rows.compute() if hasattr(rows, "compute") else rows
     if hasattr(expected, "codes"):
-        rows, expected = rows.toarray(), expected.toarray()
+        rows = rows.toarray()
+        expected = expected.toarray()
     assert issparse(rows) == issparse(expected)
     assert rows.shape == expected.shape
     if issparse(rows):
@@ -120,7 +121,9 @@ def assert_same(rows, expected):
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in COLUMNS]
 )
 def test_dask_frames_give_what_the_table_in_memory_gives(name, tmp_path):
-    frame, lazy, local = with_empty_partition(TICKETS), clone(COLUMNS[name]), clone(COLUMNS[name])
+    frame = with_empty_partition(TICKETS)
+    lazy = clone(COLUMNS[name])
+    local = clone(COLUMNS[name])
     expected = local.fit_transform(TICKETS)
     assert_same(lazy.fit_transform(frame), expected)
     assert lazy.sparse_output_ == local.sparse_output_
@@ -222,10 +225,8 @@ def test_integers_that_are_passed_through_keep_all_their_digits():
 
 def test_a_vectorizer_in_a_branch_takes_arrays_in_memory_and_lazy_ones():
     X = np.random.default_rng(0).normal(size=(40, 3))
-    lazy, columns = (
-        da.from_array(X, chunks=20),
-        make_column_transformer((TableVectorizer(), [1, 2])),
-    )
+    lazy = da.from_array(X, chunks=20)
+    columns = make_column_transformer((TableVectorizer(), [1, 2]))
     expected = np.asarray(clone(columns).fit_transform(X))
     np.testing.assert_allclose(clone(columns).fit(lazy).transform(X), expected, atol=1e-6)
     np.testing.assert_allclose(clone(columns).fit(X).transform(lazy), expected, atol=1e-6)

@@ -45,7 +45,8 @@ def test_a_pickled_model_has_its_history():
 
 @pytest.mark.parametrize("prefix", ["", "file://", "memory://"])
 def test_a_model_is_one_zip_file(tmp_path, prefix):
-    path, model = f"{prefix}{tmp_path}/m.zip", make_pipeline(TableVectorizer(), Ridge())
+    path = f"{prefix}{tmp_path}/m.zip"
+    model = make_pipeline(TableVectorizer(), Ridge())
     dml.save(model.fit(TABLE, Y), path)
     with pytest.raises(StoreExistsError, match="overwrite=True"):
         dml.save(model, path)
@@ -69,7 +70,8 @@ def test_another_zip_file_is_neither_loaded_nor_overwritten(tmp_path):
 
 
 def test_single_rows_get_the_predictions_of_a_batch():
-    model, table = pipelines.fit_pipeline("poisson", 600), pipelines.make_table(300, True)[0][:60]
+    model = pipelines.fit_pipeline("poisson", 600)
+    table = pipelines.make_table(300, True)[0][:60]
     expected = model.predict(table).tolist()
     assert [model.predict(table[i : i + 1])[0] for i in range(60)] == expected
     assert [model.predict(row)[0] for row in table.to_dict("records")] == expected

@@ -33,6 +33,7 @@ def test_a_later_fit_does_not_change_lazy_results(model):
     y = (X["a"] > 0.0).astype(int)
     model = clone(model).fit(X, y)
     apply = model.predict if hasattr(model, "predict") else model.transform
-    expected, lazy = np.array(apply(X)), apply(dd.from_pandas(X, npartitions=2))
+    expected = np.array(apply(X))
+    lazy = apply(dd.from_pandas(X, npartitions=2))
     getattr(model, "partial_fit", model.fit)(3.0 * X + 1.0, 1 - y)
     np.testing.assert_allclose(np.asarray(lazy.compute()), expected)

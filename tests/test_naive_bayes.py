@@ -146,6 +146,7 @@ def test_bad_input_is_named(rows):
 
 
 def test_a_model_of_partial_fits_is_saved(tmp_path):
-    X, y = np.arange(8.0)[:, None], np.arange(8) // 4
+    X = np.arange(8.0)[:, None]
+    y = np.arange(8) // 4
     dml.save(GaussianNB().partial_fit(X, y, classes=[0, 1]), tmp_path / "model.zarr")
     np.testing.assert_array_equal(dml.load_model(tmp_path / "model.zarr").predict(X), y)

@@ -58,7 +58,8 @@ def test_predictions_are_lazy_and_have_the_chunks_of_the_rows(rows):
     lazy = da.from_array(X, chunks=(300, 2))
     model = ParallelPostFit(RandomForestClassifier(5, random_state=0)).fit(X, y)
     for method in ("predict", "predict_proba"):
-        found, expected = getattr(model, method)(lazy), getattr(model.estimator, method)(X)
+        found = getattr(model, method)(lazy)
+        expected = getattr(model.estimator, method)(X)
         assert found.chunks[0] == (300, 300, 300, 100)
         assert (found.shape, found.dtype) == (expected.shape, expected.dtype)
         np.testing.assert_array_equal(found, expected)
@@ -72,7 +73,8 @@ def test_an_estimator_that_is_fitted_already_takes_all_kinds_of_rows(rows, frame
     X, y = rows
     table = dd.from_pandas(frame, npartitions=4)
     expected = LogisticRegression().fit(frame[[*"abcd"]], y)
-    model, labels = ParallelPostFit(expected), expected.predict(frame[[*"abcd"]])
+    model = ParallelPostFit(expected)
+    labels = expected.predict(frame[[*"abcd"]])
     parts = table[(table["n"] < 250) | (table["n"] >= 500)]  # leaves a partition empty
     found = model.predict(parts[[*"abcd"]])
     assert isinstance(found, dd.Series)
@@ -86,7 +88,8 @@ def test_an_estimator_that_is_fitted_already_takes_all_kinds_of_rows(rows, frame
 
 
 def test_a_frame_comes_out_with_its_index_if_the_estimator_makes_frames(rows, frame):
-    X, _ = frame[[*"abcd"]], rows
+    X = frame[[*"abcd"]]
+    _ = rows
     model = ParallelPostFit(PCA(2)).set_output(transform="pandas").fit(X)
     expected = model.estimator.transform(X)
     found = model.transform(dd.from_pandas(X, npartitions=3))
@@ -115,7 +118,8 @@ def test_real_rows_give_the_type_of_a_result_if_a_made_up_one_is_rejected(rows):
             raise KeyError("no ones")
         return X * 2
 
-    X, lazy = rows[0], da.from_array(rows[0], chunks=((0, 300, 700), 4))
+    X = rows[0]
+    lazy = da.from_array(rows[0], chunks=((0, 300, 700), 4))
     model = ParallelPostFit(FunctionTransformer(refuse_ones).fit(X))
     np.testing.assert_array_equal(model.transform(lazy), 2 * X)
     with pytest.raises(DataError, match=r"no rows.*ParallelPostFit\(transform_meta=...\)"):
@@ -142,7 +146,8 @@ def test_a_model_of_categories_predicts_several_targets():
     ids=["one score", "two scores", "deviance"],
 )
 def test_the_default_score_is_the_estimators_own(rows, model):
-    X, y = rows[0], (rows[1] == "yes").astype(int)
+    X = rows[0]
+    y = (rows[1] == "yes").astype(int)
     wrapped = ParallelPostFit(model).fit(X, y)
     lazy = da.from_array(X, chunks=(400, 4)), da.from_array(y, chunks=400)
     assert wrapped.score(*lazy) == pytest.approx(model.score(X, y))
@@ -191,7 +196,8 @@ def test_an_estimator_learns_one_block_after_the_other(rows, frame, kind, tmp_pa
 
 
 def test_blocks_come_in_a_random_order_that_a_seed_repeats(rows):
-    X, y = da.from_array(rows[0], chunks=(100, 4)), da.from_array(rows[0][:, 0], chunks=100)
+    X = da.from_array(rows[0], chunks=(100, 4))
+    y = da.from_array(rows[0][:, 0], chunks=100)
     one, same, other = (
         Incremental(SGDRegressor(random_state=0), random_state=seed).fit(X, y).coef_
         for seed in (1, 1, 2)
@@ -213,7 +219,8 @@ def test_weights_and_estimators_without_a_target(rows):
 
 
 def test_empty_blocks_teach_nothing(rows):
-    X, y = rows[0], rows[0][:, 0]
+    X = rows[0]
+    y = rows[0][:, 0]
     chunks = 400, 0, 600, 0
     lazy = da.from_array(X, chunks=(chunks, 4)), da.from_array(y, chunks=(chunks,))
     expected = SGDRegressor(random_state=0).partial_fit(X[:400], y[:400])

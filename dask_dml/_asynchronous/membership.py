@@ -141,14 +141,16 @@ class Rendezvous:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._generation, self._view = 0, dict[str, Any]()
+        self._generation = 0
+        self._view = dict[str, Any]()
         self._reply_s = _REPLY_S
         self._peers: dict[int, Peer] = {}
         # For each parameter-server shard, the peer numbers of its primary and its replica.
         self._hosts: dict[int, list[int]] = {0: []}
         self._silent: set[int] = set()
         self._unreachable: set[int] = set()  # peers to which another peer failed to connect
-        self._blocked_s, self._last_error_s = 0.0, -math.inf
+        self._blocked_s = 0.0
+        self._last_error_s = -math.inf
         self._n_joined = 0
         self._result: Message | None = None
         self._board = ProgressBoard(now)
@@ -191,7 +193,8 @@ class Rendezvous:
         hosts = {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()}
         view = {"members": list(map(astuple, present)), "hosts": hosts}
         if view != self._view:
-            self._generation, self._view = self._generation + 1, view
+            self._generation = self._generation + 1
+            self._view = view
         header = {"member": number, "generation": self._generation, "reply_s": self._reply_s}
         return Message("view", view | header)
 
@@ -226,7 +229,8 @@ class Rendezvous:
             self._unreachable.discard(accused)
             return
         now_s = self._now()
-        pause_s, self._last_error_s = now_s - self._last_error_s, now_s
+        pause_s = now_s - self._last_error_s
+        self._last_error_s = now_s
         if pause_s > _BLOCKED_RESET_S:
             self._blocked_s = 0.0
         elif is_back:
@@ -267,7 +271,9 @@ class Registration:
         self.view = View()
         self.sweep_log = SweepLog()
         self.result: Message | None = None
-        self.worker, self._address, self.blocks = worker, address, blocks
+        self.worker = worker
+        self._address = address
+        self.blocks = blocks
 
     def join(self) -> Program[None]:
         """Register this process as a new peer with `Rendezvous`, the registry of peers."""

@@ -53,7 +53,8 @@ class ServerState(ABC):
 
     def update(self, message: Message) -> bool:
         """Apply an update. Return False if it is a duplicate or its sender has been replaced."""
-        values, peer = message.values, message.values["member"]
+        values = message.values
+        peer = message.values["member"]
         if "blocks" in values:  # a new peer is announcing its blocks
             blocks = [block for block in values["blocks"] if self._owners[block] < peer]
             self._owners[blocks] = peer
@@ -185,7 +186,9 @@ class ServerHost:
         while self._is_primary:
             replica = next(iter(self._hosts[1:]), None)
             if replica is None or replica != self._replica:
-                self._replica, self._needs_snapshot, self._unconfirmed = replica, True, []
+                self._replica = replica
+                self._needs_snapshot = True
+                self._unconfirmed = []
             if replica is None:
                 # Another process may have become the primary while this one was stalled.
                 generation = registration.view.generation
@@ -205,7 +208,8 @@ class ServerHost:
 
     def _send_copy(self, replica: Peer) -> Program[None]:
         """Send the replica its missing updates, or a snapshot of the whole state."""
-        unconfirmed, n_sent = self._unconfirmed, len(self._unconfirmed)
+        unconfirmed = self._unconfirmed
+        n_sent = len(self._unconfirmed)
         values = {
             "key_range": self._key_range,
             "generation": self._registration.view.generation,
@@ -273,8 +277,11 @@ class ServerClient:
                 continue
             if reply.kind not in ("unknown", "wait"):
                 return reply
-            kind, values, arrays = "next", {}, {}
+            kind = "next"
+            values = {}
+            arrays = {}
             if reply.kind == "unknown":
                 yield from registration.renew()
-                kind, values = "update", {"blocks": registration.blocks}
+                kind = "update"
+                values = {"blocks": registration.blocks}
         return registration.result

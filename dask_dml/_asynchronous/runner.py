@@ -74,7 +74,8 @@ class ClusterNetwork:
         # be restarted here after its own worker died.
         secede()
         worker = get_worker()
-        host, security = get_address_host(worker.address), worker.security
+        host = get_address_host(worker.address)
+        security = worker.security
         endpoint = open_transport(
             self.transport, host, handler, security=security, key=self.key, url=self.url
         )
@@ -100,7 +101,8 @@ class LocalNetwork:
     wait_for_workers_s = 0.0
 
     def __init__(self) -> None:
-        self._rendezvous, self._lock = Rendezvous(), threading.Lock()
+        self._rendezvous = Rendezvous()
+        self._lock = threading.Lock()
         # Maps each address to the function that handles the messages sent to it.
         self._handlers: dict[str, Handler] = {RENDEZVOUS: self._ask_rendezvous}
 

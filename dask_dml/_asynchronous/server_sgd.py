@@ -105,7 +105,8 @@ class AsynchronousDescent:
         datagrams: dict[int, Message] = {}  # the latest datagram from each block
 
         def handle(message: Message) -> Program[Message]:
-            values, arrays = message.values, message.arrays
+            values = message.values
+            arrays = message.arrays
             if message.kind == "change":
                 datagrams[values["block"]] = message
                 return message
@@ -128,12 +129,14 @@ class AsynchronousDescent:
         # The two differ only if updates are quantised.
         zeros: Array = np.zeros(self.descent.query.state.shape)
         last = dict.fromkeys(registration.blocks, (zeros, zeros))
-        kind, report = "next", dict[str, Any]()
+        kind = "next"
+        report = dict[str, Any]()
         payload: NDArray[Any] = zeros
         scales: Array = np.ones(len(zeros))
         answer = yield from link.call("next", {}, {})
         while answer.kind != "finished":
-            values, block = answer.values, answer.values["block"]
+            values = answer.values
+            block = answer.values["block"]
             parts = [answer.arrays["state"]]
             for other, columns in zip(others, self.key_ranges[1:], strict=True):
                 arrays = {"change": payload[:, :, columns], "scales": scales}
@@ -199,7 +202,8 @@ class KeyRangeState(ServerState):
         """Do nothing, since only the first server knows the objective."""
 
     def _take_report(self, message: Message) -> bool:
-        block, number = message.values["block"], message.values["number"]
+        block = message.values["block"]
+        number = message.values["number"]
         if number < self._numbers[block]:
             return False
         self._numbers[block] = number + 1
@@ -219,7 +223,8 @@ class LeadingRangeState(KeyRangeState):
 
     def __init__(self, fit: AsynchronousDescent, columns: slice) -> None:
         super().__init__(fit, columns, fit.staleness)
-        n_blocks, n_outputs = len(fit.fractions), self.state.shape[1]
+        n_blocks = len(fit.fractions)
+        n_outputs = self.state.shape[1]
         self._fit = fit
         self._clock = fit.descent.query.stop
         self._epoch_end = self._clock + fit.descent.schedule.n_steps
@@ -243,8 +248,10 @@ class LeadingRangeState(KeyRangeState):
         return self, self._progress
 
     def _take_report(self, message: Message) -> bool:
-        values, arrays = message.values, message.arrays
-        block, fit = values["block"], self._fit
+        values = message.values
+        arrays = message.arrays
+        block = values["block"]
+        fit = self._fit
         if self._progress.reason:
             if "point" in arrays:
                 self._finish(arrays["point"])

@@ -33,7 +33,8 @@ def run_sgd_on_workers(
     callbacks: Sequence[Callback],
 ) -> DescentState:
     """Let the workers run SGD without a driver, and return the final state of ``descent``."""
-    emit, start = combine_callbacks(callbacks), descent.start()
+    emit = combine_callbacks(callbacks)
+    start = descent.start()
     emit(FitStarted(run, summary))
     for step in descent.steps(start):
         executor.derive(step)

@@ -54,7 +54,8 @@ class TrainingPlan:
         transports = _check_option("consistency", self.consistency, consistencies, name)
         name += f" and consistency={self.consistency!r}"
         _check_option("transport", self.transport, transports, name)
-        staleness, is_bounded = self.staleness, self.consistency == "bounded"
+        staleness = self.staleness
+        is_bounded = self.consistency == "bounded"
         if is_bounded != (staleness is not None):
             raise IncompatibleError(
                 f"Runtime(consistency={self.consistency!r}, staleness={staleness!r}): staleness is "

@@ -84,14 +84,16 @@ def as_standard(X: Any, names: Any = None) -> Any:
 
 def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> dict[str, Any]:
     """Add a dataset's sample weights to the fit parameters, unless they already include weights."""
-    name, last = "sample_weight", estimator
+    name = "sample_weight"
+    last = estimator
     if weights is None or any(key.endswith(name) for key in params):
         return dict(params)
     if get_config()["enable_metadata_routing"]:
         return {**params, name: weights}
     prefix = ""
     while isinstance(last, Pipeline):
-        prefix, last = f"{prefix}{last.steps[-1][0]}__", last.steps[-1][1]
+        prefix = f"{prefix}{last.steps[-1][0]}__"
+        last = last.steps[-1][1]
     if has_fit_parameter(last, name):
         return {**params, prefix + name: weights}
     if not takes_lazy_data(last):

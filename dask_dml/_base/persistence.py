@@ -194,7 +194,8 @@ def _encode_model(model: Any) -> Encoded:
     """Encode a fitted estimator or pipeline. Arrays of pipeline step i get the name prefix "i/"."""
     if not isinstance(model, Pipeline):
         return encode(_describe(model), get_object_state, _INLINE_BELOW)
-    steps, arrays = [], dict[str, Any]()
+    steps = []
+    arrays = dict[str, Any]()
     for number, (name, step) in enumerate(model.steps):
         encoded = Encoded({}, {}) if step in (None, "passthrough") else _encode_model(step)
         arrays |= {f"{number}/{key}": values for key, values in encoded.arrays.items()}
@@ -265,7 +266,8 @@ def _get_estimator_state(estimator: Any) -> dict[str, Any]:
 
 
 def _cannot_save(model: Any) -> IncompatibleError:
-    name, library = type(model).__name__, type(model).__module__.partition(".")[0]
+    name = type(model).__name__
+    library = type(model).__module__.partition(".")[0]
     modules = (f"dask_dml.{package}" for package in _PACKAGES)
     ours = next((module for module in modules if name in import_module(module).__all__), None)
     remedy = (
@@ -371,7 +373,8 @@ def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> Any:
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
     steps = []
     for number, step in enumerate(model.data["steps"]):
-        prefix, data = f"{number}/", step["attributes"]
+        prefix = f"{number}/"
+        data = step["attributes"]
         own = {k.removeprefix(prefix): v for k, v in model.arrays.items() if k.startswith(prefix)}
         estimator = _decode_model(Encoded(data, own), get_class) if data else "passthrough"
         steps.append((step["name"], estimator))
@@ -568,7 +571,8 @@ class Storable(BaseEstimator):
     def _state(self) -> dict[str, Any]:
         """Return the dict of values to save. Its keys are listed in `docs/export.md`."""
         self._check_whole("be saved again")
-        names, classes = getattr(self, "feature_names_in_", None), getattr(self, "classes_", None)
+        names = getattr(self, "feature_names_in_", None)
+        classes = getattr(self, "classes_", None)
         if classes is not None:
             dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
             classes = {"dtype": dtype, "values": _as_plain(classes.tolist())}
@@ -627,7 +631,8 @@ class Storable(BaseEstimator):
 
     def _check_shapes(self) -> None:
         """Raise ValueError unless the restored attributes agree with `_shapes` and each other."""
-        lengths, attributes = {"p": self.n_features_in_}, vars(self)
+        lengths = {"p": self.n_features_in_}
+        attributes = vars(self)
         names = attributes.get("feature_names_in_")
         min_features = 1 if self._slice_owner is None else 0  # a party may hold only the target
         require(lengths["p"] >= min_features, "n_features")

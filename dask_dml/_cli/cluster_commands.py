@@ -211,7 +211,8 @@ def _check_memory(client: Client) -> Finding:
     machines = _on_all(client, memory_bytes)
     by_host: Counter[str] = Counter()
     for worker, info in fetch_workers(client).items():
-        limit, host = info["memory_limit"], info["host"]
+        limit = info["memory_limit"]
+        host = info["host"]
         by_host[host] += limit
         if not limit:
             return (
@@ -376,7 +377,8 @@ def faults_command(scheduler: str, follow: bool) -> None:
             event = FaultEvent.from_message(message)
             when = time.strftime("%H:%M:%S", time.localtime(event.time_s))
             cost = f"{event.cost_s:.1f}" if event.cost_s else "-"
-            blocks, what = event.recomputed_blocks or "-", f"{event.evidence}; {event.action}"
+            blocks = event.recomputed_blocks or "-"
+            what = f"{event.evidence}; {event.action}"
             click.echo(_EVENT.format(when, event.kind, event.worker or "-", cost, blocks, what))
 
 

@@ -81,7 +81,8 @@ def use_cluster(default_workers: int | None = None) -> Client | None:
     The client stays open until the command ends. If neither option is given, ``default_workers``
     local workers are started. If that is None too, no cluster is opened and None is returned.
     """
-    scheduler, workers = get_option("scheduler"), get_option("workers")
+    scheduler = get_option("scheduler")
+    workers = get_option("workers")
     if scheduler is not None and workers is not None:
         raise click.UsageError("use --scheduler or --workers, not both")
     workers = workers or default_workers

@@ -179,7 +179,9 @@ def repartition_command(
 
 def _print_dataset(dataset: Dataset) -> None:
     """Print a dataset's description and size: in full as JSON, or the main fields as text."""
-    grid, n_values, overview = dataset.grid, dataset.n_values, dataset.overview()
+    grid = dataset.grid
+    n_values = dataset.n_values
+    overview = dataset.overview()
     fields = {
         "kind": "dataset",
         "url": dataset.url,

@@ -83,7 +83,8 @@ def report_command(
     if are_table_files(sources):
         X, y = open_inputs(sources, target, fitted=fitted)
     elif len(sources) == 1 and target is None:
-        X, y = sources[0], None
+        X = sources[0]
+        y = None
     else:
         raise click.UsageError("give files with --target, or one dataset, which has its own target")
     write_report(fitted, out, X, y, title=title, pos_label=label)

@@ -132,7 +132,8 @@ def stores_argument(command: Command) -> Command:
 
 def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
     """Open the STORE... arguments as one dataset; several stores are joined by row id."""
-    owners, key_file = get_option("owner"), get_option("key")
+    owners = get_option("owner")
+    key_file = get_option("key")
     if len(stores) == 1 and not owners and key_file is None:
         return open_dataset(stores[0])
     key = None if key_file is None else key_file.read().strip()
@@ -606,7 +607,8 @@ def predict_command(
     # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
     # validate the input.
     if isinstance(fitted, Pipeline) and len(fitted) > 1:
-        rows, fitted = fitted[:-1].transform(rows), fitted[-1]
+        rows = fitted[:-1].transform(rows)
+        fitted = fitted[-1]
     rows = _read_once(rows)
     columns["prediction"] = fitted.predict(rows)
     if proba:

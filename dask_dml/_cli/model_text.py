@@ -10,14 +10,17 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._utils.pipelines import get_wrapped, iter_steps, iter_unwrapped_steps, walk_steps
 
-_WIDTH, _LABEL_WIDTH, _MAX_ITEMS = 100, 12, 30
+_WIDTH = 100
+_LABEL_WIDTH = 12
+_MAX_ITEMS = 30
 _WRAPPER_SETTINGS = ("method", "threshold", "best_threshold_", "pos_label", "func", "transformer")
 
 
 def describe_model(model: Any) -> str:
     """Describe the steps of a model, the columns that it takes and what it predicts."""
     steps = [*iter_unwrapped_steps(model)]
-    first, last = steps[0], steps[-1]
+    first = steps[0]
+    last = steps[-1]
     names = getattr(first, "feature_names_in_", None)
     *_, outermost = iter_steps(model)
     environment = getattr(last, "environment_", {})

@@ -58,7 +58,8 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 
 
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
-    to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
+    to_table = arrow().Table.from_pandas
+    parquet = arrow("parquet")
     first = next(frames)
     # Columns with Arrow dtypes are left out of the pandas metadata in the file. pandas does not
     # need their entries, and sometimes fails to parse them.

@@ -360,7 +360,8 @@ class DaskSource:
 
     @property
     def block_nbytes(self) -> tuple[float, ...]:
-        nbytes, n_parts = self.column_block_nbytes, self.columns.n_parts
+        nbytes = self.column_block_nbytes
+        n_parts = self.columns.n_parts
         return tuple(sum(nbytes[at : at + n_parts]) for at in range(0, len(nbytes), n_parts))
 
     @property
@@ -439,7 +440,8 @@ class DaskSource:
         return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
-        whole, columns = self.chunk_loaders(), self.columns
+        whole = self.chunk_loaders()
+        columns = self.columns
         if columns.n_parts > 1:
             return [
                 partial(
@@ -548,7 +550,8 @@ def dask_source(
             raise DataError(f"{name} must have 1 dimension, found {column.ndim}: {column.shape}")
     known = with_known_chunks(*map(_check_matrix, parts), *columns.values())
     parts = tuple(known[: len(parts)])
-    n_rows, n_columns = parts[0].shape[0], sum(part.shape[1] for part in parts)
+    n_rows = parts[0].shape[0]
+    n_columns = sum(part.shape[1] for part in parts)
     aligned = align_row_chunks(parts[0], **dict(zip(columns, known[len(parts) :], strict=True)))
     names = tuple(default_names(n_columns) if feature_names is None else feature_names)
     if n_rows * n_columns == 0:

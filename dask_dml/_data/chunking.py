@@ -322,7 +322,8 @@ def advise(
     """
     if grid.n_columns == 0:
         return []
-    sizes, advice = block_sizes(grid, row_nbytes), []
+    sizes = block_sizes(grid, row_nbytes)
+    advice = []
     n_threads = sum(worker.n_threads for worker in workers)
     thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
     problem = ""

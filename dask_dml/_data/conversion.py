@@ -315,7 +315,8 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
     rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
     if len(rows):
-        of_block, first = "", f"{rows[0]}"
+        of_block = ""
+        first = f"{rows[0]}"
         if block_info:  # Dask's map_blocks supplies this argument.
             of_block = f" of block {block_info[0]['chunk-location'][0]}"
             start = block_info[0]["array-location"][0][0]

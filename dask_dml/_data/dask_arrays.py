@@ -51,7 +51,8 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
         across = [*shape[1:]]
     piece_nbytes = n_rows * values.dtype.itemsize * math.prod(across)
     n_rows *= max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
-    rows, chunks = Sliced(values, values.dtype), (min(n_rows, shape[0]), *across)
+    rows = Sliced(values, values.dtype)
+    chunks = (min(n_rows, shape[0]), *across)
     pieces = da.from_array(rows, chunks=chunks, name=False)
     # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
     # We therefore convert every chunk to a NumPy array explicitly.
@@ -68,8 +69,11 @@ class Sliced:
     """
 
     def __init__(self, values: Any, dtype: Any) -> None:
-        self.values, self.name = getattr(values, "iloc", values), uuid.uuid4().hex
-        self.shape, self.dtype, self.ndim = values.shape, dtype, len(values.shape)
+        self.values = getattr(values, "iloc", values)
+        self.name = uuid.uuid4().hex
+        self.shape = values.shape
+        self.dtype = dtype
+        self.ndim = len(values.shape)
 
     def __getitem__(self, rows: Any) -> Any:
         return self.values[rows]

@@ -266,7 +266,8 @@ class EncodedRows(LazyRows):
                 "to_frame() cannot align rows that were persisted or changed in place: call it "
                 "first, and persist or change the DataFrame"
             )
-        frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
+        frame = self.encoding.frame
+        columns = [*(self.columns if columns is None else columns)]
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         if self.typed_frame is None:
             converter = as_partition_argument(self.encoding.converter)
@@ -289,7 +290,8 @@ class EncodedRows(LazyRows):
         def restore(graph: Any, *others: Any, **options: Any) -> EncodedRows:
             blocks = rebuild(graph, *others, **options)
             rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
-            rows.encoding, rows.is_persisted = self.encoding, True
+            rows.encoding = self.encoding
+            rows.is_persisted = True
             rows.encoded_name = rows.name if self.name == self.encoded_name else ""
             return rows
 
@@ -319,7 +321,8 @@ def as_predictions(rows: Any, model: Any = None) -> Any:
     is_text = rows.dtype.kind == "U" or (
         len(classes) > 0 and all(isinstance(c, str) for c in classes)
     )
-    frame, dtype = rows.encoding.frame, "str" if is_text else rows.dtype
+    frame = rows.encoding.frame
+    dtype = "str" if is_text else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
     converter = as_partition_argument(rows.encoding.converter)
     series = frame.map_partitions(_as_series, converter, dtype, meta=meta, token="predict")
@@ -428,7 +431,8 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
         )
     check_numeric(frame)
     dtypes = list(frame.dtypes)
-    dtype, sparse = float_type(dtypes), is_sparse(dtypes)
+    dtype = float_type(dtypes)
+    sparse = is_sparse(dtypes)
     meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
     converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
     return FramePartitions(frame, converter, meta, _known_partitions(frame))
@@ -487,7 +491,8 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     for alike, joined, lengths in converted:
         keys = joined.__dask_keys__()
         for number, (name, parts) in enumerate(alike.items()):
-            key, across = f"{keys[0][0]}-{name}", (0,) * (parts.meta.ndim - 1)
+            key = f"{keys[0][0]}-{name}"
+            across = (0,) * (parts.meta.ndim - 1)
             own: Any = {
                 (key, i, *across): (itemgetter(number), part) for i, part in enumerate(keys)
             }

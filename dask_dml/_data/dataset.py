@@ -366,7 +366,8 @@ def _open_arrays(
     location: StoreLocation, arrays: dict[str, ZarrArray], manifest: dict[str, Any]
 ) -> Dataset:
     """Build a `Dataset`, after checking that the store's arrays match its metadata (manifest)."""
-    n_rows, n_columns = manifest["n_rows"], manifest["n_columns"]
+    n_rows = manifest["n_rows"]
+    n_columns = manifest["n_columns"]
     features = features_of(manifest)
     grid = features.grid(arrays, n_rows, n_columns)
     check_layout(manifest["layout"])

@@ -63,7 +63,9 @@ _OBJECT_TYPES = {
 }
 NUMERIC = ("bool", "integer", "single", "float")
 # How a column is read: as numbers, categories or times. `kind_of` derives this from its type.
-NUMBER, CATEGORY, TIME = "number", "level", "time"
+NUMBER = "number"
+CATEGORY = "level"
+TIME = "time"
 _KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
 # The default number format, in which a comma may be a decimal mark or a thousands separator. It is
 # used when a column that was numeric during `fit` later contains text.

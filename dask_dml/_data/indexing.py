@@ -190,7 +190,8 @@ def locate_rows(
     selections: list[slice | NDArray[np.int32]] = []
     for first, part in zip(edges[blocks], np.split(rows[by_block], starts[1:]), strict=True):
         is_consecutive = np.all(np.diff(part) == 1)
-        start, stop = int(part[0] - first), int(part[-1] - first) + 1
+        start = int(part[0] - first)
+        stop = int(part[-1] - first) + 1
         selections.append(slice(start, stop) if is_consecutive else (part - first).astype(np.int32))
     order = np.argsort(by_block).astype(np.int32) if np.any(np.diff(block) < 0) else None
     return blocks.tolist(), selections, order
@@ -211,7 +212,8 @@ class PositionalIndexer:
         """Select rows by position, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
-        rows, lengths = np.asarray(indices), self._lengths
+        rows = np.asarray(indices)
+        lengths = self._lengths
         partition = np.searchsorted(np.cumsum(lengths), rows, side="right")
         row_chunks = np.bincount(partition, minlength=len(lengths))
         return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
@@ -238,14 +240,16 @@ def take_partitions(
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
-    wanted, starts = np.split(rows, np.cumsum(row_chunks)[:-1]), np.cumsum((0, *lengths))
+    wanted = np.split(rows, np.cumsum(row_chunks)[:-1])
+    starts = np.cumsum((0, *lengths))
     if len(wanted) == len(lengths):
         positions = [own - start for own, start in zip(wanted, starts, strict=False)]
         if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
             # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
     parts = frame.to_delayed()
-    take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
+    take = delayed(_take_positions, pure=True)
+    gather = delayed(_gather_parts, pure=True)
     gathered = []
     for own in wanted:
         numbers, selections, order = (

@@ -228,7 +228,9 @@ class Rows:
 
     def target_and_weight(self, estimator: Any) -> tuple[Any, Any]:
         """Return the target and weights, falling back to those stored in the underlying dataset."""
-        y, weight, dataset = self.y, self.sample_weight, self.dataset
+        y = self.y
+        weight = self.sample_weight
+        dataset = self.dataset
         if dataset is None and y is None:
             dataset = getattr(self.X, "dataset", None)
         if dataset is not None:
@@ -274,7 +276,9 @@ class Rows:
         `Dataset`, it stays one. Missing values in the target or the weights raise a DataError.
         """
         y, weight = self.target_and_weight(estimator)
-        X, dataset, given = self.X, self.dataset, {"y": y, "sample_weight": weight}
+        X = self.X
+        dataset = self.dataset
+        given = {"y": y, "sample_weight": weight}
         if self.is_lazy:
             if isinstance(X, EncodedRows) and not is_dask_frame(y):
                 X = X.with_lengths()
@@ -298,7 +302,8 @@ class Rows:
         y, weight = self.target_and_weight(estimator)
         if not self.is_lazy:
             return self._local_source(y, weight, estimator)
-        X, dataset = self.X, self.dataset
+        X = self.X
+        dataset = self.dataset
         if isinstance(X, EncodedRows):
             X = X.with_lengths()
         if dataset is None:
@@ -314,7 +319,8 @@ class Rows:
         if isinstance(X, EncodedRows):
             # The array's shape does not reveal how many bytes a row takes before or after encoding,
             # so we take both sizes from `X.encoding`.
-            row_chunks, encoding = source.parts[0].chunks[0], X.encoding
+            row_chunks = source.parts[0].chunks[0]
+            encoding = X.encoding
             raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
             nbytes = tuple(n * encoding.row_nbytes for n in row_chunks)
             return replace(
@@ -361,7 +367,8 @@ class Rows:
         X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
         checks = {"multi_output": _takes_target_columns(estimator), "y_numeric": is_numeric}
         X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)
-        X, names = self.X.plain if is_encoded else X, self.names
+        X = self.X.plain if is_encoded else X
+        names = self.names
         X = as_csr(X, X.dtype) if is_csr(X) else X
         n_rows, n_columns = X.shape
         if weight is not None:

@@ -92,7 +92,8 @@ class PartitionFindings:
     """
 
     def __init__(self, describe: DescribeFindings) -> None:
-        self._call_id, self._findings = uuid4().hex, _Findings(describe)
+        self._call_id = uuid4().hex
+        self._findings = _Findings(describe)
         _collectors[self._call_id] = self
         weakref.finalize(self, self._findings.warn)
 
@@ -122,12 +123,14 @@ class _Findings:
     """The problems that a `PartitionFindings` has collected, and the location for the warning."""
 
     def __init__(self, describe: DescribeFindings) -> None:
-        self._caller, self._warned = _get_call_site(), _warned_columns.get()
+        self._caller = _get_call_site()
+        self._warned = _warned_columns.get()
         self.describe = describe
         # `_parts[n_partitions][partition]` holds (n_rows, findings). The outer key is needed
         # because Dask may partition the same table differently in each computation.
         self._parts: dict[int, dict[int, tuple[int, Mapping[str, Any]]]] = {}
-        self._is_open, self._lock = True, threading.Lock()
+        self._is_open = True
+        self._lock = threading.Lock()
 
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
@@ -156,7 +159,8 @@ class _FindingsProxy:
     """Stands in for `PartitionFindings` on a worker, and forwards problems to the client."""
 
     def __init__(self, call_id: str, describe: DescribeFindings) -> None:
-        self._call_id, self._describe = call_id, describe
+        self._call_id = call_id
+        self._describe = describe
 
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]

@@ -320,7 +320,8 @@ class BlockManager:
         """Return the column blocks that do not fit in memory, and must be read in every round."""
         if not self._readers:
             return set()
-        nbytes, together = source.column_block_nbytes, self.read_with_previous
+        nbytes = source.column_block_nbytes
+        together = self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
         largest = max(sum(nbytes[block] for block in read) for read in reads)
         memory_bytes = self._executor.memory_for_blocks(max(largest, source.read_nbytes))
@@ -353,7 +354,8 @@ class BlockManager:
                 f"the data is held by the cluster at {', '.join(sorted(elsewhere))} but the fit "
                 f"runs at {here}: pass the client that persisted the data as Runtime(client=...)"
             )
-        n_replicas, monitor = self._executor.policy.replicas, self._executor.monitor
+        n_replicas = self._executor.policy.replicas
+        monitor = self._executor.monitor
         if n_replicas == 1 or not self._inputs:
             return
         recipes = monitor.recipe(self._inputs)
@@ -546,7 +548,8 @@ class BlockManager:
         elif not source.is_on_cluster:
             self._loaders = dict(enumerate(source.chunk_loaders()))
         elif not source.mixes_all_chunks:  # Only Dask can rebuild such chunks in a single pass.
-            parts, recipes = source.chunks(), self._executor.monitor.recipe(self._inputs)
+            parts = source.chunks()
+            recipes = self._executor.monitor.recipe(self._inputs)
             graph = merge_graphs(parts)
             for chunk in unknown:
                 keys = tuple(part.key for part in parts[chunk])
@@ -732,7 +735,8 @@ class BlockManager:
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks whose data is stored under any of the given Dask keys."""
-        placed, keys = enumerate(self._data), set(keys)
+        placed = enumerate(self._data)
+        keys = set(keys)
         return {self._columns.block(b) for b, held in placed if not keys.isdisjoint(held.keys)}
 
     def release(self) -> None:

@@ -91,7 +91,8 @@ _BULKY_BYTES = 1024 * 1024
 _CHAIN_ROUNDS = 16
 # The timeout of an RPC is based on this many recent rounds. Their duration counts as at most
 # `_MAX_USUAL_S` seconds, since the first round of a kind includes loading and compilation.
-_RECENT_ROUNDS, _MAX_USUAL_S = 32, 2.0
+_RECENT_ROUNDS = 32
+_MAX_USUAL_S = 2.0
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
 # Limits the number of tasks when the data is partitioned vertically. Each task sends a gradient of
@@ -213,7 +214,9 @@ class ClusterExecutor(Executor):
 
     def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
-        watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
+        watch = Stopwatch()
+        kind = query.label
+        placed = dict(self.blocks.placed)
         # Dask lets idle workers steal queued tasks, as it cannot see who has cached their blocks.
         is_cached = self.cache is not None and not self.is_resident
         is_one_per_thread = query.is_collective or query.is_bulky or is_cached
@@ -297,10 +300,13 @@ class ClusterExecutor(Executor):
         """
         passed: Any = state
         latest_states: dict[str, Any] = {}
-        n_blocks, start, number = len(self.block_nbytes), 0, 0
+        n_blocks = len(self.block_nbytes)
+        start = 0
+        number = 0
         try:
             while start < n_blocks:
-                placed, stop = self.blocks.placed, start + 1
+                placed = self.blocks.placed
+                stop = start + 1
                 worker, max_stop = placed[start], start + max(n_blocks // _CHAIN_ROUNDS, 1)
                 while stop < min(max_stop, n_blocks) and placed[stop] == worker:
                     stop += 1
@@ -309,7 +315,8 @@ class ClusterExecutor(Executor):
                     round_.run([(worker, tuple(range(start, stop)))])
                     passed = latest_states[worker] = round_.remote_result
                     self._redistribute(watch.seconds, "chain", round_)
-                start, number = stop, number + 1
+                start = stop
+                number = number + 1
             last: S = passed.result()
             return last
         finally:
@@ -324,7 +331,8 @@ class ClusterExecutor(Executor):
                 "asynchronous training needs the fault monitor on the scheduler to keep track of "
                 "its workers: install dask_dml on the scheduler and use FaultPolicy(monitor=True)"
             )
-        phase, key = self._n_rounds_so_far, secrets.token_bytes(32)
+        phase = self._n_rounds_so_far
+        key = secrets.token_bytes(32)
         scheduler = get_address_host(address_of(self.client))
         with open_broker(get_ip(scheduler)) if transport == "mq" else nullcontext("") as url:
             network = ClusterNetwork(
@@ -464,7 +472,8 @@ class ClusterExecutor(Executor):
         With vertical partitioning, a block of rows is spread over several workers. It then counts
         as belonging to the worker that holds its target values.
         """
-        columns, placed = self._columns, self.blocks.placed
+        columns = self._columns
+        placed = self.blocks.placed
         limits = self.workers.memory_limits() if self.is_resident else None
         counts = self._speeds.shards(self.workers.threads, placed, max_per_thread, limits)
         if self.parts is not None:
@@ -524,7 +533,8 @@ class ClusterExecutor(Executor):
         is_usable = self.link.is_near and not self.monitor.unavailable
         if not (times_s and is_whole and is_usable) or query.is_collective:
             return None
-        delta, busy_s = query.delta, statistics.median_low(self._busy_s[query.label][-3:])
+        delta = query.delta
+        busy_s = statistics.median_low(self._busy_s[query.label][-3:])
         if not self._rpc.is_suitable(delta.nbytes, busy_s):
             return None
         # The rounds of one tree differ widely in size, so the limit follows the slowest recent one.
@@ -610,11 +620,13 @@ class ClusterExecutor(Executor):
     def _report_departure(self, worker: str, round_: ClusterRound[Any]) -> None:
         """Report why a worker is gone, and how many blocks were lost with it."""
         removal = fetch_removal(self.client, worker)
-        kind, evidence = "worker-lost", "no longer among the scheduler's running workers"
+        kind = "worker-lost"
+        evidence = "no longer among the scheduler's running workers"
         lost: set[int] = set()
         if removal is not None:
             if removal.is_expected:
-                kind, evidence = "worker-left", "retired or closed on request"
+                kind = "worker-left"
+                evidence = "retired or closed on request"
             if self.is_resident:
                 lost = self.blocks.get_blocks_by_keys(removal.lost)
             else:

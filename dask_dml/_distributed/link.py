@@ -34,7 +34,8 @@ _CONNECT_S = 0.5
 # A worker that accepted the connection gets this long to identify itself, since it may be busy.
 _IDENTIFY_S = 10.0
 # The numbers of workers that are tried, and of connections to each.
-_N_WORKERS, _N_CONNECTIONS = 3, 3
+_N_WORKERS = 3
+_N_CONNECTIONS = 3
 # A measurement is reused for this many seconds, because a laptop may move to another network.
 _VALID_S = 300.0
 

@@ -98,7 +98,8 @@ def assign_blocks(
 
     start = max(map(busy, capacity))
     sent = dict.fromkeys(capacity, 0.0)
-    best, best_saving = dict(placed), 0.0
+    best = dict(placed)
+    best_saving = 0.0
     # A single move may save nothing, for example if two workers are equally busy. We therefore
     # simulate a sequence of moves, and keep the assignment from the step that saved the most time.
     while busy(busiest := max(capacity, key=busy)) > TOLERANCE * fair:
@@ -114,7 +115,8 @@ def assign_blocks(
             sent[worker] += block_nbytes[block]
         saved = start - max(map(busy, capacity)) - max(sent.values()) / worth
         if saved >= best_saving:
-            best, best_saving = dict(placed), saved
+            best = dict(placed)
+            best_saving = saved
     return best
 
 
@@ -152,7 +154,8 @@ def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> 
     Each worker gets consecutive blocks, because it can then add up their results before sending
     them; see `TreeSum`.
     """
-    workers, boundaries = list(quota), list(accumulate(quota.values()))
+    workers = list(quota)
+    boundaries = list(accumulate(quota.values()))
     scale = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
     placed = {}
     done = 0.0
@@ -280,7 +283,8 @@ class WorkerSpeeds:
         # If this move was itself the result of a follow-up check, no further check is scheduled.
         # Otherwise a block that is slow on every worker would be moved forever.
         if not self._has_mean_speeds:
-            self._since_move, self._review_in_s = {}, _REVIEW_S
+            self._since_move = {}
+            self._review_in_s = _REVIEW_S
 
     def _review(self, measured: Mapping[str, float], busy_s: float) -> None:
         for worker, speed in measured.items():
@@ -290,7 +294,8 @@ class WorkerSpeeds:
             for worker, speeds in self._since_move.items():
                 # The first round is skipped because it includes the cost of the move itself.
                 self._speed[worker] = statistics.harmonic_mean(speeds[1:] or speeds)
-            self._review_in_s, self._has_mean_speeds = math.inf, True
+            self._review_in_s = math.inf
+            self._has_mean_speeds = True
 
     def capacity(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> dict[str, float]:
         """Estimate the relative speed of each eligible worker, for `assign_blocks`."""
@@ -338,7 +343,8 @@ class WorkerSpeeds:
 
     def is_uneven(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
         """Whether rebalancing may pay off, because a worker is overloaded or a fast one is idle."""
-        n_blocks, busiest_s = len(self._block_nbytes), self._busiest_s(threads, placed)
+        n_blocks = len(self._block_nbytes)
+        busiest_s = self._busiest_s(threads, placed)
         if 1 < len(threads) < n_blocks and (busiest_s >= UNEVEN_S or self._has_mean_speeds):
             speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
             threshold = _UNEVEN_REVIEWED if self._has_mean_speeds else _UNEVEN

@@ -161,9 +161,12 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     ``needs_rows`` names the method that requires whole rows, for use in messages. It is empty if
     whole rows are optional.
     """
-    shape, is_persisted = describe_grid(source), source.is_on_cluster
-    n_row_chunks, n_column_parts = len(source.row_chunks), source.columns.n_parts
-    nbytes, row_nbytes = sum(source.block_nbytes), max(source.block_nbytes)
+    shape = describe_grid(source)
+    is_persisted = source.is_on_cluster
+    n_row_chunks = len(source.row_chunks)
+    n_column_parts = source.columns.n_parts
+    nbytes = sum(source.block_nbytes)
+    row_nbytes = max(source.block_nbytes)
     can_stream = row_nbytes <= _READ_FRACTION * fleet.memory_bytes
     is_recut = n_row_chunks < max(MIN_PARTS, fleet.n_workers)
     is_read_in_parallel = n_row_chunks >= fleet.n_workers and not is_persisted

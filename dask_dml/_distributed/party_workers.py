@@ -94,7 +94,8 @@ class PartyWorkers(PartyReader):
                 f"the store of party {party!r} is in the memory of this process, {store}, where "
                 f"its workers cannot read it: pass a path or URL that they can reach"
             )
-        opened, shown = {}, without_secrets(store)
+        opened = {}
+        shown = without_secrets(store)
         results = self._run_on(party, open_dataset, store, storage_options)
         for address, result in results.items():
             if not isinstance(result, Dataset):

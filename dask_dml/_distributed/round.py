@@ -173,7 +173,8 @@ class ClusterRound(Generic[A]):
         Raises `FitError` if a block keeps killing its workers or runs out of retries, if the
         workers are too small, or if the cluster has no workers for too long.
         """
-        executor, started_s = self._executor, time.monotonic()
+        executor = self._executor
+        started_s = time.monotonic()
         require_connection(executor.client)
         done = set() if rpc is None else self._run_by_rpc(rpc, shards)
         if len(done) == len(shards):
@@ -194,7 +195,8 @@ class ClusterRound(Generic[A]):
             self._request = self._query.delta
         self._request_nbytes = self._request.nbytes
         if is_whole and self._request_nbytes > _INLINE_BYTES:
-            key, worker = executor.tasks.key("request", self._serial), attempts[0].worker
+            key = executor.tasks.key("request", self._serial)
+            worker = attempts[0].worker
             self._request = executor.tasks.submit(keep_value, self._request, key=key, worker=worker)
         self._execute(attempts)
         while not self._recovery.is_complete:
@@ -216,7 +218,8 @@ class ClusterRound(Generic[A]):
         """Cancel tasks that are still running, for example after Ctrl-C, to free the cluster."""
         if "_recovery" not in vars(self):
             return
-        client, live = self._executor.client, self._recovery.live
+        client = self._executor.client
+        live = self._recovery.live
         self._release([*self._tasks])
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
@@ -328,7 +331,9 @@ class ClusterRound(Generic[A]):
 
     def _stop_adding(self) -> list[AttemptKey]:
         """Fetch all further results one by one, and return the attempts that were being summed."""
-        stored, self._stored, self._is_large = [*self._stored.values()], {}, False
+        stored = [*self._stored.values()]
+        self._stored = {}
+        self._is_large = False
         self._seen.clear()
         self._release([_SUM])
         for key, tasks in self._tasks.items():
@@ -383,8 +388,11 @@ class ClusterRound(Generic[A]):
         if now_s - self._checked_s < _WORKERS_S:
             return
         self._checked_s = now_s
-        executor, blocks, live = self._executor, self._executor.blocks, self._recovery.live
-        shortage, unavailable = executor.workers.shortage(), executor.monitor.unavailable
+        executor = self._executor
+        blocks = self._executor.blocks
+        live = self._recovery.live
+        shortage = executor.workers.shortage()
+        unavailable = executor.monitor.unavailable
         self._threads = executor.workers.refresh(_WORKERS_S)
         # Workers that the fault monitor suspects of failure also appear as paused. They will soon
         # either recover or be removed, so they are no reason to report a shortage of workers.
@@ -434,7 +442,8 @@ class ClusterRound(Generic[A]):
         only unavailable workers can provide its blocks. A second try sends the full query to blocks
         that could not use its delta.
         """
-        executor, blocks = self._executor, self._executor.blocks
+        executor = self._executor
+        blocks = self._executor.blocks
         if executor.workers.absent_parties:
             self._recovery.withdraw(attempt)
             return
@@ -492,7 +501,8 @@ class ClusterRound(Generic[A]):
         evaluating these blocks. If that is impossible, we avoid only the unavailable workers.
         Returns the recomputed blocks, or None if only unavailable workers can provide the blocks.
         """
-        blocks, unavailable = self._executor.blocks, self._executor.monitor.unavailable
+        blocks = self._executor.blocks
+        unavailable = self._executor.monitor.unavailable
         stragglers = {
             other.worker
             for other in self._recovery.live.values()
@@ -542,7 +552,8 @@ class ClusterRound(Generic[A]):
 
         A task that loads or moves a block counts for every running attempt that needs the block.
         """
-        attempt_keys, live = [], self._recovery.live
+        attempt_keys = []
+        live = self._recovery.live
         for key in keys:
             if not isinstance(key, tuple | list):
                 continue

@@ -109,7 +109,10 @@ class RPCClient:
     """
 
     def __init__(self, client: Client, run_id: str, n_blocks: int, host: str = "") -> None:
-        self._client, self._run_id, self._n_blocks, self._host = client, run_id, n_blocks, host
+        self._client = client
+        self._run_id = run_id
+        self._n_blocks = n_blocks
+        self._host = host
         self._backoff_until_s = 0.0
         # The latest shards and block locations, and each worker's part of them in pickled form.
         self._layout: tuple[Sequence[Shard], Sequence[BlockKeys]] = (), ()

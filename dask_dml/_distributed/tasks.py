@@ -39,7 +39,8 @@ _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-
 # Results are summed along a tree of workers, in which each worker receives from this many others.
 # With 8, four hops reach 1,000 workers. Large results use a narrower tree, so that no worker has to
 # receive many of them.
-FAN_OUT, FAN_OUT_BULKY = 8, 2
+FAN_OUT = 8
+FAN_OUT_BULKY = 2
 
 
 def new_run_id() -> str:

@@ -107,7 +107,8 @@ class VerticalBlockManager(BlockManager):
             task, options = self._prepare(*assignment, phases.scores_phase)
             inputs.scores_phases |= task.phases
             scored.append(submit(score_columns, task, receipt_request, name=(0, number), **options))
-        target_phase, reads = phases.target_phase(), query.reads - {"X"}
+        target_phase = phases.target_phase()
+        reads = query.reads - {"X"}
         result = submit(
             evaluate_targets,
             TargetQuery(target_phase, scored, self._columns.n_parts),
@@ -158,7 +159,8 @@ class VerticalBlockManager(BlockManager):
             number = self._columns.in_block(block)[part]
             held = self._data[number].X
             X.append(self._choose_reader(number, may_miss=False) if callable(held) else held)
-        n_parts, parties = self._columns.n_parts, self._columns.parties
+        n_parts = self._columns.n_parts
+        parties = self._columns.parties
         task = ColumnTask(
             tuple(column_blocks), X, phases, n_parts, self._n_blocks, self._describe_stream(worker)
         )
@@ -234,7 +236,8 @@ class VerticalBlockManager(BlockManager):
             self._run_futures.add(self._values[part])
             self._value_workers[part] = self.placed[column_block]
         self._name = name
-        self._submitted, self._sums = {}, {}
+        self._submitted = {}
+        self._sums = {}
         wait_for_futures(self._client, list(self._values.values()), RECOMPUTE_S)
 
     def has_values(self, name: str) -> bool:
@@ -330,7 +333,8 @@ def evaluate_targets(
 
     Returns the sums over the rows, and the per-row values that `sum_columns` needs.
     """
-    watch, address = Stopwatch(), get_worker().address
+    watch = Stopwatch()
+    address = get_worker().address
     runner = PhaseRunner(n_blocks * query.n_parts, request)
     total: TreeSum[Summable] = TreeSum(n_blocks)
     row_values: dict[int, Array | None] = {}
@@ -364,7 +368,8 @@ def sum_columns(
     (such as the loss) are included in the return value. It is true for only one task per shard, so
     that those sums are counted once.
     """
-    watch, address = Stopwatch(), get_worker().address
+    watch = Stopwatch()
+    address = get_worker().address
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals: dict[int, TreeSum[Summable]] = {}
     for block, part, phase, columns in task.read():

@@ -65,7 +65,8 @@ class WorkerRegistry:
         require_synchronous(client)
         self.faulty = faulty
         self._client = client
-        self._data_bytes, self._run_id = data_bytes, run_id
+        self._data_bytes = data_bytes
+        self._run_id = run_id
         self.restriction = Restriction.current()  # from the caller's `dask.annotate`
         # The scheduler's information on all workers, and on the subset that may be given work.
         self._workers: dict[str, dict[str, Any]] = {}

@@ -131,7 +131,8 @@ class Checkpoint:
     storage_options: Mapping[str, Any] | None = field(default=None, hash=False)
 
     def __post_init__(self) -> None:
-        rounds, seconds = self.every_rounds, self.every_s
+        rounds = self.every_rounds
+        seconds = self.every_s
         self._check("store", isinstance(self.store, str | Path), "a path or a URL", TypeError)
         self._check("store", str(self.store).strip(), "a path or a URL")
         check_options(self.storage_options, self.store, "store")
@@ -175,7 +176,9 @@ class StateKeeper:
 
     def __init__(self, identity: dict[str, Any], run_id: str, log: Any) -> None:
         self.progress: Progress | None = None
-        self._identity, self._run_id, self._log = identity, run_id, log
+        self._identity = identity
+        self._run_id = run_id
+        self._log = log
         # The saved state to resume from, if any. It is released once the fit has resumed.
         self._loaded: Record | None = None
         self._verified: Record | None = None  # at first, the state that the fit has resumed from
@@ -277,8 +280,11 @@ class StateKeeper:
         Returns two values: a copy of ``summary`` with an event about the resumption added to its
         faults, and the number of passes over the data that the check took.
         """
-        state, last_round = progress.state, progress.n_rounds - 1
-        passes, cost_s, faults = 0.0, summary.seconds, summary.faults
+        state = progress.state
+        last_round = progress.n_rounds - 1
+        passes = 0.0
+        cost_s = summary.seconds
+        faults = summary.faults
         if (query := solver.recall(state)) is not None:
             result = executor.ask(query, last_round)
             with single_threaded_blas():
@@ -288,7 +294,9 @@ class StateKeeper:
                     f"{difference}. The sums of the columns agree, so rows, targets or weights are "
                     "in another order"
                 )
-            passes, cost_s, faults = result.passes, cost_s + result.seconds, faults + result.faults
+            passes = result.passes
+            cost_s = cost_s + result.seconds
+            faults = faults + result.faults
         action = f"resumed after round {last_round}"
         if state.reason:
             action = f"nothing left to do: {state.reason} in round {last_round}"
@@ -381,7 +389,9 @@ class Replicator(StateKeeper):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(identity, run_id, log)
-        self._store, self._clock, self._key = store, clock, ""
+        self._store = store
+        self._clock = clock
+        self._key = ""
         self._due_s = clock() + _REPLICA_S
 
     def check_data(self, summary: DataSummary) -> None:
@@ -446,7 +456,8 @@ class CheckpointManager(StateKeeper):
     ) -> None:
         super().__init__(identity, run_id, log)
         self._on_write = on_write
-        self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
+        self._every_rounds = checkpoint.every_rounds
+        self._every_s = checkpoint.every_s
         self._clock = clock
         self._place = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
         check_checkpoint_folder(self._place)
@@ -455,12 +466,15 @@ class CheckpointManager(StateKeeper):
             self._check_removable(name)
         # `_complete` has the names of the latest checkpoints that were written successfully.
         # `_written` is the number of rounds that the newest of them covers.
-        self._complete, self._written = list[str](), 0
+        self._complete = list[str]()
+        self._written = 0
         if self._loaded is not None:
             self._complete, self._written = [self._loaded["name"]], self._loaded["n_rounds"]
             self._compare(identity)
         # The round, time and duration of the last attempt to write a checkpoint.
-        self._tried, self._tried_s, self._cost_s = self._written, clock(), 0.0
+        self._tried = self._written
+        self._tried_s = clock()
+        self._cost_s = 0.0
 
     # -- resuming ---------------------------------------------------------------------------
 
@@ -577,7 +591,8 @@ class CheckpointManager(StateKeeper):
 
     def _write(self) -> None:
         """Write a checkpoint of the last completed round, unless it has already been written."""
-        progress, begun_s = self.progress, self._clock()
+        progress = self.progress
+        begun_s = self._clock()
         if progress is None or progress.n_rounds <= self._written:
             return
         name = _name_checkpoint(progress.n_rounds)

@@ -400,7 +400,8 @@ class FeatureSummaryPhase(Phase):
         values = entries.data[is_bad]
         rows, columns = (numbers[is_bad] for numbers in entries.coords)
         first = np.lexsort((rows, columns))[0]
-        column, n_others = int(columns[first]), len(np.unique(columns)) - 1
+        column = int(columns[first])
+        n_others = len(np.unique(columns)) - 1
         kind = "NaN" if np.isnan(values[first]) else "infinity"
         others = f", {n_others} more such columns" if n_others else ""
         return (
@@ -431,7 +432,8 @@ class TargetSummaryPhase(Phase):
                     f"{name} has {len(values)} rows where X has {n_rows} in block {block}: "
                     f"give X and {name} the same rows in the same blocks"
                 )
-        weight, total_weight = aligned_weight(sample_weight), float(n_rows)
+        weight = aligned_weight(sample_weight)
+        total_weight = float(n_rows)
         if weight is not None:
             total_weight = float(weight.sum())
             bad = np.flatnonzero(~(np.isfinite(weight) & (weight >= 0.0)))
@@ -541,7 +543,8 @@ def _count_labels(
     # Comparing y with each candidate is faster than sorting y.
     candidates = np.unique(y[:_FIRST_ROWS])
     if len(candidates) <= _MAX_CANDIDATES:
-        rows, weights = np.zeros(len(candidates)), np.zeros(len(candidates))
+        rows = np.zeros(len(candidates))
+        weights = np.zeros(len(candidates))
         first = np.zeros(len(candidates), np.intp)
         for start in range(0, len(y), _BATCH_ROWS):
             part = slice(start, start + _BATCH_ROWS)

@@ -136,7 +136,8 @@ class LocalExecutor(Executor):
             busy_s += result.busy_s
         if self._cache is not None:
             self._cache.warn_once(get_problem(self._cache.get_store))
-        whole, times_s = query.finish(total.value), {_WORKER: busy_s / self._n_threads}
+        whole = query.finish(total.value)
+        times_s = {_WORKER: busy_s / self._n_threads}
         return RoundResult(whole, watch.seconds, times_s, 0, passes=query.share)
 
     def derive(self, step: Step) -> None:

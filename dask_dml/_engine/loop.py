@@ -176,7 +176,8 @@ def run(
     """
     emit = combine_callbacks(callbacks)
     progress = None if checkpoints is None else checkpoints.restore(solver)
-    n_rounds, n_steps = 0, 0
+    n_rounds = 0
+    n_steps = 0
     if checkpoints is None or progress is None:
         with single_threaded_blas():
             state = solver.start()
@@ -206,7 +207,8 @@ def run(
             results[-1] = replace(results[-1], total=None)  # free memory for the next result
             continue
         share = query.share if len(results) == 1 else 1.0
-        result, results = join_results(results), []
+        result = join_results(results)
+        results = []
         n_rounds += 1
         passes += result.passes
         if checkpoints is not None:

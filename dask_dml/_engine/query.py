@@ -296,7 +296,8 @@ class Query(Payload, Generic[A]):
         ``n_blocks`` is the total number of blocks in the dataset, and ``worker`` is the address of
         this process.
         """
-        watch, uses = Stopwatch(), blas_uses()
+        watch = Stopwatch()
+        uses = blas_uses()
         total: TreeSum[Any] = TreeSum(n_blocks)
         skipped = _assign_skipped(list_needed_blocks(self, n_blocks), n_blocks)
         for block in blocks:
@@ -360,7 +361,8 @@ class Executor:
 
     def __init__(self, inner: Executor) -> None:
         self.inner = inner
-        self.source, self.is_resident = inner.source, inner.is_resident
+        self.source = inner.source
+        self.is_resident = inner.is_resident
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         """Evaluate a query on every block and sum the results.
@@ -592,7 +594,8 @@ class TreeSum(Generic[T]):
                     break
                 other = self._nodes.pop(sibling)
                 total = _merge(other, total) if index & 1 else _merge(total, other)
-            level, index = level + 1, index >> 1
+            level = level + 1
+            index = index >> 1
         self._nodes[level, index] = total
 
     def update(self, nodes: Iterable[tuple[Node, T]]) -> None:
@@ -683,7 +686,8 @@ class Phases(Protocol[S_co]):
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:
     """Run all phases of a query in this process, on a block whose X is a `ColumnBlocks`."""
-    scores, parts = None, block.X.blocks
+    scores = None
+    parts = block.X.blocks
     phases = query.phases(column_edges([columns.shape[1] for columns in parts]))
     if phases.has_scores:
         total: TreeSum[Array] = TreeSum(len(parts))

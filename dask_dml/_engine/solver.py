@@ -225,7 +225,8 @@ class SequentialSolver(Solver[SequentialState]):
     """
 
     def __init__(self, first: Solver[Any], make_second: Callable[[Any], Solver[Any]]) -> None:
-        self._first, self._make_second = first, make_second
+        self._first = first
+        self._make_second = make_second
         self.second_solver: Solver[Any] | None = None
 
     def start(self) -> SequentialState:
@@ -261,7 +262,8 @@ class SequentialSolver(Solver[SequentialState]):
 
     def restore(self, stored: Encoded) -> SequentialState:
         parts = stored.split_record()
-        first, second = self._first.restore(parts["first"]), None
+        first = self._first.restore(parts["first"])
+        second = None
         if first.reason:
             self.second_solver = self._make_second(first)
             second = self.second_solver.restore(parts["second"])

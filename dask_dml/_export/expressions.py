@@ -209,7 +209,8 @@ def tree(operands: Sequence[Expression], nodes: Nodes) -> Expression:
 
 def dot(operands: Sequence[Expression], weights: Iterable[float]) -> Expression:
     """Return a weighted sum. The terms for the one-hot features of a column become one lookup."""
-    terms, groups = list[tuple[Expression, float]](), dict[Expression, dict[float, float]]()
+    terms = list[tuple[Expression, float]]()
+    groups = dict[Expression, dict[float, float]]()
     for x, weight in zip(operands, map(float, weights), strict=True):
         if x.operation == "equals":
             group = groups.setdefault(x.operands[0], {})
@@ -274,7 +275,8 @@ def sigmoid(x: Expression) -> Expression:
 
 def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:
     """Return ``values[k]`` if k of the sorted edges are at most x; missing values stay missing."""
-    nodes, ranges = list[Split | float](), [(0, len(edges))]
+    nodes = list[Split | float]()
+    ranges = [(0, len(edges))]
     for low, high in ranges:  # This builds a tree for binary search, level by level.
         if low == high:
             nodes.append(float(values[low]))

@@ -87,7 +87,8 @@ def translate_model(model: Any, features: Features) -> GraphOutputs:
     if isinstance(model, PrivateModel):
         return _translate_private(model, features)
     model._check_whole("be exported")
-    numbers, coef = features.as_numbers(), np.atleast_2d(model.coef_)
+    numbers = features.as_numbers()
+    coef = np.atleast_2d(model.coef_)
     rows = zip(coef, np.broadcast_to(model.intercept_, len(coef)), strict=True)
     return _finish_linear(model, checked([finite(dot(numbers, w) + b) for w, b in rows]))
 
@@ -148,7 +149,8 @@ def _translate_private(model: PrivateModel, features: Features) -> GraphOutputs:
         else:
             terms.append(equals(x, low) if low == high else if_missing(x, 1.0, 0.0))
     # A term with no effect keeps the sum valid if the noise has hidden all columns.
-    terms, coef = terms or [if_missing(columns[0], 0.0, 0.0)], np.ravel(model.coef_).tolist()
+    terms = terms or [if_missing(columns[0], 0.0, 0.0)]
+    coef = np.ravel(model.coef_).tolist()
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
     if isinstance(target := model._target, Range):
         return GraphOutputs([clip(score, target.low, target.high)])
@@ -188,12 +190,15 @@ def _score_trees(model: TreeEstimator, features: Features) -> list[Expression]:
             "it was fitted with an offset. For a rate, fit y / exposure with "
             "sample_weight=exposure instead"
         )
-    ensemble, columns = model._ensemble, _read_tree_features(model, features)
+    ensemble = model._ensemble
+    columns = _read_tree_features(model, features)
     trees = ensemble.trees
     used = np.union1d(trees.columns[trees.is_split], trees.columns[:1]).tolist()
-    operands, nodes = tuple(columns[c] for c in used), _list_splits(ensemble, used)
+    operands = tuple(columns[c] for c in used)
+    nodes = _list_splits(ensemble, used)
     scores = [*map(constant, ensemble.baseline)]
-    values, ends = trees.values.reshape(len(nodes), -1), [*trees.roots[1:, 0], len(nodes)]
+    values = trees.values.reshape(len(nodes), -1)
+    ends = [*trees.roots[1:, 0], len(nodes)]
     for (root, first_output), end in zip(trees.roots.tolist(), ends, strict=True):
         for output, leaves in enumerate(values[root:end].T.tolist(), first_output):
             own: Nodes = [split or v for split, v in zip(nodes[root:end], leaves, strict=True)]
@@ -209,7 +214,8 @@ def _read_tree_features(model: TreeEstimator, features: Features) -> list[Expres
             numbers.append(as_number(feature))
         else:
             numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
-    binner, columns = model._ensemble.binner, []
+    binner = model._ensemble.binner
+    columns = []
     for c, j in enumerate(binner.columns.tolist()):
         edges = binner.edges[binner.starts[c] :][: binner.sizes[c] - 1]
         if binner.is_category[c]:
@@ -230,20 +236,21 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[Split | None]:
 
     Children are numbered within their tree, and features by their position in ``used``.
     """
-    binner, trees = ensemble.binner, ensemble.trees
+    binner = ensemble.binner
+    trees = ensemble.trees
     bits = np.unpackbits(trees.words.astype("<u8").view(np.uint8), bitorder="little").view(np.bool_)
     children = (trees.children - trees.roots[trees.tree_of_node, 0]).tolist()
     positions = {column: position for position, column in enumerate(used)}
     splits: list[Split | None] = [None] * len(children)
     for node in np.flatnonzero(trees.is_split).tolist():
-        c, first = int(trees.columns[node]), 64 * trees.rules[node]
-        goes_left, sides = (
-            bits[first : first + binner.sizes[c]],
-            [children[node], children[node] + 1],
-        )
+        c = int(trees.columns[node])
+        first = 64 * trees.rules[node]
+        goes_left = bits[first : first + binner.sizes[c]]
+        sides = [children[node], children[node] + 1]
         # We list the smaller set of categories, and put the lowest numbers on the left.
         if goes_left.mean() > 0.5 if binner.is_category[c] else not goes_left[1]:
-            goes_left, sides = ~goes_left, sides[::-1]
+            goes_left = ~goes_left
+            sides = sides[::-1]
         test: float | tuple[int, ...] = math.inf
         if binner.is_category[c]:
             test = tuple(np.flatnonzero(goes_left).tolist())

@@ -15,7 +15,8 @@ from dask_dml.errors import IncompatibleError
 
 _ML = "ai.onnx.ml"
 # These are the first versions in which trees have float64 values and sets of categories.
-_IR_VERSION, _OPSETS = 10, {"": 21, _ML: 5}
+_IR_VERSION = 10
+_OPSETS = {"": 21, _ML: 5}
 _AT_MOST, _MEMBER = 0, 6  # modes of the splits of a TreeEnsemble
 _OPERATORS = {
     "add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div",
@@ -26,7 +27,8 @@ _OUTPUTS = "prediction", "probabilities"
 
 def to_onnx(graph: Graph) -> bytes:
     """Return the contents of an ONNX file."""
-    onnx, names = _import_onnx(), [each.parameter.name for each in graph.inputs]
+    onnx = _import_onnx()
+    names = [each.parameter.name for each in graph.inputs]
     if reserved := [name for name in names if name in ("", *_OUTPUTS)]:
         raise IncompatibleError(
             f"column {reserved[0]!r} cannot be an input in ONNX, where a name must not be empty or "
@@ -86,9 +88,11 @@ class _Writer:
 
     def __init__(self, prefix: str) -> None:
         self._onnx = _import_onnx()
-        self.nodes, self.constants = list[Any](), list[Any]()
+        self.nodes = list[Any]()
+        self.constants = list[Any]()
         self.tensors: dict[Expression, str] = {}
-        self._prefix, self._matrices = prefix, dict[tuple[Expression, ...], str]()
+        self._prefix = prefix
+        self._matrices = dict[tuple[Expression, ...], str]()
 
     def constant(self, values: Any, dtype: Any = np.float64) -> str:
         name = f"{self._prefix}c{len(self.constants)}"
@@ -127,7 +131,8 @@ class _Writer:
 
     def translate(self, expression: Expression) -> str:
         """Add the nodes of an expression whose operands are done, and return its tensor's name."""
-        operands, parameter = expression.operands, expression.parameter
+        operands = expression.operands
+        parameter = expression.parameter
         x = [self.tensors[each] for each in operands]
         match expression.operation:
             case "input":
@@ -169,7 +174,8 @@ class _Writer:
         return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", size, root)))
 
     def _lookup(self, x: Expression, table: LookupTable) -> str:
-        known, tensor = dict(table.known), self.tensors[x]
+        known = dict(table.known)
+        tensor = self.tensors[x]
         if x.is_text:
             known = {key: value for key, value in known.items() if isinstance(key, str)}
             if not np.array_equal(known.setdefault("", table.missing), table.missing, True):
@@ -179,7 +185,8 @@ class _Writer:
                 )
             keys: dict[str, Any] = {"keys_strings": [*known]}
         else:
-            known[math.nan], keys = table.missing, {}
+            known[math.nan] = table.missing
+            keys = {}
             keys["keys_tensor"] = np.array([*known], np.float64)
         at = self.add(
             "LabelEncoder",

@@ -22,7 +22,9 @@ from dask_dml.errors import IncompatibleError
 _MAX_BRANCHES = 100_000
 # Parsers limit the depth of an expression, SQLite's most of all. An expression becomes a column
 # when the cost of its deepest path reaches `_MAX_COST`. Adding to the left of a sum costs only 1.
-_MAX_COST, _COST, _WIDE_COST = 200, 25, 100
+_MAX_COST = 200
+_COST = 25
+_WIDE_COST = 100
 # Sums and lists of arguments are split into groups of this size.
 _GROUP = 50
 _FLOAT32_LIMIT = 2.0**128 - 2.0**103  # Larger numbers round to infinity.
@@ -125,7 +127,8 @@ class _Writer:
 
     def __init__(self, dialect: Dialect) -> None:
         self.done: dict[Expression, _Sql] = {}
-        self._dialect, self._columns = dialect, dict[str, _Sql]()
+        self._dialect = dialect
+        self._columns = dict[str, _Sql]()
         self._derived: dict[_Sql, _Sql] = {}
 
     def define(self, sql: _Sql) -> _Sql:
@@ -136,7 +139,8 @@ class _Writer:
 
     def write_stages(self, table: str, results: Sequence[_Sql]) -> list[str]:
         """Return the stages, each with only the columns that later ones need."""
-        needed, stages = {name for each in results for name in each.columns}, list[str]()
+        needed = {name for each in results for name in each.columns}
+        stages = list[str]()
         for stage in reversed(range(max(each.stage for each in results))):
             if len(needed) > self._dialect.max_columns:
                 raise IncompatibleError(

@@ -190,7 +190,8 @@ def _translate_imputer(step: Any, features: Features) -> Features:
         features = features.as_dtype(np.float32)
         if marker is not None:
             marker = float(np.float32(marker))
-    imputed, indicators = list[Feature](), list[Callable[[], Expression]]()
+    imputed = list[Feature]()
+    indicators = list[Callable[[], Expression]]()
     for feature, value in zip(features.columns, step.statistics_, strict=True):
         if isinstance(value, str | None):
             if not isinstance(feature, RawColumn):
@@ -232,10 +233,12 @@ def _translate_encoder(step: Any, features: Features) -> Features:
     step = copy(step)
     step.categories_ = [*map(_name_times, step.categories_)]
     accepts_unseen = getattr(step, "handle_unknown", "") != "error"
-    encoded, sources = _encode_all_categories(step, accepts_unseen), np.array(step._sources)
+    encoded = _encode_all_categories(step, accepts_unseen)
+    sources = np.array(step._sources)
     outputs: list[Feature] = []
     for j, (feature, categories) in enumerate(zip(features.columns, step.categories_, strict=True)):
-        index, unseen = _index_categories(feature, categories), len(categories)
+        index = _index_categories(feature, categories)
+        unseen = len(categories)
         if not accepts_unseen:
             features.table.checks.append(lookup(index, {unseen: math.nan}, 0.0, 0.0))
         own = encoded[: unseen + accepts_unseen][:, sources == j]
@@ -267,7 +270,8 @@ def _has_text(categories: Any) -> bool:
 
 def _encode_all_categories(step: Any, accepts_unseen: bool) -> Any:
     """Encode a table whose row i has the i-th category of each column, followed by unseen ones."""
-    n_rows, columns = max(map(len, step.categories_)) + 1, []
+    n_rows = max(map(len, step.categories_)) + 1
+    columns = []
     for known in step.categories_:
         present = [each for each in known if not pd.isna(each)]
         if _has_text(known) and not all(isinstance(each, str) for each in present):

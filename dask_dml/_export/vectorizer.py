@@ -57,7 +57,9 @@ _Encoded = tuple[list[Expression], list[Expression]]
 
 # An exported model knows the UTC offsets of a time zone between these dates.
 _ZONE_RANGE = "1900-01-01", "2100-01-01"
-_DAY_S, _DAY_US, _HOUR_US = 86_400, 86_400e6, 3_600e6
+_DAY_S = 86_400
+_DAY_US = 86_400e6
+_HOUR_US = 3_600e6
 _BYTES = re.compile("b'.*'|b\".*\"")
 _TEXT_TYPES = ("text", "mixed")
 # The number of days from 1 March of the year 0 to 1 January 1970.
@@ -67,11 +69,13 @@ _EPOCH_DAYS = 719_468
 def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
     """Return the output of a fitted `TableVectorizer`."""
     names = (each.column for each in vectorizer._choices)
-    columns, schema = dict(zip(names, features.columns, strict=True)), vectorizer._schema
+    columns = dict(zip(names, features.columns, strict=True))
+    schema = vectorizer._schema
     table = vectorizer._encoder
     table_names = {each.column: each.table_names for each in vectorizer._choices}
     times = {name: _read_time(e, columns[name], schema[name]) for name, e in table.times.items()}
-    numbers, codes = list[Expression](), list[Expression]()
+    numbers = list[Expression]()
+    codes = list[Expression]()
     for encoder in table.encoders:
         name = encoder.column
         if isinstance(encoder, NumberEncoder):
@@ -233,11 +237,13 @@ def _list_offsets(zone: str) -> tuple[list[float], list[float]]:
     days = np.arange(*_ZONE_RANGE, dtype="M8[D]").astype(np.int64) * _DAY_S
     offsets = get_offsets(days)
     changes = np.flatnonzero(np.diff(offsets))
-    before, after = days[changes], days[changes + 1]
+    before = days[changes]
+    after = days[changes + 1]
     while (after - before > 1).any():  # a bisection to the second
         middle = (before + after) // 2
         is_before = get_offsets(middle) == offsets[changes]
-        before, after = np.where(is_before, middle, before), np.where(is_before, after, middle)
+        before = np.where(is_before, middle, before)
+        after = np.where(is_before, after, middle)
     return after.tolist(), offsets[[0, *(changes + 1)]].tolist()
 
 
@@ -280,9 +286,11 @@ def _map_into_period(
 
 
 def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _Encoded:
-    days, period = microseconds / _DAY_US, encoder.training
+    days = microseconds / _DAY_US
+    period = encoder.training
     year, month, day = date = _split_date(days)
-    weekday, hour = (floor(days) + 3) % 7, microseconds // _HOUR_US % 24
+    weekday = (floor(days) + 3) % 7
+    hour = microseconds // _HOUR_US % 24
     parts = {
         "year": year,
         "month": month,
@@ -308,12 +316,14 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _Encoded:
             reached = ((year - 1970) * 12 + month - 0.5) * dates.MONTH_DAYS
         slopes[dates.STEADY_TREND] = (reached - encoder.center) * (2.0 / encoder.scale)
     cycles = encoder.parts if period is None else period.choose_cycles(encoder.parts)
-    parts["year"], codes = _split_date(inside)[0], []
+    parts["year"] = _split_date(inside)[0]
+    codes = []
     for part, values in encoder.parts.items():
         known = parts[part] if part in cycles else if_missing(inside, math.nan, parts[part])
         codes.append(_find(known, values))
     if encoder.periods:
-        first, n_periods = int(np.datetime64(encoder.first, "D").astype(int)), len(encoder.periods)
+        first = int(np.datetime64(encoder.first, "D").astype(int))
+        n_periods = len(encoder.periods)
         codes.append(_find((inside - first) // encoder.periods[1], range(n_periods)))
     if encoder.has_missing:
         codes.append(if_missing(days, 0.0, NO_CATEGORY))

@@ -135,7 +135,8 @@ class _Unpickler(pickle.Unpickler):
     def __init__(self, content: bytes, client: Client, **resolvers: Callable[[Any], Any]) -> None:
         super().__init__(io.BytesIO(content))
         self.keys: list[Key] = []
-        self._client, self._resolvers = client, resolvers
+        self._client = client
+        self._resolvers = resolvers
 
     def persistent_load(self, reference: tuple[str, Any]) -> Any:
         kind, name = reference
@@ -255,7 +256,8 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
         runtime=lambda reference: call.runtimes[reference[0]],
         input=call.inputs.__getitem__,
     )
-    shared, (private, states, lazy) = unpickler.load(), unpickler.load()
+    shared = unpickler.load()
+    private, states, lazy = unpickler.load()
     for estimator, name, value in lazy:
         vars(estimator)[name] = value
     return Result(shared, private, states)

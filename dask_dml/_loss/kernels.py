@@ -102,8 +102,10 @@ class _LossEvaluator:
     """
 
     def __init__(self, loss: CompiledLoss, allocate: Callable[..., Array]) -> None:
-        self._loss, self._allocate = loss, allocate
-        self._rows, self._outputs = np.empty((2, 0)), np.empty((3, 0))
+        self._loss = loss
+        self._allocate = allocate
+        self._rows = np.empty((2, 0))
+        self._outputs = np.empty((3, 0))
 
     def __call__(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         loss, n_rows, n_outputs = self._loss, *raw_prediction.shape
@@ -114,7 +116,8 @@ class _LossEvaluator:
         by_output, gradients, hessians = (
             numbers[: n_rows * n_outputs].reshape(n_outputs, n_rows) for numbers in self._outputs
         )
-        by_output[...], values[...] = raw_prediction.T, target
+        by_output[...] = raw_prediction.T
+        values[...] = target
         terms = TermArrays(losses, gradients, hessians)
         _caller()(loss.evaluate, by_output, values, loss.parameters, terms)
         width_column = by_output[0] if loss.has_width else None
@@ -156,7 +159,8 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
         tail = losses[i]
         # Division is slow, so one reciprocal provides both 1 / (1 + tail) and 1 / (2 + tail). The
         # second is needed for log(1 + tail) = 2 artanh(tail / (2 + tail)).
-        one, two = 1.0 + tail, 2.0 + tail
+        one = 1.0 + tail
+        two = 2.0 + tail
         inverse = 1.0 / (one * two)
         near = two * inverse
         far = tail * near
@@ -169,12 +173,11 @@ def _multinomial(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
     losses, gradients, hessians = terms
-    n_outputs, n_rows = len(raw_prediction), len(target)
-    top, top_class, at_target = (
-        raw_prediction[0, :n_rows].copy(),
-        np.zeros(n_rows),
-        np.zeros(n_rows),
-    )
+    n_outputs = len(raw_prediction)
+    n_rows = len(target)
+    top = raw_prediction[0, :n_rows].copy()
+    top_class = np.zeros(n_rows)
+    at_target = np.zeros(n_rows)
     for k in range(1, n_outputs):
         for i in range(n_rows):
             value = raw_prediction[k, i]
@@ -233,7 +236,8 @@ def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     (power,) = parameters
-    above, below = 2.0 - power, power - 1.0
+    above = 2.0 - power
+    below = power - 1.0
     for i in range(len(target)):
         z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
@@ -249,7 +253,8 @@ def _squared_hinge(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
     losses, gradients, hessians = terms
-    n_outputs, n_rows = len(raw_prediction), len(target)
+    n_outputs = len(raw_prediction)
+    n_rows = len(target)
     losses[:] = 0.0
     for k in range(n_outputs):
         positive_class = 1.0 if n_outputs == 1 else float(k)

@@ -314,7 +314,8 @@ class GeneralTweedieLoss(DevianceLoss):
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         # The loss is infinite where the predicted mean is outside the distribution's valid range.
-        p, y = self.power, target.astype(np.float64, copy=False)[:, None]
+        p = self.power
+        y = target.astype(np.float64, copy=False)[:, None]
         mean = raw_prediction
         if self.is_log:
             mean = np.exp(np.clip(raw_prediction, -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION))
@@ -465,7 +466,8 @@ class CustomLoss(Loss):
 
 def _check_derivatives(returned: Any, raw_prediction: Array) -> list[Array]:
     """Return the result of a user's loss as two arrays, or raise an error that explains it."""
-    shape, call = raw_prediction.shape, "loss(y, raw_prediction)"
+    shape = raw_prediction.shape
+    call = "loss(y, raw_prediction)"
     if not (isinstance(returned, tuple | list) and len(returned) == 2):
         raise IncompatibleError(
             f"{call} returned a {type(returned).__name__}, expected a pair: return the gradient "

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-_MIN_BUFFER_BYTES, _MAX_POOLED_BYTES = 2**22, 2**26
+_MIN_BUFFER_BYTES = 2**22
+_MAX_POOLED_BYTES = 2**26
 _SMALL_BYTES = 2**16  # The system's allocator keeps arrays below this size in its own pool.
 
 

@@ -119,7 +119,8 @@ class CategoricalBlock:
         """Return a message if any category code is out of range, or "" if all codes are valid."""
         if not self.codes.size:
             return ""
-        lowest, highest = self._reduce_codes(np.minimum), self._reduce_codes(np.maximum)
+        lowest = self._reduce_codes(np.minimum)
+        highest = self._reduce_codes(np.maximum)
         for group, size in enumerate(self.sizes):
             if not (lowest[group] >= NO_CATEGORY and highest[group] < size):
                 code_range = f"{lowest[group]} to {highest[group]}"
@@ -157,7 +158,9 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
         if name not in ("data", "indices", "indptr") or "block" not in vars(self):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         rows = self.block.to_csr()
-        self.data, self.indices, self.indptr = rows.data, rows.indices, rows.indptr
+        self.data = rows.data
+        self.indices = rows.indices
+        self.indptr = rows.indptr
         return vars(self)[name]
 
     def __getitem__(self, key: Any) -> Any:

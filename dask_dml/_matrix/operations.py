@@ -124,7 +124,8 @@ def as_dense(values: Any) -> Any:
 
 def csr_rows(X: Csr, start: int, stop: int) -> Csr:
     """Return the rows from `start` to `stop` as a view that shares its values with X."""
-    first, last = X.indptr[start], X.indptr[stop]
+    first = X.indptr[start]
+    last = X.indptr[stop]
     rows = type(X)((stop - start, X.shape[1]), dtype=X.dtype)
     # We assign the attributes directly, because the constructor copies small views of large arrays.
     rows.data, rows.indices = X.data[first:last], X.indices[first:last]
@@ -152,7 +153,8 @@ def describe_defect(X: Any) -> str:
         return X.describe_defect()
     if X.format != "csr":
         return ""
-    (n_rows, n_columns), indptr = X.shape, X.indptr
+    n_rows, n_columns = X.shape
+    indptr = X.indptr
     if len(indptr) != n_rows + 1 or indptr[0] != 0 or indptr[-1] > min(len(X.data), len(X.indices)):
         return f"row pointers from {indptr[0]} to {indptr[-1]} for {len(X.data)} values"
     if np.any(indptr[1:] < indptr[:-1]):
@@ -210,8 +212,10 @@ def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
 
         return ColumnSums(*column_moments(X, weight))
     n_rows, n_columns = X.shape
-    sums, count = np.zeros((4, n_columns)), np.zeros(n_columns, np.int64)
-    sums[2], sums[3] = np.inf, -np.inf
+    sums = np.zeros((4, n_columns))
+    count = np.zeros(n_columns, np.int64)
+    sums[2] = np.inf
+    sums[3] = -np.inf
     for row_slice, part in iterate_parts(implicit_rows(X), SUBBLOCK_ROWS):
         part.add_moments(np.empty(0) if weight is None else weight[row_slice], sums, count)
     has_zeros = count < n_rows
@@ -384,7 +388,8 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
         for row_slice, _, scores in score_parts(rows, theta, *split_center(rows, center)):
             yield row_slice, scores
         return
-    models, start = np.ascontiguousarray(theta.T), 0
+    models = np.ascontiguousarray(theta.T)
+    start = 0
     for design in design_blocks(X, len(models), center):
         yield slice(start, start + len(design)), multiply_rows(design, models)
         start += len(design)

@@ -64,12 +64,15 @@ def draw_sample(row_chunks: Sequence[int], n_drawn: int, seed: int = 0) -> list[
     The result has one sorted array of indices per chunk, relative to the start of that chunk.
     """
     starts = np.cumsum((0, *row_chunks))
-    rows, ranks = np.empty(0, np.int64), np.empty(0, np.uint64)
+    rows = np.empty(0, np.int64)
+    ranks = np.empty(0, np.uint64)
     for start, stop in pairwise(starts):
         chunk = np.arange(start, stop)
-        rows, ranks = np.append(rows, chunk), np.append(ranks, rank_rows(chunk, seed))
+        rows = np.append(rows, chunk)
+        ranks = np.append(ranks, rank_rows(chunk, seed))
         kept = choose_rows(ranks, n_drawn)
-        rows, ranks = rows[kept], ranks[kept]
+        rows = rows[kept]
+        ranks = ranks[kept]
     parts = np.split(rows, np.searchsorted(rows, starts[1:-1]))
     return [part - start for part, start in zip(parts, starts[:-1], strict=True)]
 

@@ -67,7 +67,8 @@ class Moments:
 
     def __add__(self, other: Self) -> Self:
         weight = self.weight + other.weight
-        mine, theirs = _divide(self.weight, weight), _divide(other.weight, weight)
+        mine = _divide(self.weight, weight)
+        theirs = _divide(other.weight, weight)
         with np.errstate(over="ignore", invalid="ignore"):
             delta = other.mean - self.mean
             # Adjust the mean of the side that has more weight. Starting from the other mean would
@@ -208,7 +209,8 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
         scatter = squares - sums * mean
     is_valid = np.isfinite(squares) & (total > 0.0)
     is_constant = is_valid & (minimum == maximum)
-    mean[is_constant], scatter[is_constant] = minimum[is_constant], 0.0
+    mean[is_constant] = minimum[is_constant]
+    scatter[is_constant] = 0.0
     far = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
     if len(far):
         sums, squares = _sum_deviations(X, weight, far, mean[far])
@@ -223,7 +225,8 @@ def _sum_deviations(
     X: BlockMatrix, weight: Array | None, columns: NDArray[np.intp], center: Array
 ) -> Array:
     """Return the weighted sums of ``x - center`` and of its square, for the given columns."""
-    sums, n_tile = np.zeros((2, len(columns))), scratch_rows(len(columns))
+    sums = np.zeros((2, len(columns)))
+    n_tile = scratch_rows(len(columns))
     for start in range(0, X.shape[0], n_tile):
         rows = slice(start, start + n_tile)
         tile = np.asarray(as_dense(take_columns(X[rows], columns)), np.float64)
@@ -310,10 +313,12 @@ def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
 def _sparse_statistics(X: Csr) -> ColumnStatistics:
     n_columns = X.shape[1]
     is_finite = np.isfinite(X.data)
-    columns, values = X.indices[is_finite], X.data[is_finite].astype(np.float64)
+    columns = X.indices[is_finite]
+    values = X.data[is_finite].astype(np.float64)
     n_stored, n_finite = (np.bincount(each, minlength=n_columns) for each in (X.indices, columns))
     missing = np.bincount(X.indices[np.isnan(X.data)], minlength=n_columns)
-    minimum, maximum = np.full(n_columns, np.inf), np.full(n_columns, -np.inf)
+    minimum = np.full(n_columns, np.inf)
+    maximum = np.full(n_columns, -np.inf)
     np.minimum.at(minimum, columns, values)
     np.maximum.at(maximum, columns, values)
     divisor = np.maximum(n_finite, 1)
@@ -365,7 +370,8 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
         X = X.to_csr()
     rows = scipy.sparse.csr_array(X)
     is_known = ~np.isnan(rows.data)
-    values, columns = rows.data[is_known], rows.indices[is_known]
+    values = rows.data[is_known]
+    columns = rows.indices[is_known]
     order = np.lexsort((values, columns))
     n_stored = np.bincount(columns, minlength=n_columns)
     first = np.cumsum(n_stored) - n_stored

@@ -208,9 +208,11 @@ class DashboardPlugin(SchedulerPlugin):
             return
         # Find the Bokeh dashboard. There is none if Bokeh is not installed.
         bokeh = next((app for app in server.applications if hasattr(app, "app_paths")), None)
-        prefix, pages = "", ["dml"]
+        prefix = ""
+        pages = ["dml"]
         if bokeh is not None:
-            prefix, pages = bokeh.prefix.rstrip("/"), _add_to_menus(scheduler, bokeh)
+            prefix = bokeh.prefix.rstrip("/")
+            pages = _add_to_menus(scheduler, bokeh)
         routes: list[Any] = [
             (
                 f"{prefix}/dml/json",
@@ -255,7 +257,8 @@ class DashboardPlugin(SchedulerPlugin):
         """Return the JSON that the page needs to render the jobs and the selected fit."""
         now_s = time.time()
         if now_s > self._cached_s + _CACHE_S:
-            self._responses, self._cached_s = {}, now_s
+            self._responses = {}
+            self._cached_s = now_s
         if chosen not in self._responses:
             fits = self._board.fits(self._scheduler.workers.keys(), chosen)
             content = {
@@ -272,7 +275,8 @@ class _PageHandler(RequestHandler):
     """Serves the result of calling ``read`` with the ID of the fit selected in the browser."""
 
     def initialize(self, read: Callable[[str], str | bytes], kind: str = "text/html") -> None:
-        self._read, self._kind = read, kind
+        self._read = read
+        self._kind = kind
 
     def get(self) -> None:
         self.set_header("Content-Type", self._kind)

@@ -18,7 +18,8 @@ from dask_dml._utils.version import __version__
 logger = logging.getLogger(__name__)
 
 # Updates are sent every `max(_PAUSE_S, _WORKER_S * n_workers)` seconds.
-_PAUSE_S, _WORKER_S = 0.2, 1e-3
+_PAUSE_S = 0.2
+_WORKER_S = 1e-3
 # These clients have already registered the dashboard plugin on their scheduler.
 _with_page: WeakSet[Client] = WeakSet()
 
@@ -46,7 +47,8 @@ def pause_after_s(n_workers: int) -> float:
 
 async def _send(client: Client, history: History) -> None:
     """Send incremental updates until the fit ends. This runs in the client's event loop."""
-    n_sent, is_running = 0, True
+    n_sent = 0
+    is_running = True
     try:
         if client not in _with_page:
             await _add_page(client)

@@ -44,7 +44,8 @@ HISTORY_COLUMNS = {
 }
 # `DONE` is the stopping reason of a call that runs no rounds. `_ROUNDS` is the name of the stage in
 # which the training rounds run.
-DONE, _ROUNDS = "done", "fitting"
+DONE = "done"
+_ROUNDS = "fitting"
 FAULT_COLUMNS = (
     "when", "round", "kind", "worker", "evidence", "action", "cost_s", "recomputed_blocks",
 )  # fmt: skip
@@ -100,7 +101,8 @@ class WorkerTimes:
         """Record a round, and return the compute time of each worker in it."""
         workers = list(result.busy_s)
         if workers != self._last:
-            rows, n_known = self._rows, len(self._rows)
+            rows = self._rows
+            n_known = len(self._rows)
             self._last = workers
             self._last_rows = [rows.setdefault(worker, len(rows)) for worker in workers]
             new = np.tile([0.0, *self._sums_s], (len(rows) - n_known, 1))
@@ -116,7 +118,8 @@ class WorkerTimes:
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
         times_s = self._times_s
-        computing_s, (busiest_s, wall_s) = times_s[:, 0], (self._sums_s - times_s[:, 1:]).T
+        computing_s = times_s[:, 0]
+        busiest_s, wall_s = (self._sums_s - times_s[:, 1:]).T
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
         sending_s = np.maximum(wall_s - busiest_s, 0.0)
         columns = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
@@ -178,17 +181,21 @@ class History:
         if isinstance(event, StageStarted):
             self._begin(event.what)
         elif isinstance(event, FitStarted):
-            self.run, self.solver, self.why = event.run, event.run.solver, event.run.why
+            self.run = event.run
+            self.solver = event.run.solver
+            self.why = event.run.why
             self._begin(_ROUNDS)
             self.workers.add(event.summary)
             self.add_faults(event.summary.faults, event.first_round - 1)
         elif isinstance(event, FitEnded):
-            self.run, self.ending = event.run, event.reason
+            self.run = event.run
+            self.ending = event.reason
         elif isinstance(event, RoundEnded):
             if self.stage != _ROUNDS:  # a compilation stage interrupted this round
                 self._begin(_ROUNDS)
             busy_s = self.workers.add(event.result)
-            busiest, mean_s = int(busy_s.argmax()), float(busy_s.mean())
+            busiest = int(busy_s.argmax())
+            mean_s = float(busy_s.mean())
             max_s = float(busy_s[busiest])
             self.add_faults(event.result.faults, event.round)
             self.rows.append(
@@ -412,7 +419,8 @@ def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
 
 def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
     """Yield (cause, evidence, seconds lost) for each problem that the fault events reveal."""
-    kinds, costly = faults["kind"], faults[faults["cost_s"] > 0.0].sort_values("cost_s")
+    kinds = faults["kind"]
+    costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
     for worker, evidence in faults.loc[kinds == FAULTY, ["worker", "evidence"]].to_numpy():
         yield "faulty worker", f"{worker} miscalculates: {evidence}", math.inf
     if not (events := faults[kinds == NOT_DETERMINISTIC]).empty:
@@ -428,8 +436,10 @@ def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
         evidence = f"{worst['worker']} is much slower than the others, and {worst['evidence']}"
         yield "late changes", evidence, worst["cost_s"]
     is_lost = costly["worker"].isin(faults["worker"][kinds.isin([*LOSSES, "driver-lost"])])
-    lost, late = costly[is_lost], costly[~is_lost & costly["kind"].isin(_LATE)]
-    lost_s, late_s = lost["cost_s"].sum(), late["cost_s"].sum()
+    lost = costly[is_lost]
+    late = costly[~is_lost & costly["kind"].isin(_LATE)]
+    lost_s = lost["cost_s"].sum()
+    late_s = late["cost_s"].sum()
     evidence = f"repeating the work of {_list_workers(lost)} took {lost_s:.1f} s; see faults_"
     yield "lost workers", evidence, lost_s
     if not late.empty:
@@ -457,7 +467,8 @@ def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
         f"{worst['balance']:.1f} times as long as the mean",
         waits_s.sum(),
     )
-    total_s, megabytes = history["seconds"].sum(), history["bytes"].sum() / 1e6
+    total_s = history["seconds"].sum()
+    megabytes = history["bytes"].sum() / 1e6
     lost_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
     lost_s -= faults["cost_s"].sum()
     if link := history.attrs.get("slow_link"):

@@ -71,11 +71,13 @@ class ProgressBar:
         elif isinstance(event, FitStarted):
             self._start(bar, event.run)
         elif isinstance(event, RoundEnded):
-            fraction, now_s = self._estimator.update(event), time.monotonic()
+            fraction = self._estimator.update(event)
+            now_s = time.monotonic()
             # Measure the speed from the end of the first round that this bar sees. That round is
             # slowed by compilation, and any rounds before it were restored from a checkpoint.
             self._first = self._first or (fraction, now_s)
-            done, elapsed_s = fraction - self._first[0], now_s - self._first[1]
+            done = fraction - self._first[0]
+            elapsed_s = now_s - self._first[1]
             text = f"round {event.round + 1}"
             if not math.isnan(event.objective):
                 text += f", objective {event.objective:.6g}"
@@ -102,7 +104,8 @@ class ProgressBar:
         if self._bar is not None:
             self._end()
             self._bar.close()
-            self._bar, self._is_in_rounds = None, False
+            self._bar = None
+            self._is_in_rounds = False
 
     def _open(self) -> None:
         # Use the text version of tqdm, because widgets are not preserved in saved notebooks.
@@ -117,7 +120,9 @@ class ProgressBar:
         size = f", {run.n_rows:,} rows" if run.n_rows else ""  # A private fit does not tell it.
         bar.set_description_str(f"{run.solver}{size}", refresh=False)
         bar.set_postfix_str("", refresh=False)
-        self._estimator, self._first, self._is_in_rounds = _ProgressEstimator(run), None, True
+        self._estimator = _ProgressEstimator(run)
+        self._first = None
+        self._is_in_rounds = True
 
 
 class _ProgressEstimator:
@@ -157,7 +162,8 @@ class _BarHandler(logging.Handler):
 
     def __init__(self, bar: tqdm[Any]) -> None:
         super().__init__(logging.WARNING)
-        self._bar, self._is_over = bar, threading.Event()
+        self._bar = bar
+        self._is_over = threading.Event()
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
         for logger in _DASK:

@@ -148,7 +148,8 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
         nonlocal is_reported
         stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
         call.emit(stage, internal_only=True)
-        should_log, is_reported = not is_reported, True
+        should_log = not is_reported
+        is_reported = True
         return should_log
 
     if client is not None and client not in _subscribed:

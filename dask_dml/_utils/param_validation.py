@@ -100,7 +100,8 @@ def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         for name in kwargs.keys() & legacy_names:
-            value, known = kwargs.pop(name), _DASK_ML_ARGUMENTS[name]
+            value = kwargs.pop(name)
+            known = _DASK_ML_ARGUMENTS[name]
             # The reprs are compared because `value` may be an array, for which == is elementwise.
             if known is not None and repr(value) not in map(repr, known[0]):
                 caller = function.__qualname__.removesuffix(".__init__")
@@ -141,7 +142,8 @@ def with_parameters(cls: type[T]) -> type[T]:
 
 def _complete_doc(cls: type) -> str:
     """Return a class's docstring, adding any entries that only its base classes document."""
-    sections, parameters = _split_doc(cls), {each.name for each in fields(cls)}
+    sections = _split_doc(cls)
+    parameters = {each.name for each in fields(cls)}
     complete = {"": sections.pop("")}
     for title in ("Parameters", "Attributes"):
         entries: dict[str, str] = {}
@@ -200,7 +202,8 @@ def check_parameters(estimator: Any) -> None:
     this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``.
     """
     for parameter in fields(estimator):
-        name, value = parameter.name, getattr(estimator, parameter.name)
+        name = parameter.name
+        value = getattr(estimator, parameter.name)
         kind, has_sentinel, _ = str(parameter.type).partition(" | Literal['deprecated']")
         if has_sentinel and is_unset(value):
             continue

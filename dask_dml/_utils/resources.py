@@ -52,7 +52,8 @@ def _address_limit_bytes() -> int:
 
 def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
-    top, own = root / "sys/fs/cgroup", "/"
+    top = root / "sys/fs/cgroup"
+    own = "/"
     with suppress(OSError):  # This file exists only on Linux.
         own = (root / "proc/self/cgroup").read_text(encoding="utf-8").rpartition("::")[2].strip()
     folder = top / own.lstrip("/")

@@ -270,7 +270,8 @@ def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
 
     Contiguous arrays are not copied.
     """
-    specs, pieces = {}, []
+    specs = {}
+    pieces = []
     for name, array in arrays.items():
         specs[name] = array.shape, array.dtype.str
         pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _padding(array.nbytes)]

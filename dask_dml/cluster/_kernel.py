@@ -21,7 +21,8 @@ from dask_dml._utils.typing import Array
 
 _FLOAT32_EPS = float(np.finfo(np.float32).eps)
 # Between these bounds, squared norms neither underflow nor overflow in float32.
-_MIN_SQUARE, _MAX_SQUARE = 1e-30, 1e30
+_MIN_SQUARE = 1e-30
+_MAX_SQUARE = 1e30
 
 
 class _Centers(NamedTuple):
@@ -72,16 +73,20 @@ def assign_rows(
     relative to the origin, shape (k, p).
     """
     k, p = centers.shape
-    n_panels, n_padded = -(-k // PANEL_CENTERS), -(-p // LANES) * LANES
-    exact, padded_origin = np.zeros((n_panels * PANEL_CENTERS, n_padded)), np.zeros(n_padded)
-    exact[:k, :p], padded_origin[:p] = centers - origin, origin
+    n_panels = -(-k // PANEL_CENTERS)
+    n_padded = -(-p // LANES) * LANES
+    exact = np.zeros((n_panels * PANEL_CENTERS, n_padded))
+    padded_origin = np.zeros(n_padded)
+    exact[:k, :p] = centers - origin
+    padded_origin[:p] = origin
     with np.errstate(over="ignore"):
         squares = (exact * exact).sum(axis=1)
         panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
         half_squares = np.where(np.arange(len(exact)) < k, 0.5 * squares, np.inf)
         single = (np.ascontiguousarray(each, np.float32) for each in (panels, half_squares))
         prepared = _Centers(exact, squares, *single)
-    weights, sums = np.zeros(k), np.zeros((k, n_padded))
+    weights = np.zeros(k)
+    sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = _Assignment(weights, sums, labels[rows], distance2[rows])
@@ -109,12 +114,21 @@ def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assi
     Scores in float32 are fast, but their rounding differs between CPUs. They decide only if the
     best one leads by more than rounding could explain, so the labels are the same on every CPU.
     """
-    centers, squares = prepared.exact, prepared.squares
-    weights, sums, labels, distance2 = out.weights, out.sums, out.labels, out.distance2
-    (n_rows, p), k, n_padded = X.shape, len(weights), len(origin)
-    rows, tile = np.zeros((TILE_ROWS, n_padded)), np.zeros((p, TILE_ROWS), np.float32)
-    found, best = np.zeros((3, TILE_ROWS), np.float32), np.zeros(TILE_ROWS, np.int32)
-    largest, tolerance = squares.max(), 2.0 * (p + 8) * _FLOAT32_EPS
+    centers = prepared.exact
+    squares = prepared.squares
+    weights = out.weights
+    sums = out.sums
+    labels = out.labels
+    distance2 = out.distance2
+    n_rows, p = X.shape
+    k = len(weights)
+    n_padded = len(origin)
+    rows = np.zeros((TILE_ROWS, n_padded))
+    tile = np.zeros((p, TILE_ROWS), np.float32)
+    found = np.zeros((3, TILE_ROWS), np.float32)
+    best = np.zeros(TILE_ROWS, np.int32)
+    largest = squares.max()
+    tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
         n = min(TILE_ROWS, n_rows - start)
         for r in range(n):
@@ -129,19 +143,24 @@ def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assi
         if k > 1:
             find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, found, best)
         for r in range(n):
-            nearest, i, row_square = np.int64(best[r]), start + r, 1.0 * found[2, r]
+            nearest = np.int64(best[r])
+            i = start + r
+            row_square = 1.0 * found[2, r]
             # A centre that is nearer than the best one cannot have a larger squared norm than this.
             bound = row_square + min(largest, 8.0 * row_square + 2.0 * squares[nearest])
             is_clear = found[1, r] - found[0, r] > tolerance * bound
             least = _compute_distance2(rows, r, centers, nearest)
             if k > 1 and not (is_clear and _MIN_SQUARE < bound < _MAX_SQUARE):
-                nearest, least = np.int64(0), _compute_distance2(rows, r, centers, 0)
+                nearest = np.int64(0)
+                least = _compute_distance2(rows, r, centers, 0)
                 for c in range(1, k):
                     other = _compute_distance2(rows, r, centers, c)
                     if other < least:
-                        nearest, least = np.int64(c), other
+                        nearest = np.int64(c)
+                        least = other
             w = weight[i] if len(weight) > 0 else 1.0
-            labels[i], distance2[i] = nearest, least
+            labels[i] = nearest
+            distance2[i] = least
             weights[nearest] += w
             for j in range(0, p, LANES):
                 to = nearest * n_padded + j
@@ -150,7 +169,8 @@ def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assi
 
 @borrowing
 def _compute_distance2(rows: Array, r: int, centers: Array, c: int) -> Any:
-    sum_squares, n_padded = splat(0.0), rows.shape[1]
+    sum_squares = splat(0.0)
+    n_padded = rows.shape[1]
     for j in range(0, n_padded, LANES):
         difference = load(rows, r * n_padded + j) - load(centers, c * n_padded + j)
         sum_squares += difference * difference
@@ -171,7 +191,8 @@ def assign_sparse_rows(
     _, unshifted = split_center(implicit_rows(X), origin)
     shift = origin - unshifted
     by_feature = np.subtract(centers.T, shift[:, None], order="C")
-    weights, sums = np.zeros(len(centers)), np.zeros(centers.shape)
+    weights = np.zeros(len(centers))
+    sums = np.zeros(centers.shape)
     rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
     kernel(*rows, shift, by_feature, _Assignment(weights, sums, labels, distance2))
@@ -195,9 +216,13 @@ def _assign_sparse(
     centers: Array,
     out: _Assignment,
 ) -> None:
-    weights, sums, labels, distance2 = out.weights, out.sums, out.labels, out.distance2
+    weights = out.weights
+    sums = out.sums
+    labels = out.labels
+    distance2 = out.distance2
     p, k = centers.shape
-    squares, scores = np.zeros(k), np.empty(k)
+    squares = np.zeros(k)
+    scores = np.empty(k)
     for j in range(p):
         for c in range(k):
             squares[c] += centers[j, c] * centers[j, c]
@@ -217,10 +242,12 @@ def _assign_sparse(
         # `covered` is the centre's squared norm over the columns stored in this row. It is
         # summed in the same order as the full norm in `squares`, so the two cancel exactly
         # if the row equals its centre, and the distance is 0.
-        sum_squares, covered = 0.0, 0.0
+        sum_squares = 0.0
+        covered = 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]
-            x, center = data[at] - shift[j], centers[j, nearest]
+            x = data[at] - shift[j]
+            center = centers[j, nearest]
             sum_squares += (x - center) * (x - center)
             covered += center * center
             sums[nearest, j] += w * x

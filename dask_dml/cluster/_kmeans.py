@@ -42,7 +42,8 @@ _MAX_AUTO_INITS = 10
 _ROWS_PER_INIT = 100_000
 # A run's time is proportional to `n_clusters * (n_features + _FIXED_FEATURES)`. Runs that come to
 # `_CHEAP_INITS` in this unit take a fraction of a second, and are made for any size of data.
-_FIXED_FEATURES, _CHEAP_INITS = 32, 5_000
+_FIXED_FEATURES = 32
+_CHEAP_INITS = 5_000
 _PIECE_VALUES = 2**21  # Labels are predicted on several threads, this many values at a time.
 
 
@@ -148,9 +149,11 @@ class KMeans(
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
             solver = self._make_solver(rows.is_pinned, summary.total)
             state, passes = run.train(solver, run.describe(type(self).__name__), summary)
-        self.n_iter_, self.n_passes_ = state.n_iter, passes
+        self.n_iter_ = state.n_iter
+        self.n_passes_ = passes
         last = state if self._has_centers else state.second
-        self.cluster_centers_, self.inertia_ = last.centers.astype(rows.dtype), last.value
+        self.cluster_centers_ = last.centers.astype(rows.dtype)
+        self.inertia_ = last.value
         self.labels_ = self.predict(X)
         if last.n_filled < self.n_clusters:
             hidden = f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"

@@ -94,7 +94,8 @@ class Nearest:
             )
         # We copy the origin because the kernel requires an aligned array.
         origin = choose_origin(centers) if origin is None else origin.copy()
-        self.labels, self.distance2 = np.empty(n_rows, np.int32), np.empty(n_rows)
+        self.labels = np.empty(n_rows, np.int32)
+        self.distance2 = np.empty(n_rows)
         arguments = weight, centers, origin, self.labels, self.distance2
         if isinstance(X, np.ndarray):
             sums = assign_rows(X, *arguments)
@@ -147,9 +148,11 @@ class PartyAssignment(Query[PartySums]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> PartySums:
-        weight, k = aligned_weight(block.sample_weight), len(self.centers)
+        weight = aligned_weight(block.sample_weight)
+        k = len(self.centers)
         nearest = Nearest(block.X, self.centers, weight, self.origin)
-        labels, sums = nearest.labels, nearest.sums
+        labels = nearest.labels
+        sums = nearest.sums
         weight = np.ones(len(labels)) if weight is None else weight
         inertias = np.bincount(labels, weight * nearest.distance2, k).astype(np.float64)
         is_small = np.bincount(labels[weight > 0.0], minlength=k) < MIN_GROUP_ROWS
@@ -224,10 +227,12 @@ class SelectDistantRows(Query[SelectedRows]):
     what = "rows far from their centers"
 
     def __call__(self, block: Block) -> SelectedRows:
-        X, weight = block.X, aligned_weight(block.sample_weight)
+        X = block.X
+        weight = aligned_weight(block.sample_weight)
         weight = np.ones(X.shape[0]) if weight is None else weight
         distance2 = Nearest(X, self.centers).distance2 if len(self.centers) else np.ones(X.shape[0])
-        sampling_weight, keys = weight * distance2, np.full(len(weight), -np.inf)
+        sampling_weight = weight * distance2
+        keys = np.full(len(weight), -np.inf)
         if self.seed is None:
             np.copyto(keys, distance2, where=sampling_weight > 0.0)
         else:
@@ -267,11 +272,9 @@ class Lloyd(Solver[LloydState]):
     """Runs Lloyd's algorithm until the centres' total squared shift is <= ``center_shift_tol``."""
 
     def __init__(self, initial_centers: Array, max_iter: int, center_shift_tol: float) -> None:
-        self._initial_centers, self._max_iter, self._center_shift_tol = (
-            initial_centers,
-            max_iter,
-            center_shift_tol,
-        )
+        self._initial_centers = initial_centers
+        self._max_iter = max_iter
+        self._center_shift_tol = center_shift_tol
         # Sums are computed relative to this point. It never changes, so that the same cluster
         # assignment always gives bit-for-bit identical centres.
         self._origin = choose_origin(initial_centers)
@@ -301,7 +304,8 @@ class Lloyd(Solver[LloydState]):
         return replace(state, pending=sums, is_between=True)
 
     def _move(self, state: LloydState, sums: ClusterSums) -> LloydState:
-        centers, n_iter = sums.means(state.centers, self._origin), state.n_iter + 1
+        centers = sums.means(state.centers, self._origin)
+        n_iter = state.n_iter + 1
         center_shift = float(((centers - state.centers) ** 2).sum())
         ending = check_convergence(center_shift, self._center_shift_tol, n_iter, self._max_iter)
         return replace(
@@ -335,11 +339,14 @@ def _relocate_empty_clusters(
 
     The sample is removed from its current cluster, unless that would leave the cluster empty.
     """
-    weight, sums = assigned.weight.copy(), assigned.sums.copy()
+    weight = assigned.weight.copy()
+    sums = assigned.sums.copy()
     empty = np.flatnonzero(weight == 0.0)
     for cluster, row, w in zip(empty, dense(farthest.rows), farthest.weight, strict=False):
-        source, term = int(((centers - row) ** 2).sum(axis=1).argmin()), w * (row - origin)
+        source = int(((centers - row) ** 2).sum(axis=1).argmin())
+        term = w * (row - origin)
         if weight[source] > w:
             weight[source], sums[source] = weight[source] - w, sums[source] - term
-            weight[cluster], sums[cluster] = w, term
+            weight[cluster] = w
+            sums[cluster] = term
     return ClusterSums(weight, sums, assigned.inertia)

@@ -84,33 +84,41 @@ class Starts:
 
         ``points`` may be dense or CSR. The result has shape (k, p).
         """
-        k, (n_points, n_features) = self.n_clusters, points.shape
+        k = self.n_clusters
+        n_points, n_features = points.shape
         if n_points < k:  # This happens if fewer than k samples have a positive weight.
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
         # Skip features that are zero in all points, because the centres are zero there too. With
         # hashed text, this applies to most features.
-        used, centers = np.union1d(points.indices, [0]), np.zeros((k, n_features))
+        used = np.union1d(points.indices, [0])
+        centers = np.zeros((k, n_features))
         centers[:, used] = self._best(points[:, used], weight)
         return centers
 
     def _best(self, points: Any, weight: Array) -> Array:
-        best, best_inertia = np.empty(0), np.inf
+        best = np.empty(0)
+        best_inertia = np.inf
         for start in range(self.n_init):
-            centers, inertia = self._start(points, weight, self.seed + start), np.inf
+            centers = self._start(points, weight, self.seed + start)
+            inertia = np.inf
             origin = choose_origin(centers)
             for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
-                sums, before = Nearest(points, centers, weight, origin).sums, inertia
-                centers, inertia = sums.means(centers, origin), sums.inertia
+                sums = Nearest(points, centers, weight, origin).sums
+                before = inertia
+                centers = sums.means(centers, origin)
+                inertia = sums.inertia
                 if inertia > 0.9999 * before:
                     break
             if inertia < best_inertia:
-                best, best_inertia = centers, inertia
+                best = centers
+                best_inertia = inertia
         return best
 
     def _start(self, points: Any, weight: Array, seed: int) -> Array:
-        k, random = self.n_clusters, np.random.RandomState(seed)
+        k = self.n_clusters
+        random = np.random.RandomState(seed)
         if callable(self.init):
             centers = self.init(points.copy(), k, random_state=random)
             return check_centers(centers, k, points.shape[1])
@@ -120,7 +128,8 @@ class Starts:
         _, chosen = kmeans_plusplus(
             _shift_to_origin(points), k, sample_weight=weight, random_state=seed
         )
-        centers, n_swaps = dense(points[chosen]), self.swaps_per_center * k
+        centers = dense(points[chosen])
+        n_swaps = self.swaps_per_center * k
         return _local_search(points, weight, centers, n_swaps, seed) if n_swaps else centers
 
 
@@ -139,7 +148,8 @@ def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: 
 
     Each step replaces the least useful centre with a distant sample, if that lowers the inertia.
     """
-    centers, generator = centers.copy(), np.random.default_rng(seed)
+    centers = centers.copy()
+    generator = np.random.default_rng(seed)
     distance2 = compute_squared_distances(rows, centers)
     first, nearest, second = _find_two_nearest(distance2)
     for _ in range(n_swaps):
@@ -155,7 +165,8 @@ def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: 
         worst = int(loss.argmin())
         if (weight * with_new).sum() + loss[worst] < cumulative[-1]:
             changed = np.flatnonzero(np.minimum(distance2[:, worst], new) <= second)
-            centers[worst], distance2[:, worst] = row, new
+            centers[worst] = row
+            distance2[:, worst] = new
             first[changed], nearest[changed], second[changed] = _find_two_nearest(
                 distance2[changed]
             )
@@ -164,7 +175,8 @@ def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: 
 
 def _find_two_nearest(distance2: Array) -> tuple[NDArray[np.intp], Array, Array]:
     """Return the index of each row's smallest entry, that entry, and the second smallest."""
-    others, every = distance2.copy(), np.arange(len(distance2))
+    others = distance2.copy()
+    every = np.arange(len(distance2))
     first = distance2.argmin(axis=1)
     others[every, first] = np.inf
     return first, distance2[every, first], others.min(axis=1)
@@ -219,7 +231,8 @@ class Seeding(Solver[SeedingState]):
     """
 
     def __init__(self, starts: Starts, summary: DataSummary) -> None:
-        self._starts, self._row_chunks = starts, summary.row_chunks
+        self._starts = starts
+        self._row_chunks = summary.row_chunks
         self._n_features = len(summary.mean)
         # Each stored value of a sparse row counts twice, because it also needs a column index.
         row_nbytes = 8 * min(2 * summary.longest_row or self._n_features, self._n_features)
@@ -244,14 +257,16 @@ class Seeding(Solver[SeedingState]):
         self, state: SeedingState, query: Query[SelectedRows], result: SelectedRows
     ) -> SeedingState:
         rows = stack_mixed_rows([state.sample.rows(self._n_features), result.rows])
-        n_new, starts = len(result.keys), self._starts
+        n_new = len(result.keys)
+        starts = self._starts
         state = replace(
             state,
             sample=StoredRows.of(rows),
             n_drawn=np.append(state.n_drawn, n_new),
             totals=np.append(state.totals, result.total),
         )
-        n_draws, has_all = len(state.n_drawn), n_new < result.n_rows
+        n_draws = len(state.n_drawn)
+        has_all = n_new < result.n_rows
         if n_draws == 1:
             weight = result.weight if has_all else np.ones(n_new)
             if has_all or starts.init not in ("k-means||", "k-means++"):
@@ -270,7 +285,8 @@ class Seeding(Solver[SeedingState]):
         That pass favours samples that are far from these points. They are the centres fitted after
         pass 0, followed by the samples drawn in passes 1 to ``n_draws - 1``.
         """
-        start, stop = state.n_drawn[:1].sum(), state.n_drawn[:n_draws].sum()
+        start = state.n_drawn[:1].sum()
+        stop = state.n_drawn[:n_draws].sum()
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])
 
@@ -307,7 +323,8 @@ class Splitting(Solver[SplittingState]):
     """
 
     def __init__(self, starts: Starts, summary: DataSummary) -> None:
-        self._starts, self._spread = starts, np.sqrt(summary.variance)
+        self._starts = starts
+        self._spread = np.sqrt(summary.variance)
         self._origin = np.clip(summary.mean, summary.lower, summary.upper)
         # For privacy, a block does not report a cluster that has very few of its samples. We limit
         # the number of clusters so that the average cluster stays well above that size.
@@ -332,9 +349,12 @@ class Splitting(Solver[SplittingState]):
                 "stay with their parties (owners=): ask KMeans for fewer clusters, or write "
                 "larger chunks"
             )
-        means, weight = result.means(state.centers, self._origin), result.weight
+        means = result.means(state.centers, self._origin)
+        weight = result.weight
         scatter = result.inertias - weight * ((means - state.centers) ** 2).sum(axis=1)
-        means, weight, scatter = means[is_filled], weight[is_filled], scatter[is_filled]
+        means = means[is_filled]
+        weight = weight[is_filled]
+        scatter = scatter[is_filled]
         state = replace(state, centers=means, value=result.inertia, n_rounds=state.n_rounds + 1)
         if state.n_rounds == self._n_rounds:
             return replace(state, centers=self._starts.best(means, weight), reason=CONVERGED)

@@ -104,11 +104,13 @@ def _train(
 ) -> S:
     with estimator._open_run(rows) as run:
         summary = run.summarise(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
-        solver, spec = make_solver(summary.total), run.describe(type(estimator).__name__)
+        solver = make_solver(summary.total)
+        spec = run.describe(type(estimator).__name__)
         guarded = replace(run, executor=_GuardedExecutor(run.executor, form))
         state: S
         state, passes = guarded.train(solver, spec, summary)
-    estimator.n_iter_, estimator.n_passes_ = state.n_iter, passes
+    estimator.n_iter_ = state.n_iter
+    estimator.n_passes_ = passes
     estimator.sample_shape_ = form.shape or (estimator.n_features_in_,)
     if estimator._target_kind is TargetKind.CLASSES:
         estimator.classes_ = summary.total.classes
@@ -225,7 +227,8 @@ def open_samples(
     """Like `open_rows`, but also for samples of several dimensions, which are stored flat."""
     rows = open_rows(X, y, sample_weight)
     if rows.dataset is not None:
-        y, stored = rows.y, rows.dataset.y
+        y = rows.y
+        stored = rows.dataset.y
         if y is None and stored is not None:
             # An unsupervised model may be fitted on a dataset with text labels.
             is_usable = stored.dtype.kind in "biuf" or estimator._target_kind is not TargetKind.NONE

@@ -139,7 +139,8 @@ class Run:
 
     def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
         """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
-        chunks, n_columns = self.source.row_chunks, len(self.source.feature_names)
+        chunks = self.source.row_chunks
+        n_columns = len(self.source.feature_names)
         size = sum(chunks), n_columns, len(chunks)
         return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
 
@@ -381,7 +382,8 @@ class Estimator(FitsNearWorkers, Storable):
         - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
         - ``cache``: the disk cache, if the fit has opened it for an earlier pass.
         """
-        name, runtime = type(self).__name__, self._runtime()
+        name = type(self).__name__
+        runtime = self._runtime()
         needs_rows = name if needs_rows is None else needs_rows
         tol: float | None = getattr(self, "tol", None)
         limits = self._max_iter, -math.inf if tol is None else tol
@@ -389,7 +391,8 @@ class Estimator(FitsNearWorkers, Storable):
             scope = opened.enter_context(open_scope(self))
             call = opened.enter_context(self._track_call(is_fit))
             call.begin("reading the rows")
-            source, history = rows.source(self), call.history
+            source = rows.source(self)
+            history = call.history
             run_id = history.run_id if is_fit else new_run_id()
             source, history.layout = runtime.arrange_columns(source, needs_rows, stays_for)
             checkpoints: StateKeeper | None = None
@@ -739,7 +742,9 @@ class WeightedClasses(Estimator):
 
     def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:
         """Apply `class_weight`, and return the reweighted data summary and the label encoder."""
-        classes, n_classes, n_rows = summary.classes, len(summary.class_rows), summary.n_rows
+        classes = summary.classes
+        n_classes = len(summary.class_rows)
+        n_rows = summary.n_rows
         if classes.dtype.kind in "iuf" and n_classes > n_rows / 2 > 10:
             warnings.warn(
                 f"y has {n_classes:,} different numbers in {n_rows:,} rows: if it is an amount "
@@ -764,7 +769,8 @@ class WeightedClasses(Estimator):
 
     def _class_factors(self, summary: DataSummary) -> Array | None:
         """Return the sample weight multiplier of each class, shape (K,), or None if unweighted."""
-        given, classes = self.class_weight, summary.classes
+        given = self.class_weight
+        classes = summary.classes
         if given is None:
             return None
         if isinstance(given, str):

@@ -67,7 +67,8 @@ class Projection(Query[ProjectedSums]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> ProjectedSums:
-        n_vectors, n_rows = len(self.vectors), block.X.shape[0]
+        n_vectors = len(self.vectors)
+        n_rows = block.X.shape[0]
         total = ProjectedSums(np.zeros(self.vectors.shape), np.zeros((n_vectors, n_vectors)))
         step = _SCORES_BYTES // (8 * n_vectors)
         for start in range(0, n_rows, step):
@@ -144,7 +145,8 @@ class Eigensolver(Solver[EigensolverState]):
 
     def start(self) -> EigensolverState:
         n_columns = len(self.mean)
-        none, empty = np.empty((0, n_columns)), np.empty(0)
+        none = np.empty((0, n_columns))
+        empty = np.empty(0)
         if self.n_vectors < n_columns:
             drawn = np.random.default_rng(self.seed).normal(size=(n_columns, self.n_vectors))
             first = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
@@ -156,7 +158,8 @@ class Eigensolver(Solver[EigensolverState]):
         return Projection(state.asked, self.mean, self.columns)
 
     def tell(self, state: EigensolverState, query: Any, result: ProjectedSums) -> EigensolverState:
-        along, n_iter = state.asked @ self.offset, state.n_iter + 1
+        along = state.asked @ self.offset
+        n_iter = state.n_iter + 1
         if state.ending:
             gram = self.scale * result.gram + np.outer(along, along)
             return replace(_refine(state, gram), n_iter=n_iter, reason=state.ending)
@@ -167,10 +170,13 @@ class Eigensolver(Solver[EigensolverState]):
         squares, rotation = np.linalg.eigh(0.5 * (inner + inner.T))
         squares = np.maximum(squares[::-1][: self.n_vectors], 0.0)
         rotation = rotation.T[::-1][: self.n_vectors]
-        vectors, largest, wanted = rotation @ basis, squares[0] or 1.0, slice(self.n_wanted)
+        vectors = rotation @ basis
+        largest = squares[0] or 1.0
+        wanted = slice(self.n_wanted)
         errors = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
         residual = np.linalg.norm(errors, axis=1).max(initial=0.0) / largest
-        asked, threshold = _extend_basis(new / largest, basis), max(self.tol, _ROUNDING)
+        asked = _extend_basis(new / largest, basis)
+        threshold = max(self.tol, _ROUNDING)
         ending = check_convergence(
             residual, threshold, n_iter, self.max_iter, is_exact=not len(asked)
         )

@@ -181,7 +181,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         The result is lazy if X is lazy. A DataFrame gives a DataFrame from the same library.
         """
         check_is_fitted(self)
-        rows, names = open_rows(X), tuple(self.get_feature_names_out())
+        rows = open_rows(X)
+        names = tuple(self.get_feature_names_out())
         features = rows.features(self)
         if features.shape[1] != len(names):
             raise DataError(
@@ -193,7 +194,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # The inverse is computed as a linear model with one output per original feature. The last
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
-        dtype, zeros = self._result_dtype(rows), np.zeros(len(names))
+        dtype = self._result_dtype(rows)
+        zeros = np.zeros(len(names))
         restore = partial(_project_rows, vectors=vectors, mean=zeros, names=names, dtype=dtype)
         columns = getattr(self, "feature_names_in_", range(self.n_features_in_))
         if has_partitions(rows.X):
@@ -230,7 +232,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         `partial_fit` passes ``n_known``, the number of components that the model already has.
         """
         self._check_arguments()
-        name, is_federated = type(self).__name__, isinstance(rows.dataset, OwnedDataset)
+        name = type(self).__name__
+        is_federated = isinstance(rows.dataset, OwnedDataset)
         width = sum(getattr(rows.X, "shape", ())[1:])
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
@@ -243,14 +246,18 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
             summarised = opened.summarise(query)
             summary = summarised.total
-            n_rows, scale = summary.n_rows, summary.n_rows / summary.weight
+            n_rows = summary.n_rows
+            scale = summary.n_rows / summary.weight
             n_wanted = min(n_known, n_rows) or self._resolve_n_components(n_rows, n_columns)
             n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
-            mean, scatters = summary.mean, n_rows * summary.variance
+            mean = summary.mean
+            scatters = n_rows * summary.variance
             if summary.moments is not None:
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
-                mean, scatters = summary.moments.mean[:-1], scale * scatter.diagonal()
-                n_vectors, known = n_columns, ProjectedSums(scatter, scatter)
+                mean = summary.moments.mean[:-1]
+                scatters = scale * scatter.diagonal()
+                n_vectors = n_columns
+                known = ProjectedSums(scatter, scatter)
                 # A float `n_components` keeps only the leading components, which are already
                 # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
                 if isinstance(self.n_components, float):
@@ -278,7 +285,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
 
     def _check_rank(self, n_rows: int) -> None:
         """Warn if the rank of the data is lower than the requested number of components."""
-        wanted, norms = self.n_components, self.singular_values_
+        wanted = self.n_components
+        norms = self.singular_values_
         rank = np.count_nonzero(norms > _NO_VARIANCE * norms.max(initial=0.0))
         # Centred data has a rank of at most n_rows - 1.
         most = n_rows - 1 if self._is_centered else wanted
@@ -393,11 +401,9 @@ class PCA(_Decomposition):
     get_precision = sklearn.decomposition.PCA.get_precision
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
-        columns, squares, n_rows = (
-            decomposed.columns,
-            decomposed.squares,
-            int(decomposed.columns.weight),
-        )
+        columns = decomposed.columns
+        squares = decomposed.squares
+        n_rows = int(decomposed.columns.weight)
         wanted = self.n_components if n_known is None else n_known
         if wanted == "mle":
             wanted = infer_dimension(squares / (n_rows - 1), n_rows)
@@ -408,12 +414,15 @@ class PCA(_Decomposition):
             wanted = min(np.searchsorted(fractions, wanted, side="right") + 1, len(fractions))
         n_components = int(wanted)
         squares, others = np.split(squares, [n_components])
-        total, n_free = float(columns.scatter.sum()), max(n_rows - 1, 1)
+        total = float(columns.scatter.sum())
+        n_free = max(n_rows - 1, 1)
         self.components_ = _flip_signs(decomposed.vectors[:n_components])
         self.singular_values_ = np.sqrt(squares)
         self.explained_variance_ = squares / n_free
         self.explained_variance_ratio_ = squares / (total or 1.0)
-        self.mean_, self.n_components_, self.n_samples_ = columns.mean, n_components, n_rows
+        self.mean_ = columns.mean
+        self.n_components_ = n_components
+        self.n_samples_ = n_rows
         n_left = min(n_rows, len(self.mean_)) - n_components
         # If some discarded eigenvalues were never computed, we get the sum of the discarded ones by
         # subtracting the kept ones from the total.
@@ -427,8 +436,10 @@ class PCA(_Decomposition):
         """
         check_is_fitted(self)
         # These variances describe the same Gaussian model as `get_covariance` does.
-        noise, explained = self.noise_variance_, self.explained_variance_.astype(np.float64)
-        variances, n_known = np.full(self.n_features_in_, noise), len(explained)
+        noise = self.noise_variance_
+        explained = self.explained_variance_.astype(np.float64)
+        variances = np.full(self.n_features_in_, noise)
+        n_known = len(explained)
         factor = explained if self.whiten else 1.0
         variances[:n_known] += factor * np.maximum(explained - noise, 0.0)
         if variances.min() <= _NO_VARIANCE**2 * variances.max():
@@ -437,7 +448,8 @@ class PCA(_Decomposition):
                 "with a smaller n_components, or remove linearly dependent features"
             )
         others = 1.0 / noise if n_known < len(variances) else 0.0
-        precisions, dtype = 1.0 / variances[:n_known], self._result_dtype(open_rows(X))
+        precisions = 1.0 / variances[:n_known]
+        dtype = self._result_dtype(open_rows(X))
         constant = np.log(2.0 * np.pi * variances).sum()
         measure = ColumnSum(
             contribution=_project_with_distances,
@@ -460,7 +472,8 @@ class PCA(_Decomposition):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        wanted, power = self.n_components, self.iterated_power
+        wanted = self.n_components
+        power = self.iterated_power
         is_count = isinstance(wanted, Integral) and int(wanted) >= 0
         is_fraction = isinstance(wanted, Real) and 0.0 < float(wanted) < 1.0
         if not (is_count or is_fraction or wanted is None or wanted == "mle"):
@@ -470,7 +483,9 @@ class PCA(_Decomposition):
             raise wrong_argument(self, "iterated_power", "an integer >= 0 or 'auto'")
 
     def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
-        wanted, most, name = self.n_components, min(n_rows, n_columns), type(self).__name__
+        wanted = self.n_components
+        most = min(n_rows, n_columns)
+        name = type(self).__name__
         if n_rows < 2:
             raise DataError(f"{name} needs at least 2 samples, found n_samples={n_rows}")
         if wanted == "mle" and n_rows < n_columns:
@@ -552,7 +567,8 @@ class IncrementalPCA(PCA):
         """Update the model with a new batch of samples; see `fit` for the parameters."""
         if not hasattr(self, "components_"):
             return self.fit(X)
-        n_known, n_rows = len(self.components_), int(self.n_samples_seen_)
+        n_known = len(self.components_)
+        n_rows = int(self.n_samples_seen_)
         if isinstance(self.n_components, Integral) and self.n_components != n_known:
             raise IncompatibleError(
                 f"IncrementalPCA(n_components={self.n_components}) has {n_known} components from "
@@ -617,15 +633,15 @@ class TruncatedSVD(_Decomposition):
     _is_centered = False
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
-        columns, kept = (
-            decomposed.columns,
-            slice(min(int(self.n_components), decomposed.columns.weight)),
-        )
-        vectors, squares = _flip_signs(decomposed.vectors[kept]), decomposed.squares[kept]
+        columns = decomposed.columns
+        kept = slice(min(int(self.n_components), decomposed.columns.weight))
+        vectors = _flip_signs(decomposed.vectors[kept])
+        squares = decomposed.squares[kept]
         variance = np.maximum(squares / columns.weight - (vectors @ columns.mean) ** 2, 0.0)
         total = float(columns.scatter.sum()) / columns.weight
         self.components_, self.singular_values_ = vectors, np.sqrt(squares)
-        self.explained_variance_, self.explained_variance_ratio_ = variance, variance / (total or 1)
+        self.explained_variance_ = variance
+        self.explained_variance_ratio_ = variance / (total or 1)
 
     @property
     def _max_iter(self) -> int:

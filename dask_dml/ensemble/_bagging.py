@@ -42,9 +42,12 @@ from dask_dml.errors import FitError
 
 # The trees that grow at the same time may take this much memory in the driver, and as much again on
 # the blocks. A tree takes `_TREE_ROW_BYTES` for each sample.
-_GROWING_BYTES, _TREE_ROW_BYTES, _NODE_BYTES = 2**26, 8, 160
+_GROWING_BYTES = 2**26
+_TREE_ROW_BYTES = 8
+_NODE_BYTES = 160
 # More trees in a batch save requests, but their histograms should not be much larger than this.
-_BATCH_CELLS, _CELL_BYTES = 2**20, 24
+_BATCH_CELLS = 2**20
+_CELL_BYTES = 24
 # The search for splits runs on several threads. Each task handles about this many cells.
 _TASK_CELLS = 2**15
 
@@ -78,7 +81,8 @@ class FindTargetRange(Query[TargetRange]):
     reads = frozenset({"y", "sample_weight"})
 
     def __call__(self, block: Block) -> TargetRange:
-        y, weight = np.asarray(block.y, np.float64), block.sample_weight
+        y = np.asarray(block.y, np.float64)
+        weight = block.sample_weight
         y = y if weight is None else y[weight > 0]
         return TargetRange(float(y.min(initial=np.inf)), float(y.max(initial=-np.inf)))
 
@@ -146,18 +150,21 @@ class ForestBlockState(TreeBlockState):
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
     ) -> tuple[OutOfBagSums, NDArray[np.bool_]]:
-        samples, settings = self.samples, objective.settings
+        samples = self.samples
+        settings = objective.settings
         self._contributions = self._draw(objective, n_finished)
         if self.weights_and_targets is None:
             self.weights_and_targets = self._convert_to_integers(settings)
         is_scored = (self.raw_predictions[-1] > 0.0) & samples.is_training
-        predictions, target = self.out_of_bag_predictions[is_scored], samples.target[is_scored]
+        predictions = self.out_of_bag_predictions[is_scored]
+        target = samples.target[is_scored]
         if settings.n_classes:
             is_binary = predictions.shape[1] == 1
             labels = predictions[:, 0] > 0.5 if is_binary else predictions.argmax(axis=1)
             sums = float(np.count_nonzero(labels != target)), 0.0, 0.0
         else:
-            errors, shifted = predictions[:, 0] - target, target - settings.origin
+            errors = predictions[:, 0] - target
+            shifted = target - settings.origin
             sums = float((errors**2).sum()), float(shifted.sum()), float((shifted**2).sum())
         return OutOfBagSums(len(target), *sums), self._contributions > 0
 
@@ -204,7 +211,8 @@ class SparseHistograms:
         if self.is_malformed or other.is_malformed:
             return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
-        starts, given = np.empty_like(self.starts), (self.cells, self.starts)
+        starts = np.empty_like(self.starts)
+        given = (self.cells, self.starts)
         add_sparse_histograms(*given, other.cells, other.starts, self.count_bits, cells, starts)
         return type(self)(cells[: starts[-1]], starts, self.count_bits)
 
@@ -230,7 +238,9 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
     """Builds the histograms of some nodes, for the features that each has drawn."""
 
     def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> SparseHistograms:
-        objective, layout, pool = self.start.objective, states[0].layout, states[0].buffer_pool
+        objective = self.start.objective
+        layout = states[0].layout
+        pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
         spans = sum(state.spans[self.nodes[:, 0], IN_BAG] for state in states)
         max_cells = layout.max_bins << objective.cell_format.class_bits
@@ -278,8 +288,11 @@ class ForestSolver(EnsembleSolver):
         prior: Array,
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
-        self._objective, self._n_features, self._prior = objective, n_features, prior
-        layout, n_rows = parameters.layout, setup.summary.n_rows
+        self._objective = objective
+        self._n_features = n_features
+        self._prior = prior
+        layout = parameters.layout
+        n_rows = setup.summary.n_rows
         sizes = np.diff(layout.offsets)
         self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
         self._max_cells = layout.max_bins << objective.cell_format.class_bits
@@ -291,7 +304,8 @@ class ForestSolver(EnsembleSolver):
         self._batch_size = max(int(min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)), 1)
 
     def start(self) -> EnsembleState:
-        trees, baseline = self._initial.trees, self._objective.baseline
+        trees = self._initial.trees
+        baseline = self._objective.baseline
         return EnsembleState(
             trees=trees, baseline=baseline, sums=np.empty(0), curve=np.empty(0), n_iter=len(trees)
         )
@@ -301,7 +315,8 @@ class ForestSolver(EnsembleSolver):
         return self._objective._replace(n_trees=n_trees)
 
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
-        nodes, pending = grower.table.nodes, grower.pending
+        nodes = grower.table.nodes
+        pending = grower.pending
         n_features = np.maximum(nodes["n_features"][pending], self._n_features)
         nodes["n_features"][pending] = n_features
         n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._max_cells)
@@ -350,7 +365,8 @@ class ForestSolver(EnsembleSolver):
     def _find_best_splits(
         self, grower: TreeGrower, examined: NDArray[np.int64], histograms: SparseHistograms
     ) -> None:
-        first_child, starts = grower.reserve(2 * len(examined)), histograms.starts
+        first_child = grower.reserve(2 * len(examined))
+        starts = histograms.starts
         firsts = np.searchsorted(starts[:-1], np.arange(0, starts[-1] + 1, _TASK_CELLS))
         edges = [*dict.fromkeys([*firsts.tolist(), len(examined)])]
 

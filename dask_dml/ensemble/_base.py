@@ -254,7 +254,8 @@ class TreeEstimator(RunParameters, Estimator):
                 spec = replace(spec, n_columns=initial.binner.n_features, tol=0.0)
                 state: EnsembleState
                 state, self.n_passes_ = opened.train(solver, spec, summary)
-        self.n_features_in_, self.n_iter_ = initial.binner.n_features, state.n_iter
+        self.n_features_in_ = initial.binner.n_features
+        self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
         if to_bin is not raw:
@@ -289,7 +290,8 @@ class TreeEstimator(RunParameters, Estimator):
     def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
         """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
         columns = set(binner.find_new_values(fresh).tolist())
-        known, found = self._categories.names, FrameCategories.learn(table, self.is_categorical_)
+        known = self._categories.names
+        found = FrameCategories.learn(table, self.is_categorical_)
         columns |= {c for c, names in found.names.items() if not {*names} <= {*known.get(c, names)}}
         if names := [self._column_names()[column] for column in sorted(columns)]:
             warnings.warn(
@@ -475,7 +477,8 @@ class TreeEstimator(RunParameters, Estimator):
         apply = partial(_apply, function, self._ensemble)
         if offset is None:
             return self._map_rows(apply, X, dtype, width)
-        rows, offset = self._open_rows(X), unwrap_array(offset, "offset")
+        rows = self._open_rows(X)
+        offset = unwrap_array(offset, "offset")
         self._check_width(
             np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))[1]
         )

@@ -38,21 +38,28 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 # Bin thresholds are computed from a subsample of at most this many rows and this many bytes.
-_SAMPLE_ROWS, _SAMPLE_BYTES = 200_000, 256_000_000
-_MIN_SPARSE_SAMPLE_ROWS, _THREADED_ROWS = 50_000, 10_000
+_SAMPLE_ROWS = 200_000
+_SAMPLE_BYTES = 256_000_000
+_MIN_SPARSE_SAMPLE_ROWS = 50_000
+_THREADED_ROWS = 10_000
 # A warm start warns about a feature if more than this fraction of its bins would be new.
 _NEW_BINS_FRACTION = 0.2
 _MAX_CATEGORIES = 65_535
-_NARROW_BINS, _WORD_BITS = 256, 64
+_NARROW_BINS = 256
+_WORD_BITS = 64
 # If a feature is zero in this fraction of the samples, each of its other bins gets at least this
 # many samples. Otherwise, most bins of a vocabulary would hold a single document.
-_SPARSE_FRACTION, _SPARSE_BIN_SAMPLES = 0.9, 3
+_SPARSE_FRACTION = 0.9
+_SPARSE_BIN_SAMPLES = 3
 # At most this many rows and values are binned at a time, so that they stay in the CPU cache.
-_PIECE_ROWS, _PIECE_VALUES = 2048, 2**17
+_PIECE_ROWS = 2048
+_PIECE_VALUES = 2**17
 # In-memory data is split into large blocks, because every block adds overhead to every tree node.
 # We still make up to `_MIN_BLOCKS`, so that several threads or workers can share the work, as long
 # as each gets `_MIN_BLOCK_VALUES` values.
-_BLOCK_ROWS, _MIN_BLOCKS, _MIN_BLOCK_VALUES = 500_000, 4, 500_000
+_BLOCK_ROWS = 500_000
+_MIN_BLOCKS = 4
+_MIN_BLOCK_VALUES = 500_000
 # Memory that training needs per sample, in bytes, not counting the binned features. This covers the
 # original target, the encoded target, and one output's raw prediction, gradients and sample index.
 ROW_BYTES = 33
@@ -69,7 +76,8 @@ class SampledRows:
     def __add__(self, other: Self) -> Self:
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
-        pairs, both = zip(self.categories, other.categories, strict=True), [self.rows, other.rows]
+        pairs = zip(self.categories, other.categories, strict=True)
+        both = [self.rows, other.rows]
         rows = stack_rows([*map(as_csr, both)] if any(map(is_csr, both)) else both)
         return type(self)(rows, tuple(np.union1d(*p) for p in pairs), self.n_rows + other.n_rows)
 
@@ -94,10 +102,13 @@ class SampleRows(Query[SampledRows]):
     is_bulky = True
 
     def __call__(self, block: Block) -> SampledRows:
-        X, weight, (n_rows, n_columns) = _check_sparse(block.X), block.sample_weight, block.X.shape
+        X = _check_sparse(block.X)
+        weight = block.sample_weight
+        n_rows, n_columns = block.X.shape
         max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_columns))
         max_rows = max(max_rows, _MIN_SPARSE_SAMPLE_ROWS) if is_csr(X) else max_rows
-        first, total = sum(self.row_chunks[: block.number]), sum(self.row_chunks)
+        first = sum(self.row_chunks[: block.number])
+        total = sum(self.row_chunks)
         is_drawn = is_sampled(first, n_rows, max_rows / total, self.seed)
         # Invalid weights are reported later, by the data summary.
         has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
@@ -246,13 +257,17 @@ class Binner:
 
     def check(self) -> None:
         """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
-        columns, sizes, starts, p = self.columns, self.sizes, self.starts, len(self.columns)
+        columns = self.columns
+        sizes = self.sizes
+        starts = self.starts
+        p = len(self.columns)
         check_arrays(np.int64, (p,), columns=columns, sizes=sizes)
         check_arrays(np.uint8, (p,), is_category=self.is_category)
         check_arrays(np.int64, (p + 1,), starts=starts)
         require(p > 0 and len(np.unique(columns)) == p, "columns")
         require(columns.min() >= 0 and columns.max() < self.n_features, "columns")
-        n_thresholds, is_wide = sizes - 2 + self.is_category, sizes > _NARROW_BINS
+        n_thresholds = sizes - 2 + self.is_category
+        is_wide = sizes > _NARROW_BINS
         require(self.is_category.max() <= 1 and sizes.max() <= _MAX_CATEGORIES + 1, "sizes")
         require(sizes.min() >= 1 and n_thresholds.min() >= 0, "sizes")
         require((is_wide[1:] >= is_wide[:-1]).all(), "sizes")
@@ -292,7 +307,8 @@ class Binner:
             return self._bin_sparse(X)
         from dask_dml.ensemble._kernels.bins import map_to_bins
 
-        bins, n_narrow = np.empty((X.shape[0], self.width), np.uint8), self.layout.n_narrow
+        bins = np.empty((X.shape[0], self.width), np.uint8)
+        n_narrow = self.layout.n_narrow
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
         def fill(first: int) -> None:
@@ -312,7 +328,8 @@ class Binner:
         from dask_dml.ensemble._kernels.bins import map_stored_values_to_bins
 
         X = X[:, self.columns]
-        stored, features = np.empty(X.nnz, np.uint8), X.indices.astype(np.int64)
+        stored = np.empty(X.nnz, np.uint8)
+        features = X.indices.astype(np.int64)
         thresholds = self.edges, self.starts, self.is_category
         map_stored_values_to_bins(X.data.astype(np.float64), features, *thresholds, stored)
         stored ^= self.layout.zero_bins.astype(np.uint8)[features]
@@ -345,7 +362,9 @@ def bin_source(source: Source, binner: Binner) -> Source:
     """
     names = tuple(f"bin{i}" for i in range(binner.width))
     if isinstance(source, ArraySource):
-        bins, weight, n_rows = binner(source.X, n_cores()), source.sample_weight, len(source.y)
+        bins = binner(source.X, n_cores())
+        weight = source.sample_weight
+        n_rows = len(source.y)
         if source.offset is not None:
             weight = _join_offset(source.offset, weight)
         n_useful = 2 ** (max(bins.size // _MIN_BLOCK_VALUES, 1).bit_length() - 1)
@@ -355,11 +374,16 @@ def bin_source(source: Source, binner: Binner) -> Source:
     assert isinstance(source, DaskSource)
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
-    (X,), lazy_weight = source.parts, source.sample_weight
-    rows, meta, row_bytes = X.chunks[0], np.empty((0, 0), np.uint8), float(binner.width)
+    (X,) = source.parts
+    lazy_weight = source.sample_weight
+    rows = X.chunks[0]
+    meta = np.empty((0, 0), np.uint8)
+    row_bytes = float(binner.width)
     if binner.keeps_sparse(X._meta):  # Its CSR and CSC copies together are about as large as X.
-        meta, row_bytes = empty_csr(0, meta.dtype), sum(source.block_nbytes) / X.shape[0]
-    to_bins, chunks = sent_once_if_large(partial(binner)), (rows, (binner.width,))
+        meta = empty_csr(0, meta.dtype)
+        row_bytes = sum(source.block_nbytes) / X.shape[0]
+    to_bins = sent_once_if_large(partial(binner))
+    chunks = (rows, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     if source.offset is not None:
         options: Any = {"new_axis": 1, "chunks": (rows, (2,)), "meta": np.empty((0, 2))}
@@ -408,7 +432,8 @@ def _list_columns(rows: Any, min_samples: int) -> dict[int, Array]:
     if not is_csr(rows):
         return dict(enumerate(rows.T))
     by_columns = rows.tocsc()
-    starts, used = by_columns.indptr, np.flatnonzero(np.diff(by_columns.indptr) >= min_samples)
+    starts = by_columns.indptr
+    used = np.flatnonzero(np.diff(by_columns.indptr) >= min_samples)
     return {c: by_columns.data[starts[c] : starts[c + 1]] for c in used.tolist()}
 
 
@@ -427,7 +452,8 @@ def _compute_bin_thresholds(
     ordered = ordered[: len(ordered) - n_missing]
     firsts = np.flatnonzero(np.append(len(ordered) > 0, ordered[1:] != ordered[:-1]))
     # We use float64, because a threshold may have to lie between two adjacent float32 values.
-    distinct, counts = ordered[firsts].astype(np.float64), np.diff(firsts, append=len(ordered))
+    distinct = ordered[firsts].astype(np.float64)
+    counts = np.diff(firsts, append=len(ordered))
     counts[distinct == 0.0] = n_zeros
     if n_rows - max(n_missing, counts.max(initial=0)) < min_samples:
         return None

@@ -95,7 +95,8 @@ class InitBlockState(Step):
     is_stateful = True
 
     def __call__(self, block: Block) -> TreeBlockState:
-        first, n_total = sum(self.row_chunks[: block.number]), sum(self.row_chunks)
+        first = sum(self.row_chunks[: block.number])
+        n_total = sum(self.row_chunks)
         given_weight, offset = split_offset(block.sample_weight)
         target, weight, _ = self.encoder.encode(block.y, given_weight)
         is_validation = is_sampled(first, len(target), self.validation_fraction, self.seed)
@@ -217,7 +218,8 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArra
         raise StaleBlockError
     addresses = np.array([state.locate(splits.n_nodes) for state in states], BLOCK_ADDRESSES)
     if min(n_done) < len(splits.table):
-        layout, n_rows = states[0].layout, max(len(state.samples.target) for state in states)
+        layout = states[0].layout
+        n_rows = max(len(state.samples.target) for state in states)
         scratch = states[0].buffer_pool.empty((2 * n_rows,), np.int32)
         new = np.array(n_done, np.int64), splits.table, splits.bitsets
         partition_samples(addresses, layout.n_narrow, layout.zero_bins, *new, scratch)
@@ -244,7 +246,8 @@ class _BinnedData:
                 0,
             )
             return
-        csc, zero_bins = bins.tocsc(), layout.zero_bins
+        csc = bins.tocsc()
+        zero_bins = layout.zero_bins
         self._arrays = (
             (layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])).astype(
                 np.uint32
@@ -269,8 +272,10 @@ class TreeBlockState:
     _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
 
     def __init__(self, samples: BlockSamples, layout: BinLayout) -> None:
-        self.samples, self.layout = samples, layout
-        self.lock, self._predictions_lock = threading.Lock(), threading.Lock()
+        self.samples = samples
+        self.layout = layout
+        self.lock = threading.Lock()
+        self._predictions_lock = threading.Lock()
         self.buffer_pool = _pools.setdefault("shared", BufferPool())
         # Number of trees included in `raw_predictions`, or -1 if that array must be recomputed.
         self._n_finished = -1
@@ -330,7 +335,8 @@ class TreeBlockState:
             self.sample_indices = np.empty(shape, np.int32)
         self._reserve_nodes(shape[0])
         init_sample_indices(is_drawn, self.sample_indices, self.spans)
-        self.n_splits, self._addresses = 0, None
+        self.n_splits = 0
+        self._addresses = None
         return result
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
@@ -354,7 +360,8 @@ class TreeBlockState:
         If this block took part in growing the trees that must be added, it already knows each
         sample's leaf. Otherwise, it has to pass its samples through those trees.
         """
-        n_applied, last = self._count_applied_trees(query), query.last
+        n_applied = self._count_applied_trees(query)
+        last = query.last
         if last and not (
             self.n_splits >= last.splits.first and n_applied == query.n_finished - last.n_trees >= 0
         ):
@@ -368,11 +375,13 @@ class TreeBlockState:
         elif n_applied != query.n_finished:
             assert query.trees is not None
             if not 0 <= n_applied < query.n_finished:
-                self.raw_predictions, n_applied = self._reset_raw_predictions(query.objective), 0
+                self.raw_predictions = self._reset_raw_predictions(query.objective)
+                n_applied = 0
                 self._baseline = query.objective.baseline
             if n_applied < query.n_finished:
                 self._add_trees(bins, query.trees, n_applied, query.objective)
-        self._n_finished, self.n_splits = query.n_finished, -1
+        self._n_finished = query.n_finished
+        self.n_splits = -1
 
     def _count_applied_trees(self, query: StartTrees) -> int:
         """Return how many trees the raw predictions include, or -1 if they must be recomputed."""
@@ -388,7 +397,8 @@ class TreeBlockState:
         if n_nodes > len(self.spans):
             spans = np.empty((max(2 * n_nodes, _MIN_NODES), 2, 2), np.int64)
             spans[: len(self.spans)] = self.spans
-            self.spans, self._addresses = spans, None
+            self.spans = spans
+            self._addresses = None
 
     def locate(self, n_nodes: int) -> BlockAddresses:
         """Return the addresses of the block's arrays, after making room for ``n_nodes`` nodes."""

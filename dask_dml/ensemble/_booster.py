@@ -46,7 +46,8 @@ _TASK_BINS = 16_384
 # is so small that a full Newton step would overshoot, and the following steps would diverge.
 _MAX_STEP = 2.0
 # The search for a baseline ends when the gradients cancel to this fraction of their total size.
-_BASELINE_TOL, _MAX_BASELINE_STEPS = 1e-6, 80
+_BASELINE_TOL = 1e-6
+_MAX_BASELINE_STEPS = 80
 _TINY = 1e-200
 # The memory for histograms is checked only if they take more than this.
 _SMALL_POOL_BYTES = 2**26
@@ -72,11 +73,15 @@ class _BaselineSearch:
     """
 
     def __init__(self, max_step: float) -> None:
-        self._max_step, self._lower, self._upper, self._n_steps = max_step, -math.inf, math.inf, 0
+        self._max_step = max_step
+        self._lower = -math.inf
+        self._upper = math.inf
+        self._n_steps = 0
 
     def improve(self, baseline: float, stats: GradientStats) -> float:
         """Return a better baseline, or the same one if the search has ended."""
-        slope, self._n_steps = stats.signed_gradient, self._n_steps + 1
+        slope = stats.signed_gradient
+        self._n_steps = self._n_steps + 1
         if (
             abs(slope) <= _BASELINE_TOL * stats.total_gradient
             or self._n_steps > _MAX_BASELINE_STEPS
@@ -84,7 +89,8 @@ class _BaselineSearch:
             return baseline
         self._lower, self._upper = (self._lower, baseline) if slope > 0 else (baseline, self._upper)
         step = min(abs(slope) / max(stats.total_hessian, _TINY), self._max_step)
-        better, self._max_step = baseline - math.copysign(step, slope), 2.0 * self._max_step
+        better = baseline - math.copysign(step, slope)
+        self._max_step = 2.0 * self._max_step
         is_inside = self._lower <= better <= self._upper
         return float(round_mantissa(better if is_inside else 0.5 * (self._lower + self._upper)))
 
@@ -117,9 +123,13 @@ class BoostingSolver(EnsembleSolver):
         validation_blocks: Sequence[Block],
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
-        self._objective, self._settings, self.stopping = objective, settings, stopping
-        self._validation_blocks, self._quantile = validation_blocks, objective.loss.quantile
-        self._n_trees, self._n_bins = len(objective.baseline), int(parameters.layout.offsets[-1])
+        self._objective = objective
+        self._settings = settings
+        self.stopping = stopping
+        self._validation_blocks = validation_blocks
+        self._quantile = objective.loss.quantile
+        self._n_trees = len(objective.baseline)
+        self._n_bins = int(parameters.layout.offsets[-1])
         self._max_step = math.inf if objective.loss.link == "identity" else _MAX_STEP
         is_unknown = not objective.loss.has_value  # so its raw predictions may be logarithms
         self._baseline_search = _BaselineSearch(_MAX_STEP if is_unknown else self._max_step)
@@ -135,8 +145,10 @@ class BoostingSolver(EnsembleSolver):
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
 
     def start(self) -> EnsembleState:
-        trees, baseline = self._initial.trees, self._objective.baseline
-        curve, n_iter = self.stopping.initial_curve, len(trees) // self._n_trees
+        trees = self._initial.trees
+        baseline = self._objective.baseline
+        curve = self.stopping.initial_curve
+        n_iter = len(trees) // self._n_trees
         return EnsembleState(
             trees=trees, baseline=baseline, sums=np.empty(0), curve=curve, n_iter=n_iter
         )
@@ -198,7 +210,8 @@ class BoostingSolver(EnsembleSolver):
             mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
             min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
             self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
-        max_value, self._n_pooled = self._max_step / self._settings.learning_rate, 0
+        max_value = self._max_step / self._settings.learning_rate
+        self._n_pooled = 0
         self._grower = self._make_grower(
             state.trees, self._n_trees, _FINAL_SPLITS_FRACTION, 1, max_value
         )
@@ -243,8 +256,10 @@ class BoostingSolver(EnsembleSolver):
     def _find_best_splits(self, grower: TreeGrower, histograms: Integers) -> None:
         """Examine the pending nodes whose histograms have arrived, and their siblings."""
         n_built = len(histograms)
-        built, n_per_task = grower.pending[:n_built], max(_TASK_BINS // self._n_bins, 1)
-        first_slot, first_child = self._reserve_histograms(n_built), grower.reserve(4 * n_built)
+        built = grower.pending[:n_built]
+        n_per_task = max(_TASK_BINS // self._n_bins, 1)
+        first_slot = self._reserve_histograms(n_built)
+        first_child = grower.reserve(4 * n_built)
         is_allowed = self._select_features(grower, built)
 
         def search(first: int) -> None:
@@ -266,7 +281,8 @@ class BoostingSolver(EnsembleSolver):
 
     def _reserve_histograms(self, n: int) -> int:
         """Make room for ``n`` more histograms in the pool, and return the index of the first."""
-        first, pool = self._n_pooled, self._pool
+        first = self._n_pooled
+        pool = self._pool
         self._n_pooled += n
         if self._n_pooled > len(pool) or pool.dtype != self._dtype:
             shape = self._n_pooled * 3 // 2 + 8, 3, self._n_bins
@@ -286,8 +302,10 @@ class BoostingSolver(EnsembleSolver):
 
         The result has no rows if there is no restriction.
         """
-        settings, nodes = self._settings, grower.table.nodes
-        n_columns, groups = len(self._features.is_category), settings.interaction_groups
+        settings = self._settings
+        nodes = grower.table.nodes
+        n_columns = len(self._features.is_category)
+        groups = settings.interaction_groups
         if not groups and min(settings.tree_feature_fraction, settings.node_feature_fraction) == 1:
             return np.empty((0, n_columns), np.bool_)
         node_ids = np.column_stack([built, built ^ 1]).ravel()

@@ -32,7 +32,8 @@ from dask_dml.metrics._reductions import Metric, SinglePass
 from dask_dml.metrics._scorer import is_standard_scorer
 
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
-_SCORED_TRAINING_ROWS, _SUBSAMPLE_SEED = 10_000, 7
+_SCORED_TRAINING_ROWS = 10_000
+_SUBSAMPLE_SEED = 7
 SCORES = slice(2, 4)  # the columns of a curve that hold the scores
 
 logger = logging.getLogger(__name__)
@@ -72,7 +73,9 @@ class _RawClassifier(ClassifierMixin, BaseEstimator):
     """Like `_RawRegressor`, for a classifier."""
 
     def __init__(self, loss: Loss, classes: NDArray[Any]) -> None:
-        self.loss, self.classes, self.classes_ = loss, classes, classes
+        self.loss = loss
+        self.classes = classes
+        self.classes_ = classes
 
     def decision_function(self, raw_predictions: Array) -> Array:
         return raw_predictions[:, 0] if raw_predictions.shape[1] == 1 else raw_predictions
@@ -101,9 +104,11 @@ class BlockScorer:
         """Try the scorer on a few made-up samples, which raises if it does not suit the model."""
         if classes is None:
             model: _RawRegressor | _RawClassifier = _RawRegressor(loss)
-            y, raw_predictions = np.array([0.5, 1.5, 2.5]), np.array([[0.6], [1.4], [2.1]])
+            y = np.array([0.5, 1.5, 2.5])
+            raw_predictions = np.array([[0.6], [1.4], [2.1]])
         else:
-            model, y = _RawClassifier(loss, classes), classes
+            model = _RawClassifier(loss, classes)
+            y = classes
             raw_predictions = np.eye(len(classes))[:, -loss.n_outputs :] - 0.5
         examples, options, sign = _capture_arguments(scorer, model, raw_predictions, y)
         function: Any = get_metric(scorer)
@@ -119,7 +124,8 @@ class BlockScorer:
         for part, indices in enumerate(select_scored_rows(samples)):
             if not len(indices):
                 continue
-            y, raw = samples.target[indices], raw_predictions[:, indices].T
+            y = samples.target[indices]
+            raw = raw_predictions[:, indices].T
             y = self.model.classes_[y] if isinstance(self.model, _RawClassifier) else y
             weight = None if samples.weight is None else samples.weight[indices]
             if self.reduction is None:
@@ -197,7 +203,8 @@ class EarlyStopping:
 
     def find_best_iteration(self, curve: Array) -> int:
         """Return the number of iterations to keep, which is at least one."""
-        n_initial, scores = len(self.initial_curve), self._get_monitored(curve)
+        n_initial = len(self.initial_curve)
+        scores = self._get_monitored(curve)
         first = 0 if n_initial else 1
         if not self.patience or np.isneginf(scores[first:]).all():
             return len(curve) - 1

@@ -172,22 +172,29 @@ class BaseForest(TreeEstimator):
         return self
 
     def _make_solver(self, setup: TrainingSetup) -> ForestSolver:
-        summary, initial = setup.summary, setup.initial
+        summary = setup.summary
+        initial = setup.initial
         encoder, mean = self._encode(summary)
-        n_outputs, binner = self._get_loss().n_outputs, initial.binner
+        n_outputs = self._get_loss().n_outputs
+        binner = initial.binner
         if len(initial.trees):
             summed = replace(initial.trees, values=initial.trees.values * self.n_iter_)
             setup = setup._replace(initial=replace(initial, trees=summed))
         factors = encoder.class_weight
         weight = summary.weight if factors is None else float(summary.class_weight @ factors)
-        weight, n_rows = float(round_mantissa(weight)), summary.n_rows
+        weight = float(round_mantissa(weight))
+        n_rows = summary.n_rows
         # The total weight that each tree is trained on, and the weight of one unit of its integers.
-        total, weight_unit = float(self._count_bootstrap_samples(n_rows, weight)), 1.0
+        total = float(self._count_bootstrap_samples(n_rows, weight))
+        weight_unit = 1.0
         if not self.bootstrap:
-            total, weight_unit = weight, _choose_unit(weight)
-        target_range, n_classes = TargetRange(0.0, 0.0), max(len(summary.classes), 2)
+            total = weight
+            weight_unit = _choose_unit(weight)
+        target_range = TargetRange(0.0, 0.0)
+        n_classes = max(len(summary.classes), 2)
         if not is_classifier(self):
-            target_range, n_classes = setup.executor.ask(FindTargetRange()).total, 0
+            target_range = setup.executor.ask(FindTargetRange()).total
+            n_classes = 0
             is_warm = len(initial.trees) > 0
             self._target_range = self._target_range + target_range if is_warm else target_range
         spread = target_range.highest - target_range.lowest
@@ -223,16 +230,19 @@ class BaseForest(TreeEstimator):
     def _keep_out_of_bag_predictions(self, training: Training) -> None:
         """Set the attribute with the out-of-bag predictions, which is lazy for lazy data."""
         solver, state, source = training
-        query, width = replace(solver.recall(state), last=None), len(state.baseline)
+        query = replace(solver.recall(state), last=None)
+        width = len(state.baseline)
         if isinstance(source, ArraySource):
             data = source.X, source.y, source.sample_weight
             raw: Any = predict_out_of_bag(solver.init_step, query, 0, *data)
         else:
             assert isinstance(source, DaskSource)
-            (bins,), chunks = source.parts, source.y.chunks[0]
+            (bins,) = source.parts
+            chunks = source.y.chunks[0]
             step = replace(solver.init_step, row_chunks=chunks)
             predict = sent_once_if_large(partial(predict_out_of_bag, step, query))
-            numbers, weight = da.arange(len(chunks), chunks=1), source.sample_weight
+            numbers = da.arange(len(chunks), chunks=1)
+            weight = source.sample_weight
             raw = da.blockwise(
                 *(_predict_block, "ik", predict, None, numbers, "i", bins, "ij", source.y, "i"),
                 *(weight, None if weight is None else "i"),
@@ -275,7 +285,8 @@ class BaseForest(TreeEstimator):
 
     def _check_bootstrap(self, training: Training) -> None:
         """Warn if a few samples have so much weight that the others are hardly ever drawn."""
-        trees, n_rows = training.state.trees, sum(training.source.row_chunks)
+        trees = training.state.trees
+        n_rows = sum(training.source.row_chunks)
         n_drawn = float(trees.weights[trees.roots[-1, 0]])
         has_weights = getattr(training.source, "sample_weight", None) is not None
         if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):

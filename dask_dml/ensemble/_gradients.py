@@ -31,9 +31,11 @@ from dask_dml.errors import DataError
 from dask_dml.metrics._plan import add_summaries
 
 # Losses are computed in batches of this many values, so that they stay in the CPU cache.
-_PIECE_VALUES, _MIN_PIECE_ROWS = 32_768, 1024
+_PIECE_VALUES = 32_768
+_MIN_PIECE_ROWS = 1024
 # The size of a typical gradient is this quantile of the sizes of about this many samples.
-_TYPICAL_QUANTILE, _N_MAGNITUDES = 0.9, 512
+_TYPICAL_QUANTILE = 0.9
+_N_MAGNITUDES = 512
 _MAX_LOG_LOSS_HESSIAN = 0.25
 
 
@@ -94,10 +96,12 @@ class LossSums:
 
         That type is ``dtype``, unless packing the gradients would lose those of typical samples.
         """
-        stats, typical = self.stats, [_get_typical(sizes) for sizes in self.magnitudes.T]
+        stats = self.stats
+        typical = [_get_typical(sizes) for sizes in self.magnitudes.T]
         scales = [GradientScale.choose(each, dtype) for each in stats]
         if not all(scale.resolves(*typical) for scale in scales):
-            scales, dtype = [*map(GradientScale.unpacked, stats)], np.dtype(np.int64)
+            scales = [*map(GradientScale.unpacked, stats)]
+            dtype = np.dtype(np.int64)
         return np.array(scales, GRADIENT_SCALE), dtype
 
 
@@ -116,7 +120,8 @@ class BoostingBlockState(TreeBlockState):
     _seed = 0  # of the random numbers for quantisation
 
     def _reset_raw_predictions(self, objective: BoostingObjective) -> Array:
-        target, offset = self.samples.target, self.samples.offset
+        target = self.samples.target
+        offset = self.samples.offset
         return objective.baseline[:, None] + (np.zeros(len(target)) if offset is None else offset)
 
     def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Any) -> None:
@@ -129,15 +134,19 @@ class BoostingBlockState(TreeBlockState):
     ) -> tuple[LossSums, NDArray[np.bool_]]:
         from dask_dml._loss.kernels import make_loss_evaluator
 
-        samples, n_trees = self.samples, len(objective.baseline)
-        n_rows, seed = len(samples.target), objective.seed + 1 + n_finished // n_trees
+        samples = self.samples
+        n_trees = len(objective.baseline)
+        n_rows = len(samples.target)
+        seed = objective.seed + 1 + n_finished // n_trees
         is_drawn = samples.is_training & is_sampled(
             samples.first, n_rows, objective.subsample, seed
         )
         if self._contributions.shape != (n_trees, 2 * n_rows):
             self._contributions = np.empty((n_trees, 2 * n_rows), np.int32)
-        self._is_quantized, self._seed = False, objective.seed + n_finished
-        totals, stats = np.zeros((2, 2)), np.zeros((len(GradientStats._fields), n_trees))
+        self._is_quantized = False
+        self._seed = objective.seed + n_finished
+        totals = np.zeros((2, 2))
+        stats = np.zeros((len(GradientStats._fields), n_trees))
         evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
         n_piece = max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)
         for start in range(0, n_rows, n_piece):
@@ -151,7 +160,8 @@ class BoostingBlockState(TreeBlockState):
             where = is_drawn, start, self._contributions
             store_gradients(derivatives, weight, *where, GradientStats(*stats))
             add_losses(terms.loss, weight, samples.is_validation, start, totals[0], totals[1])
-        scorer, magnitudes = objective.scorer, self._sample_magnitudes(objective.loss)
+        scorer = objective.scorer
+        magnitudes = self._sample_magnitudes(objective.loss)
         scores = None if scorer is None else scorer.summarise(samples, self.raw_predictions)
         return LossSums(totals[0], totals[1], stats, magnitudes, scores), is_drawn[None]
 
@@ -250,5 +260,6 @@ class BuildResidualHistograms(BuildHistograms):
 
     def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
         bins = [state.bin_residuals(self.nodes[:, 0], self.upper) for state in states]
-        addresses["row_bins"], addresses["row_starts"] = [each.ctypes.data for each in bins], 0
+        addresses["row_bins"] = [each.ctypes.data for each in bins]
+        addresses["row_starts"] = 0
         return self._sum(states, addresses, 0, OFFSETS)

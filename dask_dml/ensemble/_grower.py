@@ -99,24 +99,31 @@ class TreeGrower:
         n_values: int = 1,
         max_value: float = np.inf,
     ) -> None:
-        self._parameters, self._limits, self.n_trees = parameters, limits, len(paths)
+        self._parameters = parameters
+        self._limits = limits
+        self.n_trees = len(paths)
         n_rows = parameters.n_rows
         # Memory that is never written to costs nothing, whereas enlarging the table takes time.
         n_per_tree = int(
             min(8 * parameters.max_leaf_nodes, _MAX_INITIAL_NODES_PER_TREE, 2 * n_rows)
         )
-        n_nodes, n_words = 2 + n_per_tree * self.n_trees, parameters.layout.max_words
+        n_nodes = 2 + n_per_tree * self.n_trees
+        n_words = parameters.layout.max_words
         bitsets = np.zeros((n_nodes, n_words), np.uint64)
         self.table = NodeTable(np.zeros(n_nodes, NODE), np.zeros((n_nodes, n_values)), bitsets)
         self._splits = np.empty((n_nodes // 2, 3), np.int32)
         self._bitsets = np.empty((n_nodes // 2, n_words), np.uint64)
-        self._n_nodes, self._n_splits = self.n_trees + self.n_trees % 2, 0
+        self._n_nodes = self.n_trees + self.n_trees % 2
+        self._n_splits = 0
         self._selections = np.zeros(self.n_trees, np.int64)
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
         self.pending = np.arange(self.n_trees, dtype=np.int64)
         roots = self.table.nodes[: self.n_trees]
-        roots["tree"], roots["path"], roots["can_split"] = self.pending, paths, True
-        roots["lower"], roots["upper"] = -max_value, max_value
+        roots["tree"] = self.pending
+        roots["path"] = paths
+        roots["can_split"] = True
+        roots["lower"] = -max_value
+        roots["upper"] = max_value
 
     @property
     def splits(self) -> Splits:
@@ -141,9 +148,11 @@ class TreeGrower:
         Returns the smaller child of each new split whose children should be examined. The solver
         adds the nodes that it needs to ``pending``.
         """
-        examined, self.pending = self.pending[:n_examined], self.pending[n_examined:]
+        examined = self.pending[:n_examined]
+        self.pending = self.pending[n_examined:]
         self.n_known = self._n_splits
-        smaller, counts = np.empty(self._n_nodes // 2, np.int64), np.array([self._n_splits, 0])
+        smaller = np.empty(self._n_nodes // 2, np.int64)
+        counts = np.array([self._n_splits, 0])
         split_best_nodes(
             self.table,
             examined,
@@ -160,8 +169,10 @@ class TreeGrower:
 
     def _flatten(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.uint64]]:
         """Return the roots, the nodes and the bitsets of the trees; see `flatten_trees`."""
-        layout, n_splits = self._parameters.layout, self._n_splits
-        roots, counts = np.empty(self.n_trees, np.int64), np.zeros(2, np.int64)
+        layout = self._parameters.layout
+        n_splits = self._n_splits
+        roots = np.empty(self.n_trees, np.int64)
+        counts = np.zeros(2, np.int64)
         flat = np.empty((4, self.n_trees + 2 * n_splits), np.int64)
         words = np.empty((self.n_trees + n_splits) * layout.max_words, np.uint64)
         flatten_trees(self.table, self._selections, layout.n_words, roots, flat, words, counts)
@@ -179,7 +190,8 @@ class TreeGrower:
         If two siblings violate a monotonic constraint, their values are clipped to their midpoint.
         """
         nodes, values, _ = self.table
-        values[self.leaves, 0], monotonic_cst = leaf_values, self._parameters.monotonic_cst
+        values[self.leaves, 0] = leaf_values
+        monotonic_cst = self._parameters.monotonic_cst
         if not monotonic_cst.any():
             return
         _, (node_ids, _, children, _), _ = self._flatten()
@@ -199,7 +211,8 @@ class TreeGrower:
         made early but later displaced by better ones are pruned.
         """
         roots, (node_ids, columns, children, rules), words = self._flatten()
-        nodes, values = self.table.nodes, shrinkage * self.table.values[node_ids]
+        nodes = self.table.nodes
+        values = shrinkage * self.table.values[node_ids]
         is_leaf = children == np.arange(len(children))
         trees = Trees(
             np.column_stack([roots, outputs]),

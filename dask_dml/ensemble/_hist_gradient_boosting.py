@@ -227,7 +227,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         solver, state, _ = self._grow(rows, partial(self._make_solver, rows, validation))
         assert isinstance(solver, BoostingSolver)
         self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
-        self.n_trees_per_iteration_, self._curve = len(state.baseline), state.curve
+        self.n_trees_per_iteration_ = len(state.baseline)
+        self._curve = state.curve
         self._ensemble = self._truncate(self.n_iter_)
         scores = state.curve[:, SCORES] if self.do_early_stopping_ else np.empty((0, 2))
         self.train_score_, self.validation_score_ = scores.T.copy()
@@ -256,7 +257,8 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _check_scored_data(self, rows: Rows) -> None:
         """Raise an error unless `scoring` can be evaluated on the rows of the validation set."""
-        scorer, argument = self._get_scorer(), f"{type(self).__name__}(scoring=<callable>)"
+        scorer = self._get_scorer()
+        argument = f"{type(self).__name__}(scoring=<callable>)"
         if scorer is None or not self.early_stopping:
             return
         if rows.is_lazy and not (uses_only_predictions(scorer) and is_standard_scorer(scorer)):
@@ -279,9 +281,13 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _make_solver(
         self, rows: Rows, validation: Rows | None, setup: TrainingSetup
     ) -> BoostingSolver:
-        summary, initial, seed = setup.summary, setup.initial, setup.seed
+        summary = setup.summary
+        initial = setup.initial
+        seed = setup.seed
         encoder, mean = self._encode(summary)
-        binner, loss, fraction = initial.binner, self._get_loss(), 0.0
+        binner = initial.binner
+        loss = self._get_loss()
+        fraction = 0.0
         self._check_offset(rows.offset, "fit")
         self.do_early_stopping_ = self._decide_early_stopping(
             summary.n_rows, validation is not None
@@ -344,11 +350,13 @@ class BaseHistGradientBoosting(TreeEstimator):
     ) -> EarlyStopping:
         # A model that was loaded from disk has no curve.
         curve = getattr(self, "_curve", np.full((n_initial, 4), np.nan))[:n_initial]
-        patience, scorer = self.n_iter_no_change * self.do_early_stopping_, self._get_scorer()
+        patience = self.n_iter_no_change * self.do_early_stopping_
+        scorer = self._get_scorer()
         stopping = EarlyStopping(patience, self.tol, curve, has_validation_set, int(self.verbose))
         if scorer is None:
             return stopping
-        name, block_scorer = self.scoring if isinstance(self.scoring, str) else "score", None
+        name = self.scoring if isinstance(self.scoring, str) else "score"
+        block_scorer = None
         if self.do_early_stopping_:
             self._check_signature(scorer, has_weights)
         if uses_only_predictions(scorer):
@@ -367,7 +375,8 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _check_signature(self, scorer: Any, has_weights: bool) -> None:
         """Raise an error unless the scorer, or the metric in it, takes the arguments it gets."""
-        metric, weights = get_metric(scorer), {"sample_weight": None} if has_weights else {}
+        metric = get_metric(scorer)
+        weights = {"sample_weight": None} if has_weights else {}
         arguments = ["estimator", "X", "y"] if metric is None else ["y_true", "y_pred"]
         try:
             inspect.signature(metric or scorer).bind_partial(*arguments, **weights)
@@ -400,7 +409,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         self, binner: Binner, parts: list[Rows | None], trees: Trees, baseline: Array
     ) -> tuple[float, ...]:
         """Call the user's scorer on a copy of this model that has the trees so far."""
-        model, scores = copy(self), []
+        model = copy(self)
+        scores = []
         model._ensemble, model.n_iter_ = (
             Ensemble(binner, trees, baseline),
             len(trees) // len(baseline),
@@ -450,7 +460,8 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
         """Return `interaction_cst` as sets of feature indices, numbered as in the binned data."""
-        given, n_columns = self.interaction_cst, binner.n_features
+        given = self.interaction_cst
+        n_columns = binner.n_features
         if given is None:
             return ()
         if isinstance(given, str):
@@ -538,7 +549,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     ) -> Iterator[Any]:
         """For each boosting iteration, yield ``function`` applied to the raw predictions so far."""
         self._check_offset(offset, "predict")
-        rows, ensemble, n_outputs = self._open_rows(X), self._ensemble, self.n_trees_per_iteration_
+        rows = self._open_rows(X)
+        ensemble = self._ensemble
+        n_outputs = self.n_trees_per_iteration_
         if rows.is_lazy:
             for n_iter in range(1, self.n_iter_ + 1):
                 shorter = copy(self)

@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 
 from dask_dml._utils.typing import Array
 
-_DIGIT_BITS, _DROPPED_BITS = 10, 12
+_DIGIT_BITS = 10
+_DROPPED_BITS = 12
 _ZERO = 1 << (2 * _DIGIT_BITS - 1)  # the integer that `rank_residuals` maps a residual of 0 to
 # The first bin and the number of bins in a histogram of one digit, laid out like `Binner.offsets`.
 # There is one bin per value of the digit, plus bin 0 for the samples that are left out.
@@ -54,7 +55,8 @@ class QuantileSearch:
     """
 
     def __init__(self, level: float, leaves: NDArray[np.int64]) -> None:
-        self._level, self.leaves = level, leaves
+        self._level = level
+        self.leaves = leaves
         self.upper = np.empty(0, np.int64)
         # The first pass locates the bin that contains each quantile (`upper`). This is how much
         # sample weight within that bin lies at or below the quantile.

@@ -48,8 +48,10 @@ class Trees:
     @classmethod
     def none(cls) -> Self:
         """Return an empty sequence of trees."""
-        numbers, floats = np.empty(0, np.int64), np.empty(0)
-        roots, words = np.empty((0, 2), np.int64), np.empty(0, np.uint64)
+        numbers = np.empty(0, np.int64)
+        floats = np.empty(0)
+        roots = np.empty((0, 2), np.int64)
+        words = np.empty(0, np.uint64)
         return cls(roots, numbers, numbers, numbers, words, floats, floats, floats)
 
     def __len__(self) -> int:
@@ -98,7 +100,9 @@ class Trees:
 
     def check(self, layout: BinLayout, n_outputs: int) -> None:
         """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
-        m, columns, children = len(self.columns), self.columns, self.children
+        m = len(self.columns)
+        columns = self.columns
+        children = self.children
         check_arrays(np.int64, (len(self), 2), roots=self.roots)
         check_arrays(np.int64, (m,), columns=columns, children=children, rules=self.rules)
         check_arrays(np.float64, (m,), gains=self.gains, weights=self.weights)
@@ -109,7 +113,8 @@ class Trees:
         require(outputs.max() < (n_outputs if self.values.ndim == 1 else 1), "roots")
         require(columns.min() >= 0 and columns.max() < len(layout.n_words), "columns")
         # In breadth-first order, a tree's i-th split has its nodes 2 i + 1 and 2 i + 2 as children.
-        is_split, trees = self.is_split, self.tree_of_node
+        is_split = self.is_split
+        trees = self.tree_of_node
         n_before = is_split.cumsum() - is_split
         expected = (roots - 2 * n_before[roots])[trees] + 2 * n_before + 1
         n_splits = np.bincount(trees, is_split)
@@ -131,10 +136,12 @@ class Trees:
             add_predictions(bins, layout.n_narrow, self.kernel_arrays, self._moves, raw_predictions)
             return
         used, trees = self._renumbered
-        bins, n_rows = bins[:, used], max(_EXPANDED_VALUES // len(used), 1)
+        bins = bins[:, used]
+        n_rows = max(_EXPANDED_VALUES // len(used), 1)
         for first in range(0, bins.shape[0], n_rows):
             batch = slice(first, first + n_rows)
-            dense, own = layout.densify(bins[batch], used), raw_predictions[:, batch].copy()
+            dense = layout.densify(bins[batch], used)
+            own = raw_predictions[:, batch].copy()
             add_predictions(dense, len(used), trees.kernel_arrays, trees._moves, own)
             raw_predictions[:, batch] = own
 
@@ -205,7 +212,8 @@ class Ensemble:
 
     def apply(self, X: Any) -> NDArray[np.int64]:
         """Return the index of each sample's leaf within each tree, shape (n, trees)."""
-        trees, first_nodes = self.trees, self.trees.roots[:, 0]
+        trees = self.trees
+        first_nodes = self.trees.roots[:, 0]
         indices = np.arange(len(trees.columns)) - first_nodes[trees.tree_of_node]
         # Each tree predicts an output of its own, and the value of a node is its index.
         roots = np.column_stack([first_nodes, np.arange(len(trees))])

@@ -12,7 +12,8 @@ from dask_dml.ensemble._predictor import Ensemble
 
 def compute_feature_importances(ensemble: Ensemble) -> Array:
     """Return each feature's fraction of the total gain of all splits, shape (p,)."""
-    trees, binner = ensemble.trees, ensemble.binner
+    trees = ensemble.trees
+    binner = ensemble.binner
     gains = np.bincount(binner.columns[trees.columns], trees.gains, binner.n_features)
     total = gains.sum()
     return gains / (total if total > 0.0 else 1.0)
@@ -21,11 +22,13 @@ def compute_feature_importances(ensemble: Ensemble) -> Array:
 def compute_expected_value(ensemble: Ensemble) -> Array:
     """Return the mean raw prediction over the samples the trees were grown on, shape (K,)."""
     trees = ensemble.trees
-    (roots, outputs), values = trees.roots.T, trees.kernel_arrays.values
+    roots, outputs = trees.roots.T
+    values = trees.kernel_arrays.values
     # On a very small dataset, a tree's bootstrap sample may be empty.
     weights = np.maximum(trees.weights, 1.0)
     fractions = np.where(trees.is_split, 0.0, weights / weights[roots][trees.tree_of_node])
-    means, expected = np.add.reduceat(fractions[:, None] * values, roots), ensemble.baseline.copy()
+    means = np.add.reduceat(fractions[:, None] * values, roots)
+    expected = ensemble.baseline.copy()
     np.add.at(expected, outputs[:, None] + np.arange(values.shape[1]), means)
     return expected
 
@@ -47,7 +50,9 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
         trace_feature_paths,
     )
 
-    trees, binner, n_nodes = ensemble.trees, ensemble.binner, len(ensemble.trees.columns)
+    trees = ensemble.trees
+    binner = ensemble.binner
+    n_nodes = len(ensemble.trees.columns)
     paths = FeaturePaths(
         np.empty(n_nodes, np.int64), np.empty(n_nodes), np.empty(n_nodes, np.int64)
     )
@@ -58,7 +63,8 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
     abscissas, weights = np.polynomial.legendre.leggauss(n_points)
     points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
-    bins, n_narrow = binner.layout.densify(binner(X)), binner.layout.n_narrow
+    bins = binner.layout.densify(binner(X))
+    n_narrow = binner.layout.n_narrow
     arrays = trees.kernel_arrays
     for k, values in enumerate(arrays.values.T):
         own = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)

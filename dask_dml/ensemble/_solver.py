@@ -64,8 +64,12 @@ class EnsembleSolver(Solver[EnsembleState]):
         init_step: InitBlockState,
         max_iter: int,
     ) -> None:
-        self.init_step, self._parameters, self._max_iter = init_step, parameters, max_iter
-        self._initial, self._seed, self._helpers = setup.initial, setup.seed, setup.helpers
+        self.init_step = init_step
+        self._parameters = parameters
+        self._max_iter = max_iter
+        self._initial = setup.initial
+        self._seed = setup.seed
+        self._helpers = setup.helpers
         self._features = parameters.features
         self._grower: TreeGrower | None = None
         # The query that started the current batch, which a block repeats if it has lost its state.
@@ -111,5 +115,6 @@ class EnsembleSolver(Solver[EnsembleState]):
 
     def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
         """Add finished trees. The next query tells the blocks about them, and ends the round."""
-        self._grower, self._last = None, grown
+        self._grower = None
+        self._last = grown
         return replace(state, trees=state.trees + trees, is_between=True)

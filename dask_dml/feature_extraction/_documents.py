@@ -49,7 +49,8 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
         raise DataError(
             "Iterable over raw text documents expected, string object received: give a list, [X]"
         )
-    lengths, parts = None, None
+    lengths = None
+    parts = None
     if type(X).__module__.startswith("dask.bag"):
         parts = X.to_delayed()
     # With a custom analyzer, a list may hold dicts as documents; do not read them as table rows.
@@ -59,7 +60,8 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
             X = X.to_frame([*X.columns])
         X = _take_column(X)
     if isinstance(X, da.Array):
-        lengths, parts = known_lengths(X), X.to_delayed().tolist()
+        lengths = known_lengths(X)
+        parts = X.to_delayed().tolist()
     if parts is not None:
         import dask.dataframe as dd
 
@@ -89,7 +91,8 @@ def _take_column(X: Any) -> Any:
     if getattr(X, "ndim", 1) == 1:
         return X
     if len(X.shape) != 2 or X.shape[1] != 1:
-        actual, example = f"shape {X.shape}", ""
+        actual = f"shape {X.shape}"
+        example = ""
         if hasattr(X, "columns"):  # a Dask DataFrame does not know its number of rows
             actual = f"{len(X.columns)} columns"
             example = f", for example X[{X.columns[0]!r}]" if len(X.columns) else ""

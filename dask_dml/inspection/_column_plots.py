@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
     from dask_dml.inspection._profile import Profile
 
-_PER_ROW, _N_BINS, _N_CATEGORIES, _LABEL_LENGTH = 3, 16, 8, 24
+_PER_ROW = 3
+_N_BINS = 16
+_N_CATEGORIES = 8
+_LABEL_LENGTH = 24
 _COLOURS = LINE, FAULT
 
 
@@ -32,7 +35,8 @@ def plot_columns(profiles: Mapping[str, Profile], titles: Mapping[str, str]) -> 
         raise ValueError(
             f"columns must be some of {shorten_list([*dict.fromkeys(known)])}, found {[*titles]}"
         )
-    n_across, n_down = min(len(titles), _PER_ROW), -(-len(titles) // _PER_ROW)
+    n_across = min(len(titles), _PER_ROW)
+    n_down = -(-len(titles) // _PER_ROW)
     figure = plt.figure(figsize=(4.0 * n_across, 2.9 * n_down), layout="constrained")
     with plt.rc_context(
         {"text.parse_math": False}
@@ -109,7 +113,8 @@ def _draw_steps(ax: Any, edges: Array, counts: Mapping[str, Any]) -> None:
 
 def _draw_bars(ax: Any, shares: pd.DataFrame) -> None:
     """Draw a group of bars for each row of ``shares``, whose columns are named by colour."""
-    rows, height = np.arange(len(shares)), 0.8 / shares.shape[1]
+    rows = np.arange(len(shares))
+    height = 0.8 / shares.shape[1]
     for k, (colour, values) in enumerate(shares.items()):
         ax.barh(
             rows - 0.4 + k * height, 100 * values, height, align="edge", color=colour, alpha=0.6

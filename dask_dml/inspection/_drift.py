@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 # The stability index of categories has a bin for at most this many, and one for all the others.
 # Each must be expected in this many rows of the smaller table, or its chi-squared test would fail.
-_MAX_BINS, _MIN_BIN_ROWS = 50, 5
+_MAX_BINS = 50
+_MIN_BIN_ROWS = 5
 # A category's share of one table counts only if it is this many times its share of both.
 _MIN_CONCENTRATION = 4
 _TYPE_CHANGED = "type changed"
@@ -195,7 +196,8 @@ def compare(old: Any, new: Any) -> Drift:
 
 
 def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
-    old, new = before.features, after.features
+    old = before.features
+    new = after.features
     shared = {*old.names} & {*new.names}
     common = [name for name in old.names if name in shared]
     if not common:
@@ -246,8 +248,10 @@ def _drift(
     old: Columns, new: Columns, raw: Sequence[tuple[RawColumn, RawColumn]] = ()
 ) -> pd.DataFrame:
     """Return the `Drift.columns` table for two datasets that have the same columns."""
-    before, after = old.statistics, new.statistics
-    missing_before, missing_after = before.missingness, after.missingness
+    before = old.statistics
+    after = new.statistics
+    missing_before = before.missingness
+    missing_after = after.missingness
     mean = mean_difference(before, after)
     missing = proportion_difference(missing_before, missing_after)
     index = _measure_stability(old.quantiles, new.quantiles)
@@ -258,7 +262,8 @@ def _drift(
         if are_ids or not one.family == other.family == "number":
             mean.size[j], mean.p_value[j] = _compare_times(one, other)
             index.size[j], index.p_value[j] = _compare_cycles(one, other)
-            rare.size[j], rare.p_value[j] = np.nan, 1.0
+            rare.size[j] = np.nan
+            rare.p_value[j] = 1.0
             has_counts = not (one.counts.empty or other.counts.empty)
             if has_counts and "category" in (one.kind, other.kind):
                 counts = one.align_counts(other)
@@ -307,7 +312,8 @@ def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
 def _compare_cycles(old: RawColumn, new: RawColumn) -> tuple[float, float]:
     """Return the stability index of weekdays or hours and its p-value, if these are times."""
     if old.kind == new.kind == "time":
-        before, after = old.count_cycles([new]), new.count_cycles([old])
+        before = old.count_cycles([new])
+        after = new.count_cycles([old])
         pairs: list[Any] = [
             (before[c].to_numpy(float), after[c].to_numpy(float)) for c in before if c in after
         ]

@@ -75,10 +75,12 @@ def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
     by 1 / n_one + 1 / n_other is approximately chi-squared distributed with (bins - 1) degrees of
     freedom (Yurdakul 2018). If either histogram is empty, the index is NaN and the p-value is 1.
     """
-    n_one, n_other = k_one.sum(), k_other.sum()
+    n_one = k_one.sum()
+    n_other = k_other.sum()
     if not (n_one and n_other):
         return float("nan"), 1.0
-    a, b = np.maximum(k_one, 0.5) / n_one, np.maximum(k_other, 0.5) / n_other
+    a = np.maximum(k_one, 0.5) / n_one
+    b = np.maximum(k_other, 0.5) / n_other
     index = float(np.sum((b - a) * np.log(b / a)))
     if len(k_one) < 2:
         return index, 1.0

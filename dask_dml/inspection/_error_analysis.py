@@ -23,7 +23,8 @@ from dask_dml.metrics._summary import (
 )
 
 # The bins of the plots are chosen from a random sample of about this many rows.
-_SAMPLE_ROWS, _SAMPLE_SEED = 100_000, 0x1F6C9D42
+_SAMPLE_ROWS = 100_000
+_SAMPLE_SEED = 0x1F6C9D42
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
 _MAX_PERIODS = 60
@@ -334,7 +335,8 @@ def _convert_threshold(outputs: Outputs) -> float | None:
 def _count_in_bins(scored: ScoredSamples, bins: Any, outputs: Outputs) -> dict[str, Any] | None:
     if bins is None:
         return None
-    classes, weight = outputs.classes, scored.weight
+    classes = outputs.classes
+    weight = scored.weight
     if classes is not None and len(classes) > 2:
         # All classes that the confusion matrix omits share an extra row and column.
         size = len(bins["kept"]) + 1
@@ -347,7 +349,8 @@ def _count_in_bins(scored: ScoredSamples, bins: Any, outputs: Outputs) -> dict[s
     predicted, actual = _compare_for_plots(scored, outputs)
     if classes is None:
         return {"residuals": np.histogram(actual - predicted, bins["edges"])[0]}
-    thresholds, deciles = bins["thresholds"], np.searchsorted(bins["deciles"], predicted)
+    thresholds = bins["thresholds"]
+    deciles = np.searchsorted(bins["deciles"], predicted)
     n_reached = np.searchsorted(thresholds, predicted, side="right")
     by_threshold = [
         np.bincount(n_reached, w, len(thresholds) + 1) for w in (weight, weight * actual)

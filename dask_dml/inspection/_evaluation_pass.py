@@ -66,12 +66,14 @@ from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
 from dask_dml.metrics._summary import is_known_class, unknown_classes_error
 
-_SAMPLE_ROWS, _SAMPLE_SEED = 5_000, 0x5A3B1E07
+_SAMPLE_ROWS = 5_000
+_SAMPLE_SEED = 0x5A3B1E07
 # The model is applied to in-memory data in slices of this many rows, one per thread at a time.
 _PART_ROWS = 250_000
 # The error analysis skips columns with too many distinct values, such as ids. The limit is
 # `_MAX_NUMERIC_VALUES` for numeric columns and `_MAX_CATEGORIES` for all others.
-_MAX_CATEGORIES, _MAX_NUMERIC_VALUES = 1_000, 20
+_MAX_CATEGORIES = 1_000
+_MAX_NUMERIC_VALUES = 20
 # A matrix with more columns than this is too large to convert to a DataFrame, so the report omits
 # the feature importance and the error analysis by category.
 _MAX_COLUMNS = 2_000
@@ -179,7 +181,8 @@ class _SampledRows(SizedByAttributes):
     like: Any  # the first row, as an example of the model's input type
 
     def __add__(self, other: _SampledRows) -> _SampledRows:
-        ranks, y = np.append(self.ranks, other.ranks), np.concatenate([self.y, other.y])
+        ranks = np.append(self.ranks, other.ranks)
+        y = np.concatenate([self.y, other.y])
         # The sample stays in random order, so that any prefix of it is a random sample too.
         kept = np.argsort(ranks)[:_SAMPLE_ROWS]
         table = pd.concat([self.table, other.table], ignore_index=True)
@@ -213,7 +216,8 @@ def run_test_pass(
         # In federated data, the features must stay with their parties. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
         scored = score_rows(model, opened.dataset, y, sample_weight)
-        outcomes, weight = [(scored, {"missing": 0, "unknown": {}})], scored.sample_weight
+        outcomes = [(scored, {"missing": 0, "unknown": {}})]
+        weight = scored.sample_weight
     else:
         target, weight = opened.target_and_weight(model)
         if opened.is_lazy:
@@ -221,7 +225,8 @@ def run_test_pass(
             outcomes = _test_lazy(plan, test, opened, target, weight)
         else:
             outcomes = [*_test_local(test, opened, target, weight)]
-    blocks, summary = plan.map(getitem, outcomes, 0), plan.sum(plan.map(getitem, outcomes, 1))
+    blocks = plan.map(getitem, outcomes, 0)
+    summary = plan.sum(plan.map(getitem, outcomes, 1))
     overview = plan.call(_unwrap_tables, summary)
     results = analyse_predictions(plan, blocks, steps.outputs, overview, target_name)
     results, sample = plan.compute(plan.call(_finish, results, summary, steps.outputs, names))
@@ -312,7 +317,8 @@ def _test_part(
     unknown = y[~is_known & ~is_missing].tolist() if y.ndim == 1 else []
     summary = {"missing": int((~is_known).sum()) - len(unknown), "unknown": Counter(unknown)}
     if not is_known.all():
-        X, y = safe_indexing(X, is_known), y[is_known]
+        X = safe_indexing(X, is_known)
+        y = y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
         return None, summary
@@ -347,7 +353,8 @@ def _test_part(
     ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
-    like, table = safe_indexing(X, slice(1)), table[chosen].iloc[kept]
+    like = safe_indexing(X, slice(1))
+    table = table[chosen].iloc[kept]
     sample = _SampledRows(ranks[kept], table, y[kept], like)
     return scored, summary | {"groups": groups, "times": times, "sample": sample}
 

@@ -30,22 +30,29 @@ from dask_dml.metrics._nested_models import iter_layers
 
 # Numbers of sampled rows used for permutation importance, partial dependence and SHAP values.
 # Partial dependence uses few, because it needs a prediction for every row at every grid value.
-_SHUFFLED_ROWS, _EFFECT_ROWS, _SHAP_ROWS = 2_000, 300, 400
+_SHUFFLED_ROWS = 2_000
+_EFFECT_ROWS = 300
+_SHAP_ROWS = 400
 _N_SHUFFLES = 3
 # At most `_MAX_SHUFFLED` columns are permuted, and `_MAX_EFFECTS` get a partial dependence plot.
-_MAX_SHUFFLED, _MAX_EFFECTS = 50, 8
+_MAX_SHUFFLED = 50
+_MAX_EFFECTS = 8
 # A column with less than this fraction of the largest importance gets no partial dependence plot.
 _MIN_IMPORTANCE_FRACTION = 0.01
 # A partial dependence plot shows up to `_MAX_POINTS` grid points or `_MAX_CATEGORIES` categories.
-_MAX_POINTS, _MAX_CATEGORIES = 12, 8
+_MAX_POINTS = 12
+_MAX_CATEGORIES = 8
 # To choose which categories to plot, `_select_strongest` considers at most `_MAX_CANDIDATES`
 # categories, and makes at most `_SCREENING_ROWS` predictions in total.
-_MAX_CANDIDATES, _SCREENING_ROWS = 1_000, 6_000
+_MAX_CANDIDATES = 1_000
+_SCREENING_ROWS = 6_000
 # Error bands come from `_N_FITS` bootstrap fits, or from `_N_DRAWS` random sets of coefficients.
-_N_FITS, _N_DRAWS = 20, 100
+_N_FITS = 20
+_N_DRAWS = 100
 # Bootstrap fitting has a time budget of `_FITS_S` seconds. If fewer than `_MIN_FITS` fits succeed
 # in that time, the plots get no error bands.
-_FITS_S, _MIN_FITS = 10.0, 5
+_FITS_S = 10.0
+_MIN_FITS = 5
 # A bootstrap fit that is warm-started from the model's coefficients needs only two Newton steps.
 # The resulting estimates have about the same variance as fully converged ones (Andrews 2002).
 _NEWTON_STEPS = 2
@@ -101,14 +108,16 @@ def _compute_permutation_importance(
     If the table has more than `_MAX_SHUFFLED` columns, only that many are permuted: those most
     strongly associated with the predictions.
     """
-    table, y = sample.table[:_SHUFFLED_ROWS], sample.y[:_SHUFFLED_ROWS]
+    table = sample.table[:_SHUFFLED_ROWS]
+    y = sample.y[:_SHUFFLED_ROWS]
     if table.shape[1] > _MAX_SHUFFLED:
         predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
         strengths = [_correlate(table[name], predicted) for name in table]
         order = np.argsort(strengths)[: -_MAX_SHUFFLED - 1 : -1]
     else:
         order = np.arange(table.shape[1])
-    chosen, others = table.iloc[:, order], table.drop(columns=table.columns[order])
+    chosen = table.iloc[:, order]
+    others = table.drop(columns=table.columns[order])
 
     def score(_: Any, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
         whole = pd.concat([shuffled, others], axis=1)[table.columns]
@@ -117,7 +126,8 @@ def _compute_permutation_importance(
     result = permutation_importance(
         steps.last, chosen, y, scoring=score, n_repeats=_N_SHUFFLES, random_state=0
     )
-    means, deviations = result.importances_mean, result.importances_std
+    means = result.importances_mean
+    deviations = result.importances_std
     return [(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
 
 
@@ -187,7 +197,8 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
         yield from _build_time_grids(base, times)
         return
     codes, categories = factorise(column)
-    numbers, n_more = steps.read_numbers(column), 0
+    numbers = steps.read_numbers(column)
+    n_more = 0
     if numbers is not None and len(categories) > _MAX_CATEGORIES:
         rows = np.argsort(numbers)[: int(np.isfinite(numbers).sum())]
         # Half of the grid points are quantiles, to cover the dense regions, and the other half are
@@ -198,7 +209,8 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
         rows = rows[np.minimum(np.concatenate([positions.astype(int), even]), len(rows) - 1)]
         _, first = np.unique(numbers[rows], return_index=True)
         rows = rows[first]
-        kind, at = "number", numbers[rows].tolist()
+        kind = "number"
+        at = numbers[rows].tolist()
     elif len(categories) > max(len(column) // 2, _MAX_CATEGORIES):  # the column is free text
         return
     else:
@@ -208,8 +220,10 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
             shown = shown[_select_strongest(steps, sample, name, first[shown], counts[shown])]
         if numbers is not None:
             shown = shown[np.argsort(numbers[first[shown]])]
-        rows, names = first[shown], [*map(category_name, categories), MISSING]
-        kind, at = "categorical", [names[code] for code in known[shown]]
+        rows = first[shown]
+        names = [*map(category_name, categories), MISSING]
+        kind = "categorical"
+        at = [names[code] for code in known[shown]]
         n_more = len(known) - len(shown)
     if len(rows) > 1:
         yield _Grid(kind, "", at, [column.take(np.full(len(base), row)) for row in rows], n_more)
@@ -275,7 +289,8 @@ def _compute_partial_dependence(
     steps: FittedSteps, sample: EvaluationSample, replicates: Sequence[Any], name: Any, grid: _Grid
 ) -> dict[str, Any]:
     """Compute the partial dependence on a column over a grid, with its standard errors."""
-    base, n_points = sample.table[:_EFFECT_ROWS], len(grid.at)
+    base = sample.table[:_EFFECT_ROWS]
+    n_points = len(grid.at)
     table = pd.concat([base] * n_points, ignore_index=True)
     table[name] = pd.concat(grid.columns, ignore_index=True)
     encoded = steps.encode(sample.rebuild(table))
@@ -320,15 +335,19 @@ def _make_replicates(
         return [], ""
     if drawn := _draw_coefficients(last):
         return [(each, 1.0) for each in drawn], "two standard errors"
-    encoded, y, n_rows = steps.encode(sample.rebuild(sample.table)), sample.y, len(sample.y)
-    options, factor = {}, 1.0
+    encoded = steps.encode(sample.rebuild(sample.table))
+    y = sample.y
+    n_rows = len(sample.y)
+    options = {}
+    factor = 1.0
     if n_fitted is not None and has_fit_parameter(last, "sample_weight"):
         # Scale the sample weights so that they sum to the size of the training set. The penalty is
         # then as strong, relative to the loss, as in the original fit.
         options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
         factor = min(n_rows / n_fitted, 1.0) ** 0.5
     replicates: list[tuple[Any, float]] = []
-    start, end_s = _copy_for_refit(last), time.monotonic() + _FITS_S
+    start = _copy_for_refit(last)
+    end_s = time.monotonic() + _FITS_S
     for seed in range(_N_FITS):
         if time.monotonic() > end_s:
             break
@@ -411,7 +430,8 @@ def _explain_trees(
     if not (hasattr(last, "shap_values") and columns):
         return None
     table = sample.table[:_SHAP_ROWS]
-    values, label = np.asarray(last.shap_values(steps.encode(sample.rebuild(table)))), ""
+    values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
+    label = ""
     if values.ndim == 3:
         classes, counts = np.unique(sample.y, return_counts=True)
         label = classes[counts.argmax()]

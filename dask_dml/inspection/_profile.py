@@ -39,7 +39,8 @@ from dask_dml.inspection._raw_columns import RawColumn, is_raw_table, read_raw_t
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_N_CATEGORIES, _N_PLOTTED = 10, 12
+_N_CATEGORIES = 10
+_N_PLOTTED = 12
 _NUMBER = RawColumn("number")
 _QUANTILES = [f"{100 * rank:g}%" for rank in RANKS[SHOWN_RANKS]]
 
@@ -121,7 +122,9 @@ class Profile(Printed):
         raw_columns: Mapping[str, RawColumn] | None = None,
     ) -> None:
         self._raw_columns = raw_columns or {}
-        self.source, self.features, self.response = source, features, response
+        self.source = source
+        self.features = features
+        self.response = response
         self.n_rows = int((features.statistics.count + features.statistics.missing)[0])
         n_blocks = len(features.blocks)
         all_and_each = pd.Index(["all", *range(n_blocks)], name="block", dtype=object)
@@ -133,7 +136,8 @@ class Profile(Printed):
         self.target: pd.DataFrame | None = None
         if response is not None:
             self.target = _table([response.summary, *response.blocks], all_and_each)
-        self.class_counts, self.class_fractions = class_counts, None
+        self.class_counts = class_counts
+        self.class_fractions = None
         if class_counts is not None:
             counts = np.vstack([class_counts.sum(), class_counts])
             shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
@@ -162,7 +166,8 @@ class Profile(Printed):
     def _list_times(self) -> pd.DataFrame | None:
         days = {name: c.days for name, c in self._raw_columns.items() if c.kind == "time"}
         seconds = 86_400 * np.array([(d.minimum, d.mean, d.maximum) for d in days.values()])
-        times, names = seconds.round().astype("M8[s]"), pd.Index([*days], name="column")
+        times = seconds.round().astype("M8[s]")
+        names = pd.Index([*days], name="column")
         return pd.DataFrame(times, names, ["first", "mean", "last"]) if days else None
 
     def plot(self, columns: Sequence[str] | None = None) -> Figure:
@@ -249,7 +254,8 @@ def profile(data: Any) -> Profile:
         return Profile(source, columns, raw_columns=raw_columns)
     features = summarise(rows.collections("profile").X, dataset.feature_names)
     response = counts = None
-    y, classes = dataset.y, dataset.classes
+    y = dataset.y
+    classes = dataset.classes
     if y is not None and classes is not None:
         labels = pd.Index(classes, name="class")
         counts = pd.DataFrame(count_classes(y, classes.tolist()), columns=labels)

@@ -116,7 +116,8 @@ def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
 
 
 def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
-    name, encoder = choice.column, choice.encoder
+    name = choice.column
+    encoder = choice.encoder
     column = table.columns[name]
     if column.n_missing == table.n_rows:
         return RawColumn("empty", ANY_FORM)
@@ -129,7 +130,8 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
         return RawColumn("id" if is_id else "number", encoder.form, column.is_id_like, counts)
     # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
     form = encoder.form if isinstance(encoder, TimeEncoder) else ISO
-    times, n_known = table.times(name, form), table.n_rows - column.n_missing
+    times = table.times(name, form)
+    n_known = table.n_rows - column.n_missing
     if isinstance(encoder, TimeEncoder) or times.days.n_finite == n_known:
         sample = table.sampled_days(name, form)
         return RawColumn(

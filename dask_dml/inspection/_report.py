@@ -110,7 +110,8 @@ def write_report(
     last = split_model(model).predictor
     check_is_fitted(last)
     steps = FittedSteps(model, pos_label)
-    history, board = getattr(last, "_history", None), Board()
+    history = getattr(last, "_history", None)
+    board = Board()
     n_fitted = None
     if history is not None:
         board.record("", history.describe())

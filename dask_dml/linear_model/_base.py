@@ -149,7 +149,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             If a checkpoint cannot be written, or has a different version.
         """
         self._check_arguments()
-        plan, is_auto = self._runtime().plan, self._method == "auto"
+        plan = self._runtime().plan
+        is_auto = self._method == "auto"
         needs_rows = self._whole_rows_reason() or (
             "" if plan.is_synchronous else f"a {plan.name} fit"
         )
@@ -165,7 +166,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self.n_passes_ = float(outcomes[-1].passes)
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
         self._likelihood = outcomes[0].likelihood if len(outcomes) == 1 else None
-        self._ownership, self._slice_owner = None, None
+        self._ownership = None
+        self._slice_owner = None
         if isinstance(X, OwnedDataset):
             columns = {owner.name: owner.columns for owner in X.owners}
             self._ownership = Ownership(run.run_id, columns, X.target_party.name)
@@ -238,7 +240,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     def _minimise(self, run: Run) -> list[Outcome]:
         """Summarise the data, then solve the optimisation problem for each column of y."""
-        source, plan = run.source, run.plan
+        source = run.source
+        plan = run.plan
         has_whole_rows = source.columns.n_parts == 1
         # Initialise from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
@@ -254,7 +257,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             problem = self._formulate(weighted)
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
-            start, solver = self._initial_point(problem), self._required_solver(problem)
+            start = self._initial_point(problem)
+            solver = self._required_solver(problem)
             passes = outcomes[-1].passes if outcomes else 1.0
             target_summary = replace(summary, total=total)
             outcomes.append(
@@ -278,7 +282,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         with_moments: bool = False,
         with_predecessors: bool = False,
     ) -> RoundResult[LinearDataSummary]:
-        kind, names = self._target_kind, run.source.feature_names
+        kind = self._target_kind
+        names = run.source.feature_names
         return run.summarise(
             LinearDataSummaryQuery(kind, names, fraction, with_moments, with_predecessors)
         )
@@ -307,8 +312,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _initial_point(self, problem: Problem) -> Array:
         """Return the previous solution if warm-starting, otherwise the intercept-only model."""
         if self._is_warm():
-            coef, intercept = np.atleast_2d(self.coef_), np.atleast_1d(self.intercept_)
-            n_targets, target = len(problem.summary.targets), problem.summary.target
+            coef = np.atleast_2d(self.coef_)
+            intercept = np.atleast_1d(self.intercept_)
+            n_targets = len(problem.summary.targets)
+            target = problem.summary.target
             if n_targets and n_targets == len(coef):
                 coef = coef[[target]]
                 intercept = np.broadcast_to(intercept, n_targets)[[target]]
@@ -369,7 +376,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return _OTHER_SOLVERS.get(self.solver, self.solver)
 
     def _check_arguments(self) -> None:
-        name, solver = type(self).__name__, self.solver
+        name = type(self).__name__
+        solver = self.solver
         if not (isinstance(solver, str) and solver in {*OWN_SOLVERS, *_OTHER_SOLVERS}):
             raise IncompatibleError(
                 f"{name}(solver={solver!r}) is not a solver: use one of "

@@ -95,7 +95,8 @@ class JointlySolved(CrossValidated):
         raise NotImplementedError
 
     def _minimise(self, run: Run) -> list[Outcome]:
-        fraction, passes = self._choose_sample_fraction(run.source), 1.0
+        fraction = self._choose_sample_fraction(run.source)
+        passes = 1.0
         summary = self._summarise_data(run, fraction)
         encoded = [self._encode_target(total) for total in summary.total.split_targets()]
         n_folds, block_folds = self._make_folds(run.source, summary.total)

@@ -112,7 +112,8 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
     drawn = summary.sample
     for rows in drawn:
         check_sampled_rows(rows.X)
-    X, y = stack_rows([rows.X for rows in drawn]), np.concatenate([rows.y for rows in drawn])
+    X = stack_rows([rows.X for rows in drawn])
+    y = np.concatenate([rows.y for rows in drawn])
     weight: Array = np.concatenate([np.ones(len(y)) if w is None else w for _, y, w in drawn])
     if not weight.any():
         yield None
@@ -166,8 +167,11 @@ def solve(
     - ``sample_fraction``: the fraction of the rows in ``summary``'s subsample, or 0 if it has none.
     - ``passes``: the number of passes over the data so far.
     """
-    executor, plan, columns = run.executor, run.plan, run.source.columns
-    goal, has_whole_rows = (problem, run.tol, run.max_iter), columns.n_parts == 1
+    executor = run.executor
+    plan = run.plan
+    columns = run.source.columns
+    goal = (problem, run.tol, run.max_iter)
+    has_whole_rows = columns.n_parts == 1
     executor.derive(encoder)
     sample_context: AbstractContextManager[LocalSample | None] = nullcontext()
     if sample_fraction and isinstance(method, str) and is_worth_solving(problem, sample_fraction):
@@ -194,7 +198,8 @@ def solve(
             return recheck_certificate(executor, outcome, run.tol)
         solver: Minimiser[Any]
         if not isinstance(method, str):
-            solver, why = method, "the only one for this model"
+            solver = method
+            why = "the only one for this model"
         elif has_whole_rows:
             solver, why = choose_solver(method, *goal, kept_fraction)
             predecessors = summary.total.predecessors

@@ -101,7 +101,9 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         return requirement if self.l1_ratio else None
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        loss, strength, ratio = self._deviance(), self._strength(summary), float(self.l1_ratio)
+        loss = self._deviance()
+        strength = self._strength(summary)
+        ratio = float(self.l1_ratio)
         penalty = ElasticNetPenalty(strength * (1.0 - ratio), strength * ratio)
         if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
@@ -387,7 +389,8 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
     def _required_solver(self, problem: Problem) -> Minimiser[Any]:
         problem.check_hessian_fits(problem.n_terms)  # The first state holds a matrix of that size.
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
-        weights, n_rows = problem.absolute_weights, problem.summary.n_rows
+        weights = problem.absolute_weights
+        n_rows = problem.summary.n_rows
         mean = problem.summary.mean - problem.center
         mean = (np.append(mean, 1.0) if self.fit_intercept else mean) / problem.scale
         # The objective is the mean loss, so the total sample weight is passed as 1.0.

@@ -106,7 +106,8 @@ class Summary(Printed):
     _max_rows = None
 
     def _parts(self) -> list[str | pd.DataFrame]:
-        rows, level = self.coefficients, self.level
+        rows = self.coefficients
+        level = self.level
         note = "Signif. codes: 0 *** 0.001 ** 0.01 * 0.05 . 0.1"
         if n_aliased := int(rows["estimate"].isna().sum()):
             note = f"{n_aliased} not defined because of collinear columns\n{note}"
@@ -175,18 +176,23 @@ def compute_inference_summary(
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
     estimate, inverse = _compute_estimates(likelihood)
     _check_precision(likelihood, estimate, columns)
-    loss, n = likelihood.loss, likelihood.weight
+    loss = likelihood.loss
+    n = likelihood.weight
     rank = int(np.isfinite(estimate).sum())
-    df, is_free, dispersion = n - rank, loss.has_dispersion, 1.0
+    df = n - rank
+    is_free = loss.has_dispersion
+    dispersion = 1.0
     if is_free:
         dispersion = likelihood.pearson / df if df > 0.0 else np.nan
     covariance = dispersion * inverse
     error = np.sqrt(np.diagonal(covariance))
     with np.errstate(divide="ignore", invalid="ignore"):
         statistic = estimate / error
-    tail, half_width = ndtr(-np.abs(statistic)), error * ndtri(0.5 + 0.5 * level)
+    tail = ndtr(-np.abs(statistic))
+    half_width = error * ndtri(0.5 + 0.5 * level)
     if is_free and df > 0.0:
-        tail, half_width = stdtr(df, -np.abs(statistic)), error * stdtrit(df, 0.5 + 0.5 * level)
+        tail = stdtr(df, -np.abs(statistic))
+        half_width = error * stdtrit(df, 0.5 + 0.5 * level)
     has_intercept = likelihood.theta.shape[1] > len(likelihood.center)
     names = [INTERCEPT, *columns] if has_intercept else [*columns]
     if loss.n_outputs > 1:
@@ -250,7 +256,8 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     >>> likelihood_ratio(smaller, LinearRegression().fit(X, y)).df
     1
     """
-    first, second = smaller.summary(), larger.summary()
+    first = smaller.summary()
+    second = larger.summary()
     names = f"likelihood_ratio({first.model}, {second.model})"
     if first.family != second.family:
         raise ValueError(f"{names}: {first.family} and {second.family} are not nested models")
@@ -259,7 +266,8 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
             f"{names}: they were fitted to {first.n_observations:g} and {second.n_observations:g} "
             "observations; fit both to the same rows"
         )
-    df, drop = second.df_model - first.df_model, first.deviance - second.deviance
+    df = second.df_model - first.df_model
+    drop = first.deviance - second.deviance
     if df <= 0 or drop < -_SUM_RTOL * abs(first.deviance):
         raise ValueError(
             f"{names}: with {first.df_model} and {second.df_model} coefficients and deviances "
@@ -276,8 +284,10 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     The intercept comes first, and collinear features get NaN. For a multiclass model, the
     coefficients are relative to the first class.
     """
-    theta, information = likelihood.theta, likelihood.information
-    n_terms, n_columns = theta.shape[1], len(likelihood.center)
+    theta = likelihood.theta
+    information = likelihood.information
+    n_terms = theta.shape[1]
+    n_columns = len(likelihood.center)
     if len(theta) > 1:
         theta = theta[1:] - theta[0]
         information = information[n_terms:, n_terms:]
@@ -326,7 +336,8 @@ def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[
 
     This happens when a feature's mean is far from zero, which makes the intercept very large.
     """
-    center, n_terms = likelihood.center, likelihood.theta.shape[1]
+    center = likelihood.center
+    n_terms = likelihood.theta.shape[1]
     coef = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_terms - len(center) :])
     parts = np.abs(coef * center).max(axis=0, initial=0.0)
     lost = likelihood.information[n_terms - 1, n_terms - 1] * np.spacing(parts.sum()) ** 2
@@ -369,7 +380,9 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
 
 def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
     """Return the log-likelihood and the number of estimated parameters."""
-    loss, n, total = likelihood.loss, likelihood.weight, likelihood.loss_sum
+    loss = likelihood.loss
+    n = likelihood.weight
+    total = likelihood.loss_sum
     if loss.family == "gaussian":
         if total <= 0.0:
             return np.inf, rank + 1

@@ -13,7 +13,9 @@ from dask_dml._matrix.operations import as_dense
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
 # `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.
-_MAX_ROWS, _MIN_ROWS, _MIN_CLASS_ROWS = 4_096, 1_000, 50
+_MAX_ROWS = 4_096
+_MIN_ROWS = 1_000
+_MIN_CLASS_ROWS = 50
 
 
 def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list[str]:
@@ -23,7 +25,8 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
     - ``y``, shape (n,): the class labels.
     - ``names``: the feature names. One-hot encoded features have names like "state=late".
     """
-    X, y = X[:_MAX_ROWS], np.asarray(y)[:_MAX_ROWS]
+    X = X[:_MAX_ROWS]
+    y = np.asarray(y)[:_MAX_ROWS]
     classes, counts = np.unique(y, return_counts=True)
     if len(classes) != 2 or len(y) < _MIN_ROWS or counts.min() < _MIN_CLASS_ROWS:
         return []

@@ -164,7 +164,8 @@ class Ridge(_LeastSquares):
             raise wrong_argument(self, "alpha", expected)
 
     def _strength(self, summary: DataSummary) -> float:
-        alphas, n_targets = np.ravel(self.alpha), max(len(summary.targets), 1)
+        alphas = np.ravel(self.alpha)
+        n_targets = max(len(summary.targets), 1)
         if len(alphas) not in (1, n_targets):
             raise IncompatibleError(
                 f"Ridge(alpha=...): Number of targets and number of penalties do not correspond: "
@@ -354,8 +355,10 @@ class RidgeCV(JointlySolved, LinearRegressor):
         # The objective is quadratic, so cross-validation has already produced the solution for all
         # rows. A refit is needed only if that solution's optimality gap is above `tol`, or cannot
         # be bounded because the residuals are as small as rounding errors.
-        joint, number = state.joint, solver.whole[state.best]
-        before, gap = float(joint.value[number]), float(joint.left[number])
+        joint = state.joint
+        number = solver.whole[state.best]
+        before = float(joint.value[number])
+        gap = float(joint.left[number])
         value = before - float(joint.decrease[number])
         reason = check_convergence(gap, self.tol)
         if not reason or is_unresolved(value, before):
@@ -381,7 +384,8 @@ class RidgeCV(JointlySolved, LinearRegressor):
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> Array:
         """Compute `cv_results_` block by block, shape (n_samples, n_targets, n_alphas)."""
-        blocks, queries = [], []
+        blocks = []
+        queries = []
         with single_threaded_blas():
             for solver, state in zip(solvers, states, strict=True):
                 queries.append(solver.leave_one_out(state.joint))
@@ -461,7 +465,8 @@ class LassoCV(CrossValidated, LinearRegressor):
     def _minimise(self, run: Run) -> list[Outcome]:
         summary = self._summarise_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
-        name, n_columns = type(self).__name__, len(run.source.feature_names)
+        name = type(self).__name__
+        n_columns = len(run.source.feature_names)
         nbytes = 8 * n_folds * (n_columns + 1) ** 2
         if nbytes > _MAX_GRAM_BYTES:
             raise IncompatibleError(
@@ -470,7 +475,8 @@ class LassoCV(CrossValidated, LinearRegressor):
                 f"scikit-learn's GridSearchCV on {name.removesuffix('CV')}, which forms the Gram "
                 "matrix for only a few columns"
             )
-        no_penalty, factor = ElasticNetPenalty(0.0, 0.0, self.positive), 1.0 / summary.total.weight
+        no_penalty = ElasticNetPenalty(0.0, 0.0, self.positive)
+        factor = 1.0 / summary.total.weight
         problem = Problem(SquaredLoss(), no_penalty, factor, summary.total, self.fit_intercept)
         first = PathSolver(
             problem,
@@ -488,7 +494,9 @@ class LassoCV(CrossValidated, LinearRegressor):
         is_same = is_single or not isinstance(self.alphas, Integral)
         self.alphas_: Any = path.alphas[0] if is_same else path.alphas
         self.mse_path_: Any = path.errors[0] if is_single else path.errors
-        self.alpha_, self.l1_ratio_, final = path.alpha, path.l1_ratio, last.solver
+        self.alpha_ = path.alpha
+        self.l1_ratio_ = path.l1_ratio
+        final = last.solver
         self.dual_gap_ = float(final.gap * final.value)
         best, _ = first.make_best_problem(path)
         return [Outcome(best, final, passes)]
@@ -571,7 +579,8 @@ class PathSolver(Solver[PathState]):
     max_iter: int
 
     def start(self) -> PathState:
-        empty, first = np.empty((0, 0)), self.problem.start()
+        empty = np.empty((0, 0))
+        first = self.problem.start()
         method = ProximalNewton.from_problem(self.problem, 0.0, 1)
         return PathState(alphas=empty, errors=empty, told=method.start(first))
 
@@ -590,7 +599,8 @@ class PathSolver(Solver[PathState]):
             )
         alphas, errors = self._solve_all(sums)
         ratio, best = divmod(int(np.argmin(errors.mean(axis=2))), alphas.shape[1])
-        alpha, l1_ratio = float(alphas[ratio, best]), float(self.ratios[ratio])
+        alpha = float(alphas[ratio, best])
+        l1_ratio = float(self.ratios[ratio])
         state = replace(state, alphas=alphas, errors=errors, alpha=alpha, l1_ratio=l1_ratio)
         problem, method = self.make_best_problem(state)
         first = problem.start()
@@ -604,7 +614,8 @@ class PathSolver(Solver[PathState]):
         """Return the penalty grid and the validation error of every penalty on every fold."""
         theta = self.problem.request(Ask(self.problem.start(), 1)).theta[0]
         intercept = float(theta[-1]) if self.problem.fit_intercept else None
-        weight, positive = sums.weight, self.problem.penalty.is_positive
+        weight = sums.weight
+        positive = self.problem.penalty.is_positive
         if not np.all(weight > 0.0):
             raise DataError(
                 f"sample_weight is zero in every row of fold {int(np.argmin(weight))}: use fewer "

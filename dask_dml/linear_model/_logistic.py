@@ -54,10 +54,12 @@ class LogisticClassifier(LinearClassifier):
 
     def _problem(self, C: float, l1_ratio: float, summary: DataSummary) -> Problem:
         """Build the objective for one penalty. `summary` must already include the class weights."""
-        loss, factor = make_log_loss(len(summary.classes)), float(C)
+        loss = make_log_loss(len(summary.classes))
+        factor = float(C)
         penalty = ElasticNetPenalty(1.0 - l1_ratio, l1_ratio)
         if factor == np.inf:
-            factor, penalty = 1.0, ElasticNetPenalty(0.0, 0.0)
+            factor = 1.0
+            penalty = ElasticNetPenalty(0.0, 0.0)
         return Problem(loss, penalty, factor, summary, self.fit_intercept)
 
     _has_log_odds = True
@@ -137,7 +139,8 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
                 f"{type(self).__name__}(C={self.C!r}, alpha={self.alpha!r}): both set the strength "
                 "of the penalty, as alpha = 1 / C; give only one of them"
             )
-        ratio, message = self.l1_ratio, ""
+        ratio = self.l1_ratio
+        message = ""
         if self.penalty is None and self._given_C not in (1.0, np.inf):
             message = "Setting penalty=None will ignore the C and l1_ratio parameters"
         elif ratio and self.penalty in _RATIOS and ratio != _RATIOS[self.penalty]:
@@ -333,7 +336,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
                 f"LogisticRegressionCV(scoring={self.scoring!r}) is for two classes, and y has "
                 f"{len(summary.classes)}: use 'accuracy' or 'neg_log_loss'"
             )
-        (_, Cs), ratios = self._strengths(), self._ratios().tolist()
+        _, Cs = self._strengths()
+        ratios = self._ratios().tolist()
         problems = [self._problem(C, ratio, summary) for C in Cs for ratio in ratios]
         statistical = problems[0].n_coordinates / summary.n_rows
         tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * statistical)
@@ -342,10 +346,12 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     def _set_scores(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> None:
-        (solver,), (state,) = solvers, states
+        (solver,) = solvers
+        (state,) = states
         paths = state.joint.trial[solver.scored]
         if self.fit_intercept:  # convert the intercepts from centred to original features
-            coef, intercept = paths[..., :-1], paths[..., -1]
+            coef = paths[..., :-1]
+            intercept = paths[..., -1]
             intercept = intercept - coef @ solver.problems[0].center
             paths = np.concatenate([coef, intercept[..., None]], -1)
         (self.alphas_, self.Cs_), self.l1_ratios_ = self._strengths(), self._ratios()
@@ -355,7 +361,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         self.coefs_paths_: Any = paths.reshape(*shape, *paths.shape[2:]).swapaxes(1, 2)
         best = state.best if self.refit else state.scores.argmax(axis=1)
         C_index, ratio_index = np.divmod(best, shape[2])
-        alpha, C = np.mean(self.alphas_[C_index]), np.mean(self.Cs_[C_index])
+        alpha = np.mean(self.alphas_[C_index])
+        C = np.mean(self.Cs_[C_index])
         # With refit=False, the best values of the folds are averaged. As in scikit-learn, C is
         # averaged if `Cs` was given, and alpha otherwise. The other is set to the reciprocal.
         if not self.refit:
@@ -382,11 +389,14 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         n_iter = self.n_iter_.swapaxes(1, 2)[None]
         if self.l1_ratios is None:
             # scikit-learn omits the l1_ratio axis when l1_ratios is None.
-            scores, paths, n_iter = scores[..., 0], paths[:, :, :, 0], n_iter[..., 0]
+            scores = scores[..., 0]
+            paths = paths[:, :, :, 0]
+            n_iter = n_iter[..., 0]
         self.scores_ = dict.fromkeys(labels, scores)
         self.coefs_paths_ = dict(zip(labels, paths, strict=True))
         self.C_, self.l1_ratio_ = np.full(n_outputs, self.C_), np.full(n_outputs, self.l1_ratio_)
-        self.alpha_, self.n_iter_ = np.full(n_outputs, self.alpha_), n_iter
+        self.alpha_ = np.full(n_outputs, self.alpha_)
+        self.n_iter_ = n_iter
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
         if self.refit:
@@ -411,7 +421,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         if self.scoring in _ACCURACY:
             return super().score(X, y, sample_weight)
         self._check_whole("predict alone")
-        coef, metric = np.column_stack([self.coef_, self.intercept_]), self._scorer()
+        coef = np.column_stack([self.coef_, self.intercept_])
+        metric = self._scorer()
         single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
         encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
         request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))

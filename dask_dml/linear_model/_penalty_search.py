@@ -91,7 +91,8 @@ def _make_folds(
     A row belongs to fold k if it is in the test set of split k. Two extra folds come last: one for
     rows that are only used for training, and one for rows that are never used.
     """
-    n_splits, trained = len(splits), []
+    n_splits = len(splits)
+    trained = []
     fold_of_row = np.full(n_rows, n_splits + 1)
     for train, _ in splits:
         fold_of_row[train] = n_splits
@@ -147,20 +148,24 @@ def search_penalties(
     - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
       model is fitted as if the features had been scaled using only its own training set.
     """
-    first, given = models[0], open_rows(*rows)
+    first = models[0]
+    given = open_rows(*rows)
     for model in models:
         model._check_arguments()
     target, weight = given.target_and_weight(first)
     columns = compute_known_columns(y=target, sample_weight=weight)
-    y, n_rows = columns["y"], len(columns["y"])
+    y = columns["y"]
+    n_rows = len(columns["y"])
     weight = columns.get("sample_weight", np.ones(n_rows))
     fold_of_row, trained = _make_folds(splits, n_rows)
     with first._open_run(given) as run:
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         fraction = first._choose_sample_fraction(run.source)
-        summary, passes = first._summarise_data(run, fraction), 1.0
-        total, n_folds = summary.total, len(splits) + 2
+        summary = first._summarise_data(run, fraction)
+        passes = 1.0
+        total = summary.total
+        n_folds = len(splits) + 2
         sets = [*trained, tuple(sorted({k for each in trained for k in each}))]
         set_summaries = [
             _summarise_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
@@ -242,7 +247,8 @@ def _summarise_subset(
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""
     used = weight[is_used]
     if len(summary.classes):
-        codes, n_classes = np.searchsorted(summary.classes, y[is_used]), len(summary.classes)
+        codes = np.searchsorted(summary.classes, y[is_used])
+        n_classes = len(summary.classes)
         class_rows = np.bincount(codes, minlength=n_classes).astype(np.float64)
         class_weight = np.bincount(codes, used, n_classes).astype(np.float64)
         summary = replace(summary, class_rows=class_rows, class_weight=class_weight)
@@ -277,6 +283,7 @@ def _make_identity_model(model: LinearEstimator, classes: NDArray[Any], n_output
     if len(classes):
         identity.classes_ = classes
     else:
-        identity.coef_, identity.intercept_ = identity.coef_[0], 0.0
+        identity.coef_ = identity.coef_[0]
+        identity.intercept_ = 0.0
     identity.n_features_in_ = n_outputs
     return identity

@@ -76,7 +76,8 @@ class FittedLinearModel(Estimator):
     def _map_raw_predictions(self, X: Any, finish: Finish, dtype: Any) -> Any:
         """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")
-        coef, intercept = np.atleast_2d(self.coef_), np.atleast_1d(self.intercept_)
+        coef = np.atleast_2d(self.coef_)
+        intercept = np.atleast_1d(self.intercept_)
         _, *across = finish(np.zeros((1, len(coef)))).shape
         rows = self._open_rows(X)
         predictor = ColumnSum(
@@ -212,7 +213,8 @@ class FittedLinearModel(Estimator):
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do"
             )
-        columns, classes = self._column_names(), getattr(self, "classes_", None)
+        columns = self._column_names()
+        classes = getattr(self, "classes_", None)
         return compute_inference_summary(name, likelihood, columns, classes, level)
 
 

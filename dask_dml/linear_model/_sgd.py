@@ -316,7 +316,8 @@ class _StochasticDescent(LinearEstimator):
         ratio = {"l1": 1.0, "elasticnet": self.l1_ratio}.get(str(self.penalty)) or 0.0
         strength = 0.0 if self.penalty is None else float(self.alpha)
         loss, width = LOSSES[self.loss]
-        mean, variance = summary.mean, summary.feature_moments.variance
+        mean = summary.mean
+        variance = summary.feature_moments.variance
         square = variance + mean**2
         return StepRule(
             loss=loss,
@@ -361,7 +362,8 @@ class _StochasticDescent(LinearEstimator):
         sklearn_class = getattr(import_module("sklearn.linear_model"), self._sklearn_name)
         validate_params_like(self, sklearn_class, _OUR_CONSTRAINTS)
         Estimator._check_arguments(self)
-        rate, message = self.learning_rate, ""
+        rate = self.learning_rate
+        message = ""
         if is_partial and self.early_stopping:
             message = "early_stopping should be False with partial_fit, which runs one epoch"
         elif rate == "optimal" and self.alpha == 0:
@@ -452,9 +454,11 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         # As in scikit-learn, "balanced" uses the class counts and ignores the sample weights.
-        classes, rows = summary.classes, summary.class_rows
+        classes = summary.classes
+        rows = summary.class_rows
         if is_partial:
-            classes, rows = self.classes_, np.ones(len(self.classes_))
+            classes = self.classes_
+            rows = np.ones(len(self.classes_))
             unknown = [label for label in summary.classes.tolist() if label not in classes]
             if unknown:
                 raise DataError(

@@ -184,7 +184,8 @@ class GraphPlan(Plan):
         """
         lazy = {name: values for name, values in columns.items() if isinstance(values, da.Array)}
         leader = max(lazy, key=lambda name: lazy[name].numblocks[0])
-        lengths, n_blocks = known_lengths(lazy[leader]), lazy[leader].numblocks[0]
+        lengths = known_lengths(lazy[leader])
+        n_blocks = lazy[leader].numblocks[0]
         unaligned = []
         for name, values in columns.items():
             if values is None or name == leader:

@@ -69,7 +69,8 @@ def plot_history(
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
     is_sampled = history["passes"].diff().bfill() < 0.5
-    sampled, whole = history[is_sampled], history[~is_sampled]
+    sampled = history[is_sampled]
+    whole = history[~is_sampled]
     style: dict[str, Any] = {"color": LINE, "marker": "o", "markersize": 5, "zorder": 3}
     ax.plot(whole["round"], whole["objective"], **style)
     if "validation_loss" in history:
@@ -94,9 +95,11 @@ def plot_history(
     for i, (number, events) in enumerate(rounds):
         lost = events[events["kind"] == "worker-lost"]
         n_joined = (events["kind"] == "worker-joined").sum()
-        text, color = "", JOINED
+        text = ""
+        color = JOINED
         if len(lost):
-            text, color = f"{_count(len(lost), 'worker')} lost\n", FAULT
+            text = f"{_count(len(lost), 'worker')} lost\n"
+            color = FAULT
             text += f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed\n"
             text += f"+{lost['cost_s'].max():.2f} s\n"
         if n_joined:
@@ -166,7 +169,8 @@ def plot_roc(
     'ROC curve'
     """
     rows = compute_known_columns(y_true=y_true, score=score)
-    y, score = rows["y_true"], rows["score"]
+    y = rows["y_true"]
+    score = rows["score"]
     classes = np.unique(y)
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
@@ -213,7 +217,8 @@ def plot_calibration(
     'predicted probability'
     """
     rows = compute_known_columns(y_true=y_true, probability=probability)
-    y, probability = rows["y_true"], rows["probability"]
+    y = rows["y_true"]
+    probability = rows["probability"]
     points = calibration_points(_is_positive(y, pos_label), probability)
     labels = {"xlabel": "predicted probability", "ylabel": "fraction of positives"}
     ax = _plot_unit_square(ax, "calibrated", title="Calibration", **labels)

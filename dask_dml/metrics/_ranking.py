@@ -42,7 +42,8 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
     order = np.argsort(values, kind="stable")
     values, is_first = values[order], np.ones(len(values), bool)
     is_first[1:] = values[1:] != values[:-1]
-    weights, starts = weights.take(order, axis=0), np.flatnonzero(is_first)
+    weights = weights.take(order, axis=0)
+    starts = np.flatnonzero(is_first)
     if len(starts) == len(values):
         return Table(values, weights)
     return Table(values[starts], np.add.reduceat(weights, starts))
@@ -156,8 +157,10 @@ def compute_areas(plan: Plan, tables: Sequence[Any], max_fpr: float | None = Non
 
 
 def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Array) -> Array:
-    (positive, negative), (true_positives, false_positives) = table.weights.T, cumulative.T
-    width, rise = negative, positive
+    positive, negative = table.weights.T
+    true_positives, false_positives = cumulative.T
+    width = negative
+    rise = positive
     if max_fpr is not None:
         width = np.clip(max_fpr * total[1] - (false_positives - negative), 0.0, negative)
         rise = positive * divide(width, negative)
@@ -195,7 +198,8 @@ def _bracket_quantiles(
     fractions: Sequence[float], table: Table, cumulative: Array, total: Array
 ) -> list[Array]:
     """Return the first values that reach and that exceed each fraction, or infinity if none do."""
-    values, brackets = np.append(table.values, np.inf), []
+    values = np.append(table.values, np.inf)
+    brackets = []
     for fraction in fractions:
         excess = cumulative[:, 0] / total[0] - fraction if total[0] else cumulative[:, 0]
         eps = np.finfo(float).eps

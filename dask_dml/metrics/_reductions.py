@@ -152,7 +152,8 @@ def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
     if rows is None:
         return None
     scores = _as_columns(rows.scores).astype(np.float64, copy=False)
-    sums, weight = scores.sum(axis=1), pd.Series(np.abs(rows.weight))
+    sums = scores.sum(axis=1)
+    weight = pd.Series(np.abs(rows.weight))
     kept = [scores.min(axis=1).argmin(), scores.max(axis=1).argmax(), sums.argmin(), sums.argmax()]
     for column in _as_columns(rows.y).T:
         kept += weight.groupby(pd.factorize(column)[0]).idxmax().tolist()
@@ -202,8 +203,10 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
 
 def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
     metric(examples)
-    options, n_columns = metric.options, _as_columns(examples.scores).shape[1]
-    is_brier, by_label = metric.name == "brier_score_loss", sums["by_label"]
+    options = metric.options
+    n_columns = _as_columns(examples.scores).shape[1]
+    is_brier = metric.name == "brier_score_loss"
+    by_label = sums["by_label"]
     if is_brier and n_columns == 1:
         positive = options.get("pos_label")
         if positive is None:
@@ -252,7 +255,9 @@ def _list_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
 
 
 def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metric) -> Tables:
-    y, scores, weight = _as_columns(rows.y), _as_columns(rows.scores), rows.weight
+    y = _as_columns(rows.y)
+    scores = _as_columns(rows.scores)
+    weight = rows.weight
     is_member = y == classes if y.shape[1] == 1 else y == 1
     if _is_one_vs_one(rows, metric):
         tables = {}
@@ -273,14 +278,16 @@ def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Met
     result_of_examples = metric(examples)
     auc, precision, positive, negative = np.array([*areas.values()]).T
     values = auc if metric.name == "roc_auc_score" else precision
-    average, weights = metric.options.get("average", "macro"), positive
+    average = metric.options.get("average", "macro")
+    weights = positive
     if _is_binary(examples):
         return float(values[0])
     if average is None:
         return values
     is_counted = (positive != 0.0) | (average != "weighted")
     if _is_one_vs_one(examples, metric):
-        is_counted, weights = (positive > 0.0) & (negative > 0.0), positive + negative
+        is_counted = (positive > 0.0) & (negative > 0.0)
+        weights = positive + negative
     if not is_counted.any():
         return result_of_examples
     weights = weights[is_counted] if average == "weighted" else None
@@ -331,7 +338,8 @@ def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
 
 def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
     """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
-    added, removed = sums.get(1, Moments()), sums.get(-1, Moments())
+    added = sums.get(1, Moments())
+    removed = sums.get(-1, Moments())
     mean = added.mean + (added.mean - removed.mean) * removed.weight / (
         added.weight - removed.weight
     )
@@ -340,7 +348,8 @@ def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
 
 def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
     """Return the R2 of each target, from the total of `sum_squares`."""
-    squares, (_, scatter) = sums["squares"], compute_target_moments(sums)
+    squares = sums["squares"]
+    _, scatter = compute_target_moments(sums)
     if not force_finite:
         return np.asarray(1.0 - squares / scatter)
     unexplained = np.divide(squares, scatter, out=1.0 * (squares != 0.0), where=scatter != 0.0)
@@ -349,7 +358,8 @@ def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
 
 def _reduce_regression(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
     """Compute the metric of each output from sums, or for the median from sorted errors."""
-    sums, medians = plan.sum(plan.map(_sum_regression, blocks, metric)), None
+    sums = plan.sum(plan.map(_sum_regression, blocks, metric))
+    medians = None
     if metric.name == "median_absolute_error":
         medians = compute_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
     return _average_outputs, sums, medians, metric
@@ -369,7 +379,8 @@ def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
         return sums | sum_squares(rows)
     if metric.name == "median_absolute_error":
         return sums
-    function, options = getattr(sklearn.metrics, metric.name.removeprefix("root_")), metric.options
+    function = getattr(sklearn.metrics, metric.name.removeprefix("root_"))
+    options = metric.options
     if not metric.name.endswith("_deviance"):
         options = options | {"multioutput": "raw_values"}
     return sums | {"errors": sum_errors(rows, partial(function, **options))}
@@ -439,7 +450,8 @@ class SinglePass:
 
     def finish(self, total: dict[str, Any]) -> float:
         """Return the metric, given the sum of the summaries."""
-        metric, tables = self.metric, total.get("tables", [])
+        metric = self.metric
+        tables = total.get("tables", [])
         if self.reduction is _reduce_labels:
             return float(_score_groups(Plan().call(_merge_groups, *total["groups"]), metric))
         if self.reduction is _reduce_probabilities:

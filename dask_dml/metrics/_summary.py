@@ -84,15 +84,19 @@ def _select_counted(rows: ScoredSamples) -> ScoredSamples:
 
 
 def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str, Any]:
-    counted, unknown = _select_counted(block), []
+    counted = _select_counted(block)
+    unknown = []
     if not (known := is_known_class(classes, counted.y)).all():
         unknown = sorted({*counted.y[~known].tolist()})[:_MAX_NAMED]
         counted = counted.take(known)
-    y, scores, weight = counted.y, np.asarray(counted.scores, np.float64), counted.weight
+    y = counted.y
+    scores = np.asarray(counted.scores, np.float64)
+    weight = counted.weight
     sums = {"n_rows": len(block.y), "weight": weight.sum(), "unknown": dict.fromkeys(unknown, 1)}
     if not len(y):
         return sums
-    codes, rows = np.searchsorted(classes, y), np.arange(len(y))
+    codes = np.searchsorted(classes, y)
+    rows = np.arange(len(y))
     if scores.ndim == 1:
         losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
         squares = (expit(scores) - codes) ** 2
@@ -118,8 +122,10 @@ def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outpu
 
 
 def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[str, Any]:
-    (true_positives, support, n_predicted), areas = totals["by_class"], totals.get("areas")
-    precision, recall = divide(true_positives, n_predicted), divide(true_positives, support)
+    true_positives, support, n_predicted = totals["by_class"]
+    areas = totals.get("areas")
+    precision = divide(true_positives, n_predicted)
+    recall = divide(true_positives, support)
     f1 = divide(2.0 * true_positives, support + n_predicted)
     chosen = support + n_predicted > 0.0 if areas is None else [positive_index]
     values = {
@@ -200,7 +206,8 @@ def regression_metrics(
 
 def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, Any]:
     sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()} | sum_squares(rows)
-    y, add = rows.y.astype(np.float64, copy=False), partial(sum_errors, rows)
+    y = rows.y.astype(np.float64, copy=False)
+    add = partial(sum_errors, rows)
     has_deviance = len(sums["squares"]) == 1 and np.all(rows.scores > 0.0)
     definitions = {
         "mae": (metrics.mean_absolute_error, True),

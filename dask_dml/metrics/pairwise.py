@@ -73,7 +73,8 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
             )
         X, Y = (None if rows.X is None else _as_lazy(rows.features()) for rows in pair)
         options = {name: value for name, value in options.items() if name not in _PRECOMPUTED_NORMS}
-        compare, Y = partial(_compare_blocks, function, options), X if Y is None else Y
+        compare = partial(_compare_blocks, function, options)
+        Y = X if Y is None else Y
         meta = np.empty((0, 0))
         return da.blockwise(compare, "ij", X, "ik", Y, "jk", concatenate=False, meta=meta)
 
@@ -87,7 +88,8 @@ def _as_lazy(rows: Any) -> Any:
 
 
 def _compare_blocks(function: Callable[..., Any], options: Any, X: Any, Y: Any) -> NDArray[Any]:
-    (X,), (Y,) = X, Y
+    (X,) = X
+    (Y,) = Y
     if not (X.shape[0] and Y.shape[0]):  # scikit-learn rejects empty arrays
         return np.empty((X.shape[0], Y.shape[0]))
     # Passing Y=None lets scikit-learn set the distances on the diagonal to exactly 0.
@@ -143,7 +145,8 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     ([0, 1], [1.0, 1.0])
     """
     check_same_coordinates(X=X, Y=Y)
-    rows, points = open_rows(X), open_rows(Y, argument="Y").features()
+    rows = open_rows(X)
+    points = open_rows(Y, argument="Y").features()
     points = run([points], is_local=False)[0] if isinstance(points, da.Array) else points
     if not rows.is_lazy:
         return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]

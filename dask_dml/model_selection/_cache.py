@@ -192,7 +192,8 @@ def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path)
         _PartFile(Path(f"{name}-{number}"), GraphLoader(graph, (part.key,)))
         for number, part in enumerate(parts)
     ]
-    write, read = delayed(_write, pure=False), delayed(_PartFile.read, pure=False)
+    write = delayed(_write, pure=False)
+    read = delayed(_PartFile.read, pure=False)
     run([write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False)
     return [*map(read, files)]
 
@@ -204,7 +205,8 @@ class _PartFile:
     """
 
     def __init__(self, name: Path, compute: GraphLoader) -> None:
-        self.name, self._compute = name, compute
+        self.name = name
+        self._compute = compute
 
     def __reduce__(self) -> Any:
         # The graph is culled so that workers receive only the tasks that this part needs.

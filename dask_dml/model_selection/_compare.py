@@ -272,7 +272,8 @@ def _summarise(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.D
     seconds = folds.pop("fit_s").groupby("model").median()
     by_model = folds.groupby("model")
     test_train_ratio = np.mean([len(test) / len(train) for train, test in splits])
-    means, errors = by_model.mean(), by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
+    means = by_model.mean()
+    errors = by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
     columns: dict[str, pd.Series[Any]] = {}
     for name in map(str, folds):
         columns |= {name: means[name], f"{name}_se": errors[name]}

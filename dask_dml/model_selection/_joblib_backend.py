@@ -174,10 +174,12 @@ class _Fit:
     @property
     def split(self) -> Split:
         """The row indices of the training set and of the test set."""
-        train, test = as_indices(self.options["train"]), as_indices(self.options["test"])
+        train = as_indices(self.options["train"])
+        test = as_indices(self.options["test"])
         # With sorted indices, each partition is read only once.
         if self.is_lazy:
-            train, test = np.sort(train), np.sort(test)
+            train = np.sort(train)
+            test = np.sort(test)
         return train, test
 
     @property
@@ -246,7 +248,8 @@ class _Fit:
     def describe(self) -> list[Any]:
         """Return everything that determines the result of this fit, except the data."""
         estimator = self._configure(self.parameters)
-        scorer, ignored = self.options["scorer"], ("callbacks", "checkpoint", "runtime")
+        scorer = self.options["scorer"]
+        ignored = ("callbacks", "checkpoint", "runtime")
         given = sorted(estimator.get_params().items())
         settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in ignored]
         return [type(estimator), settings, get_scorers(scorer) or scorer, *self.split]
@@ -380,7 +383,8 @@ class SharedPasses(ParallelBackendBase):
     def retrieve_result(self, out: _Batch, timeout: float | None = None) -> list[Any]:
         """Return the results of a job, first running all queued jobs if necessary."""
         if out.results is None:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             try:
                 self._run(waiting)
             except BaseException:
@@ -580,11 +584,14 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     The models may follow a `StandardScaler` in a pipeline. X is then scaled only once, because
     refitting the scaler on each training set is equivalent to rescaling the penalties.
     """
-    started_s, first, options = time.perf_counter(), fits[0], fits[0].options
+    started_s = time.perf_counter()
+    first = fits[0]
+    options = fits[0].options
     steps, last = first.build_steps(first.parameters)
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
     splits = {_split_key(fit): fit.split for fit in fits}
-    fit_params, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
+    fit_params = options["fit_params"] or {}
+    weight_name = f"{first.last_step}sample_weight"
     is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
     # If X is a dataset with sample weights, the estimator's `fit` and `score` use them by default.
     own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
@@ -610,18 +617,21 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     metric = _summed_metric(options["scorer"]) if score_weight is weight else None
     models = [fit.build_steps(fit.parameters)[1] for fit in candidates.values()]
     models = [model.set_params(checkpoint=None) for model in models]
-    X, scale = first.X, None
+    X = first.X
+    scale = None
     try:
         if steps:
             scaler = clone(steps[0][1])
-            X, scale = scaler.fit_transform(X), scaler.scale_
+            X = scaler.fit_transform(X)
+            scale = scaler.scale_
         rows = X, first.y, fit_params.get(weight_name)
         search = partial(search_penalties, models, rows, [*splits.values()], metric, score, scale)
         scores = call_with_rollback(models[0], search)
     except (ValueError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None
-    seconds, results = (time.perf_counter() - started_s) / len(fits), []
+    seconds = (time.perf_counter() - started_s) / len(fits)
+    results = []
     for fit in fits:
         split_scores = scores[[*splits].index(_split_key(fit))]
         own = split_scores[[*candidates].index(id(fit.options["parameters"]))]
@@ -637,9 +647,11 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_LastSte
     are fitted on the training set, and their output is cached until ``stack`` closes. Returns None
     if the fits have no work to share.
     """
-    first, options = fits[0], fits[0].options
+    first = fits[0]
+    options = fits[0].options
     steps, last = first.build_steps(first.split_parameters()[1])
-    prefix, fit_params = first.last_step, options["fit_params"] or {}
+    prefix = first.last_step
+    fit_params = options["fit_params"] or {}
     if (
         len(fits) == 1
         or not (steps or get_penalty_parameters(last))

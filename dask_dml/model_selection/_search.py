@@ -78,15 +78,18 @@ def _open_data(
     X, y, *metadata = (
         compute(v)[0] if isinstance(v, Delayed) else v for v in (X, y, *params.values())
     )
-    params, rows = dict(zip(params, metadata, strict=True)), open_rows(X, y)
+    params = dict(zip(params, metadata, strict=True))
+    rows = open_rows(X, y)
     stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
     with ExitStack() as stack:
         stack.enter_context(warned_once())
         if stays_lazy:
             X, y, *metadata = stack.enter_context(cache_data(X, y, *metadata))
-            params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+            params = dict(zip(params, metadata, strict=True))
+            rows = open_rows(X)
         if rows.dataset is not None:
-            X, y = rows.dataset, rows.dataset.y if y is None else y
+            X = rows.dataset
+            y = rows.dataset.y if y is None else y
             params = route_weights(estimator, X.sample_weight, params)
         if not stays_lazy:
             X, y, *metadata = to_memory(X, y, *params.values())
@@ -168,10 +171,12 @@ class _Search(FitsNearWorkers):
         check_coordinates(self, X)
         X = widen_and_fill(X)
         y = unwrap_if_array(y, "y")
-        rows, search = open_rows(X), copy(self)
+        rows = open_rows(X)
+        search = copy(self)
         if rows.is_lazy and hasattr(self, "best_estimator_"):
             if rows.dataset is not None:
-                X, y = rows.dataset, rows.dataset.y if y is None else y
+                X = rows.dataset
+                y = rows.dataset.y if y is None else y
             if not takes_lazy_data(self.best_estimator_):
                 X, y, *metadata = to_memory(X, y, *params.values())
                 params = dict(zip(params, metadata, strict=True))
@@ -399,7 +404,8 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
         self._checked_cv_orig = check_cv([*cv.split(X, y, **split_params)])
 
     def _run_search(self, evaluate_candidates: Callable[..., dict[str, Any]]) -> None:
-        random, factor = check_random_state(self.random_state), self.aggressiveness
+        random = check_random_state(self.random_state)
+        factor = self.aggressiveness
         splits = [(random.permutation(a), b) for a, b in self._checked_cv_orig.split()]
         n_rows = min(len(train) for train, _ in splits)
         n_steps = math.floor(math.log(self.max_iter, factor) + 1e-9)

@@ -208,7 +208,8 @@ def _split_indices(
     n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
 ) -> list[NDArray[np.intp]]:
     """Return the row indices of the training set and of the test set, in output order."""
-    indices, split = np.arange(n_rows), partial(sklearn.model_selection.train_test_split, **sizes)
+    indices = np.arange(n_rows)
+    split = partial(sklearn.model_selection.train_test_split, **sizes)
     if rule == "groups":
         random = check_random_state(random_state)
         splitter = sklearn.model_selection.GroupShuffleSplit(1, random_state=random, **sizes)
@@ -320,7 +321,8 @@ def _split_frames(
     from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
 
     given = [*frames, *([] if key is None else [key])]
-    is_aligned, given = have_same_rows(given), freeze_frames(*given)
+    is_aligned = have_same_rows(given)
+    given = freeze_frames(*given)
     test, train = fractions
     to_values: Any = None
     thresholds: Any = 1.0 - train, test
@@ -410,7 +412,8 @@ class _PartitionSplit:
                 f"{[len(each) for each in companions]}: apply the same filter to all inputs, or "
                 "split one DataFrame and select its columns afterwards"
             )
-        generator, (low, high) = np.random.default_rng((self.seed, start)), self.thresholds
+        generator = np.random.default_rng((self.seed, start))
+        low, high = self.thresholds
         if self.rule == "position":
             values: Any = start + np.arange(len(part))
             is_taken = (low <= values) & (values < high) if is_test else values < low

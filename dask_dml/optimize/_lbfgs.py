@@ -61,7 +61,8 @@ class LBFGS(Solver[LBFGSState]):
         def scale(_: Array, vector: Array) -> Array:
             if not len(search.steps):
                 return vector / max(float(np.linalg.norm(vector)), 1.0)
-            step, change = search.steps[-1], search.changes[-1]
+            step = search.steps[-1]
+            change = search.changes[-1]
             return vector * float(step @ change) / float(change @ change)
 
         search = search.start_line(search.compute_direction(scale))

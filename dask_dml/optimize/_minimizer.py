@@ -44,7 +44,8 @@ from dask_dml.optimize._objective import (
 _DEFAULT_TOL = {"lbfgs": 1e-8, "sgd": 1e-5}
 # SGD reduces its step size after this many epochs without progress, and stops once the step size
 # has fallen to this fraction of the first.
-_PATIENCE, _FINAL_FRACTION = 2, 0.01
+_PATIENCE = 2
+_FINAL_FRACTION = 0.01
 # The default step size is half of 1 / curvature. It is capped, since a loss may have no curvature.
 _MAX_LEARNING_RATE = 0.5
 _KINK_RATIO = 10.0
@@ -53,7 +54,8 @@ _DIVERGENCE_FACTOR = 1e12
 _SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
 # If the magnitudes of the features differ by more than this factor, theta is rescaled. Features far
 # from zero remain nearly collinear, and can make L-BFGS stop early, so its tolerance is cut too.
-_MAX_MAGNITUDE_RATIO, _BADLY_SCALED_TOL = 50.0, 1e-4
+_MAX_MAGNITUDE_RATIO = 50.0
+_BADLY_SCALED_TOL = 1e-4
 
 
 class _Result(NamedTuple):

@@ -21,7 +21,8 @@ from dask_dml.core._custom import BlockFormat, call_guarded, read_only
 from dask_dml.errors import IncompatibleError
 
 # The checks use at most this many rows, and this many coordinates of the gradient.
-_CHECKED_ROWS, _CHECKED_COORDINATES = 256, 64
+_CHECKED_ROWS = 256
+_CHECKED_COORDINATES = 64
 _CHECKED_GROUPS = 16  # The more groups, the more often a penalty inside the loss is counted.
 # The best step for a finite difference depends on the scale of the data, so several are tried.
 _DIFFERENCE_STEPS = (1e-5, 1e-3, 1e-7, 1e-2, 1e-9, 1e-11)
@@ -107,7 +108,9 @@ class Evaluate(Query[Any]):
     objective: Objective
     points: Sequence[Array]
 
-    what, order, is_aggregate = "loss and gradient", 1, True
+    what = "loss and gradient"
+    order = 1
+    is_aggregate = True
 
     def __call__(self, block: Block) -> Array:
         if not len(block.y):
@@ -230,7 +233,8 @@ class Curvature(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: Any, rng: Any) -> float:
-        rows, direction = rows[: self.batch_size], rng.normal(size=len(self.theta))
+        rows = rows[: self.batch_size]
+        direction = rng.normal(size=len(self.theta))
         gradient = self.objective.estimate(self.theta, block, rows)[1]
         for _ in range(_POWER_ITERATIONS):
             theta = self.theta + self.step * direction / (np.linalg.norm(direction) or 1.0)

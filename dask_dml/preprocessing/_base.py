@@ -248,7 +248,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Fit to X and transform it; see `fit` and `transform`."""
         if self._open_wide(X) is not None:
             return self.fit(X, y, **options).transform(X)
-        given, X = X, self._open_training(X)
+        given = X
+        X = self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._fit_transform_table(X, y)
@@ -321,7 +322,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         rows = open_rows(X).X
         if not is_dask_collection(rows):
             return like_rows(super().inverse_transform(rows), X, self, names)
-        n_given, n_features = rows.shape[1], len(self.get_feature_names_out())
+        n_given = rows.shape[1]
+        n_features = len(self.get_feature_names_out())
         if n_given != n_features:
             raise DataError(
                 f"X has {n_given} columns, but {type(self).__name__} produces {n_features}: pass "
@@ -509,7 +511,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         Returns None if they can only be computed by a pass over the data.
         """
-        sources, names = self._sources, self._names_out
+        sources = self._sources
+        names = self._names_out
         if sources is None:
             if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
                 return None

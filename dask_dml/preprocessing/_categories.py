@@ -232,9 +232,11 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     def _decode(self, part: pd.DataFrame) -> pd.DataFrame:
         if {*self.transformed_columns_} <= {*part.columns}:
             part = part[[*self.transformed_columns_]]
-        decoded, stop = part.copy(deep=False), len(self.columns_) - len(self.dtypes_)
+        decoded = part.copy(deep=False)
+        stop = len(self.columns_) - len(self.dtypes_)
         for name, dtype in self.dtypes_.items():
-            start, stop = stop, stop + max(len(dtype.categories) - self.drop_first, 0)
+            start = stop
+            stop = stop + max(len(dtype.categories) - self.drop_first, 0)
             one_hot = part.iloc[:, start:stop].to_numpy(bool)
             # A row with no True is the first category if `drop_first`, and otherwise missing (-1).
             no_category = np.zeros((len(part), 1), bool)

@@ -98,7 +98,8 @@ class Encoder(LazyTransformer):
         if not hasattr(X, "iloc"):
             X = np.column_stack(self._check_X(X, ensure_all_finite="allow-nan")[0])
         frame = pd.DataFrame(X)
-        at, firsts = np.empty(frame.shape, np.intp), []
+        at = np.empty(frame.shape, np.intp)
+        firsts = []
         for j in range(frame.shape[1]):
             at[:, j] = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)[0]
             # Codes are assigned in order of appearance, so the running maximum increases exactly at

@@ -151,7 +151,9 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
     _coordinates: list[str] | None = None  # see `remember_coordinates`
 
     def __init__(self, func: Callable[..., Any], *, validate: bool = False, **kw_args: Any) -> None:
-        self.func, self.validate, self._names = func, validate, [*kw_args]
+        self.func = func
+        self.validate = validate
+        self._names = [*kw_args]
         self.__dict__.update(kw_args)
 
     def get_params(self, deep: bool = True) -> dict[str, Any]:

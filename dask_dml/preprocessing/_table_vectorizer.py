@@ -333,7 +333,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         check_is_fitted(self)
         rows = []
         for each in self._choices:
-            became, n_features = "left out", 0
+            became = "left out"
+            n_features = 0
             if each.encoder is not None:
                 became = (
                     "categorical" if getattr(each.encoder, "categories", ()) else each.encoder.kind
@@ -367,7 +368,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 X = open_tables(*list_files(X, None), CsvOptions(warns=False)).frame
             X, summary = (X.frame, X.surrogate) if isinstance(X, FrameEncoding) else (X, None)
             table = _as_table(X)
-            names, n_columns = column_names(table), len(table.columns)
+            names = column_names(table)
+            n_columns = len(table.columns)
             is_remote = is_dask_frame(table) and cluster_client() is not None
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")

@@ -153,7 +153,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         return self
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
-        n_folds, y = self._count_folds(), self._get_target(table, y)
+        n_folds = self._count_folds()
+        y = self._get_target(table, y)
         table = self._fit_table(table, y)
         X = table.surrogate
         if self.classes_ is not None:

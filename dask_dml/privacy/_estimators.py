@@ -177,7 +177,8 @@ class PrivateModel(Storable):
         rollback = Rollback(self)
         with open_scope(self) as scope, track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
-            source, run_id = X._open(schema, runtime._client()), call.history.run_id
+            source = X._open(schema, runtime._client())
+            run_id = call.history.run_id
             while True:
                 with (
                     rollback.open_attempt(),
@@ -314,7 +315,8 @@ class PrivateModel(Storable):
     def terms_(self) -> list[str]:
         """The name of each term, such as "clip(age, 40, 65)", "ward=A" or "age is missing"."""
         check_is_fitted(self)
-        columns, terms = [*self._columns.items()], []
+        columns = [*self._columns.items()]
+        terms = []
         for j, low, high, _, _ in self._features:
             name, column = columns[j]
             if math.isnan(low):
@@ -357,7 +359,9 @@ class PrivateModel(Storable):
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
-        given, terms, coef = parse_schema(state["schema"]), state["terms"], np.ravel(self.coef_)
+        given = parse_schema(state["schema"])
+        terms = state["terms"]
+        coef = np.ravel(self.coef_)
         schema = {name: given[name] for name in (*self.feature_names_in_, state["target"])}
         schema[state["target"]] = self._check_target(state["target"], schema[state["target"]])
         check_arrays(np.float64, (5, len(coef)), terms=terms)

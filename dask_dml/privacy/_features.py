@@ -42,7 +42,8 @@ class Features:
 
     def limit(self, reach: float) -> Features:
         """Shorten the pieces, so that no standardised feature exceeds ``reach`` in magnitude."""
-        is_piece, width = self.low < self.high, reach * self.scale
+        is_piece = self.low < self.high
+        width = reach * self.scale
         low = np.where(is_piece, np.maximum(self.low, self.mean - width), self.low)
         high = np.where(is_piece, np.minimum(self.high, self.mean + width), self.high)
         return replace(self, low=low, high=high)
@@ -99,7 +100,8 @@ class NoisyHistogram:
     def compute_moments(self, low: float, high: float) -> tuple[float, float]:
         """Return the mean and standard deviation of the values, clipped to an interval."""
         edges = np.clip(self.edges, low, high)
-        middles, variances = (edges[1:] + edges[:-1]) / 2.0, np.diff(edges) ** 2 / 12.0
+        middles = (edges[1:] + edges[:-1]) / 2.0
+        variances = np.diff(edges) ** 2 / 12.0
         weights = self.fractions if self.fractions.any() else None
         mean = float(np.average(middles, weights=weights))
         variance = np.average((middles - mean) ** 2 + variances, weights=weights)

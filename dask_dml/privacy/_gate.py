@@ -25,14 +25,17 @@ class Gate(Executor):
 
     def __init__(self, inner: Executor | None, ledger: Ledger, fit: int) -> None:
         # We do not set `Executor.inner`, so that an inherited method cannot bypass the gate.
-        self._inner, self._ledger, self._fit = inner, ledger, fit
+        self._inner = inner
+        self._ledger = ledger
+        self._fit = fit
         self._n_asked = 0
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         # A subclass could override the bounds, so the type must match exactly.
         if not (isinstance(query, QUERIES) and type(query) in QUERIES):
             _refuse(type(query).__name__)
-        number, self._n_asked = self._n_asked, self._n_asked + 1
+        number = self._n_asked
+        self._n_asked = self._n_asked + 1
         if (answer := self._ledger.get_answer(self._fit, number)) is not None:
             return RoundResult(answer, 0.0, {"ledger": 0.0}, 0, passes=0.0)
         if self._inner is None:

@@ -61,7 +61,8 @@ class Ledger:
     """
 
     def __init__(self, path: Path, settings: Mapping[str, Any]) -> None:
-        self.path, self._delta = path, settings["delta"]
+        self.path = path
+        self._delta = settings["delta"]
         self.settings = json.loads(json.dumps(settings))
         self._budget = Fraction(to_rho(settings["epsilon"], self._delta))
         if not path.exists():

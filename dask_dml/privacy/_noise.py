@@ -14,7 +14,9 @@ from dask_dml.privacy._queries import SENSITIVITY, Sums
 
 # `to_rho` searches these values, which are spaced by a factor of 1 + 1e-6. Above the last one,
 # OpenDP's conversion overflows.
-_FIRST_RHO, _RHO_STEP, _N_STEPS = 1e-12, 1e-6, 38_400_000
+_FIRST_RHO = 1e-12
+_RHO_STEP = 1e-6
+_N_STEPS = 38_400_000
 
 
 def _make_gaussian(std: float) -> Any:

@@ -31,12 +31,16 @@ SENSITIVITY = 2**28  # The sums of up to 2**34 people fit in int64, with room fo
 _BATCH_ROWS = 2**12
 _TARGET, _WEIGHT = -2, -1  # columns of a block
 # Fixed-point scales: the integers that stand for 1 in features and in coefficients.
-_FEATURE_SCALE, _COEF_SCALE = 2**10, 2**16
+_FEATURE_SCALE = 2**10
+_COEF_SCALE = 2**16
 # The largest magnitudes of a standardised feature, a coefficient and a cached value.
-_MAX_STANDARDISED, _MAX_COEF, _MAX_INT16 = 2**21, 2**26, 2**15 - 1
+_MAX_STANDARDISED = 2**21
+_MAX_COEF = 2**26
+_MAX_INT16 = 2**15 - 1
 # In `Moments`, a row z adds 17 z_i^2 on the diagonal and 24 z_i z_j above it. Since 24^2 is less
 # than 2 * 17^2, the norm of all these is at most 17 |z|^2.
-_DIAGONAL, _OFF_DIAGONAL = 17, 24
+_DIAGONAL = 17
+_OFF_DIAGONAL = 24
 _MAX_ROW_NORM = math.isqrt(SENSITIVITY // _DIAGONAL)
 # The edges of the histogram of gradient norms.
 NORM_EDGES = 2.0 ** np.arange(-12.0, 8.0, 0.5)
@@ -101,7 +105,8 @@ class Histograms(BoundedQuery):
         return math.isqrt(SENSITIVITY**2 // len(self.columns))
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        values, weight = block.X[rows].T, block.X[rows, _WEIGHT]
+        values = block.X[rows].T
+        weight = block.X[rows, _WEIGHT]
         pairs = zip(self.columns, self.edges, strict=True)
         return np.concatenate([_count(values[j], edges, weight, self.scale) for j, edges in pairs])
 
@@ -123,7 +128,8 @@ class Moments(BoundedQuery):
         return _OFF_DIAGONAL * (_MAX_ROW_NORM / self.radius) ** 2
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        Z, weight = _standardise(self.features, block.X[rows]), block.X[rows, _WEIGHT]
+        Z = _standardise(self.features, block.X[rows])
+        weight = block.X[rows, _WEIGHT]
         norms = np.maximum(np.sqrt(_sum_squares(Z)), self.radius * _FEATURE_SCALE)
         Z = np.trunc(Z * np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)[:, None])
         # This enforces the bound, however the scaling above was rounded.
@@ -187,7 +193,8 @@ class Iterate:
     def evaluate(self, block: Block, rows: slice) -> RowResiduals:
         """Return the cached rows with their residuals."""
         cached = block.kept[Whiten.name][rows]
-        U, factors = cached[:, :-1].astype(np.float64), cached[:, -1] / _MAX_INT16
+        U = cached[:, :-1].astype(np.float64)
+        factors = cached[:, -1] / _MAX_INT16
         coef = _quantise(self.coef * _COEF_SCALE, _MAX_COEF)
         scores = U @ coef / (_FEATURE_SCALE * _COEF_SCALE) / factors
         y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale

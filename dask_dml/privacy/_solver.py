@@ -53,7 +53,8 @@ RARE_RATE = 0.1  # Below this, the size of the rarer class matters more than tha
 
 # A plan lists the stage of each round, and its share of the budget.
 _SETUP = [("count", 2.0), ("locate", 3.0), ("locate", 3.0), ("describe", 7.0), ("whiten", 10.0)]
-_STEP, _CLIP = [("descend", 2.5)], [("clip", 0.5)]
+_STEP = [("descend", 2.5)]
+_CLIP = [("clip", 0.5)]
 _LOGISTIC_PLAN = _SETUP + _STEP * 30 + [("calibrate", 4.0)]
 # The residuals of a regression have no natural size, so it measures them as they shrink.
 _REGRESSION_PLAN = _SETUP + (_CLIP + _STEP * 5) * 3 + _STEP * 15
@@ -103,7 +104,8 @@ class PrivateSolver(Solver[PrivateState]):
     def __init__(
         self, columns: Sequence[Column], target: Column, rho: float, is_piecewise: bool
     ) -> None:
-        self._columns, self._is_piecewise = [*columns, target], is_piecewise
+        self._columns = [*columns, target]
+        self._is_piecewise = is_piecewise
         self._is_logistic = isinstance(target, Categories)
         self._plan = _LOGISTIC_PLAN if self._is_logistic else _REGRESSION_PLAN
         if not any(isinstance(column, Range) for column in self._columns):
@@ -146,7 +148,8 @@ class PrivateSolver(Solver[PrivateState]):
             "descend": self._descend,
             "calibrate": self._calibrate,
         }
-        stage, n_iter = self._plan[state.n_iter][0], state.n_iter + 1
+        stage = self._plan[state.n_iter][0]
+        n_iter = state.n_iter + 1
         state = updates[stage](state, query, answer)
         return replace(state, n_iter=n_iter, reason=ALL_ROUNDS if n_iter == self.n_rounds else "")
 

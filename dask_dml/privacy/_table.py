@@ -122,7 +122,8 @@ class PrivateTable:
         for name, value, limit in (("epsilon", epsilon, math.inf), ("delta", delta, 0.5)):
             if not (isinstance(value, Real) and 0.0 < value < limit):
                 raise IncompatibleError(f"{name} must be between 0 and {limit}, found {value!r}")
-        self._epsilon, self._delta = float(epsilon), float(delta)
+        self._epsilon = float(epsilon)
+        self._delta = float(delta)
         refuse_url(ledger, "ledger")
         self._source = _check_source(source)
         self._paths: list[str] = self._source if isinstance(self._source, list) else []
@@ -194,7 +195,8 @@ class PrivateTable:
         The last column of the schema is the target. A row's values and weight are in one array, so
         they stay together even if a source returns its rows in another order when it is read again.
         """
-        encode, column_names = partial(_encode, schema, self._unit), (*schema, "weight")
+        encode = partial(_encode, schema, self._unit)
+        column_names = (*schema, "weight")
         if is_frame(self._source):
             rows = _weigh(encode(self._source))
             chunks = choose_grid(len(rows), rows.shape[1], 8, memory_bytes=_GRID_BYTES).row_chunks
@@ -266,9 +268,11 @@ def _weigh(part: pd.DataFrame) -> Array:
     """Append a weight of 1 / (the person's number of rows). ``part`` has all rows of its people."""
     weight = np.ones(len(part))
     if _PERSON in part:
-        people, part = pd.factorize(part[_PERSON])[0], part.drop(columns=_PERSON)
+        people = pd.factorize(part[_PERSON])[0]
+        part = part.drop(columns=_PERSON)
         weight /= np.bincount(people)[people]
     # A dummy row of weight 0 prevents an error that would reveal that the table is empty.
     rows = np.zeros((len(part) + 1, part.shape[1] + 1))
-    rows[1:, :-1], rows[1:, -1] = part.to_numpy(np.float64), weight
+    rows[1:, :-1] = part.to_numpy(np.float64)
+    rows[1:, -1] = weight
     return rows

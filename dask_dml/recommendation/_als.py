@@ -45,7 +45,8 @@ from dask_dml.recommendation._solver import ALSSolver, FixedSide, Objective, Row
 
 _CHUNK_ENTRIES = 1_000_000  # entries in each chunk of the training matrix
 # A partition of the recommendations computes at most this many scores, and returns this many rows.
-_PARTITION_SCORES, _PARTITION_ROWS = 1e9, 1e6
+_PARTITION_SCORES = 1e9
+_PARTITION_ROWS = 1e6
 _MAX_PARTS = 512  # A shuffle needs a task for each pair of an input and an output partition.
 
 
@@ -143,20 +144,25 @@ class ALS(RunParameters, Estimator):
         frame = open_table(X, schema.columns)
         if not (ids := schema.find_ids(frame)).n_rows:
             raise DataError("X has no rows: pass at least one interaction")
-        n_users, n_items = len(ids.users), len(ids.items)
+        n_users = len(ids.users)
+        n_items = len(ids.items)
         with self._open_run(self._stack_sides(frame, ids)) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
             objective = self._choose_objective(*run.executor.ask(RowMoments(range(n_users))).total)
             seed = draw_seed(self.random_state)
-            k, max_iter = int(self.n_factors), int(self.max_iter)
+            k = int(self.n_factors)
+            max_iter = int(self.max_iter)
             solver = ALSSolver(objective, n_users, n_items, k, max_iter, seed)
             state, passes = run.train(solver, run.describe("alternating least squares"), summary)
         self.__dict__.pop("_user_cache", None)  # It would keep the previous factors in memory.
-        self.user_ids_, self.item_ids_ = ids.users, ids.items
+        self.user_ids_ = ids.users
+        self.item_ids_ = ids.items
         self.user_factors_, self.user_biases_ = _split_biases(state.solved, k)
         self.item_factors_, self.item_biases_ = _split_biases(state.items, k)
-        self.mean_, self.regularization_ = objective.mean, objective.regularization
-        self.n_iter_, self.n_passes_ = state.n_iter, passes
+        self.mean_ = objective.mean
+        self.regularization_ = objective.regularization
+        self.n_iter_ = state.n_iter
+        self.n_passes_ = passes
         self.feature_names_in_ = np.array(schema.columns, object)
         self.n_features_in_ = len(schema.columns)
         return self
@@ -271,7 +277,8 @@ class ALS(RunParameters, Estimator):
                 ids, schema.to_matrix([entries], (len(ids), len(scorer.items))), k
             )
         edges, seen = scorer.shuffle(schema, frame, ids, k)
-        shared, fold_in = as_delayed(scorer), delayed(_Scorer.fold_in, pure=False)
+        shared = as_delayed(scorer)
+        fold_in = delayed(_Scorer.fold_in, pure=False)
         parts = [
             fold_in(shared, as_delayed(ids[start:stop]), matrix, k)
             for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
@@ -297,7 +304,8 @@ class ALS(RunParameters, Estimator):
             If an item was not in the training data.
         """
         check_is_fitted(self)
-        known, given = _as_index(self.item_ids_), _as_ids(items, "items")
+        known = _as_index(self.item_ids_)
+        given = _as_ids(items, "items")
         positions = find_positions(known, given.to_series(name="items"))
         if len(unknown := given[positions < 0]):
             raise DataError(f"the items {unknown[:5].tolist()} are unknown: pass some of item_ids_")
@@ -323,10 +331,12 @@ class ALS(RunParameters, Estimator):
 
         Rows are dealt out to the chunks in turn, so that each gets its share of the popular items.
         """
-        schema, n_rows = self._layout, len(ids.users) + len(ids.items)
+        schema = self._layout
+        n_rows = len(ids.users) + len(ids.items)
         n_parts = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_rows)
         numbers = [np.arange(part, n_rows, n_parts) for part in range(n_parts)]
-        lengths, width = tuple(map(len, numbers)), max(len(ids.users), len(ids.items))
+        lengths = tuple(map(len, numbers))
+        width = max(len(ids.users), len(ids.items))
         edges = np.cumsum((0, *lengths))
         encode = partial(
             _encode_both_sides, schema, _as_index(ids.users), _as_index(ids.items), edges

@@ -169,10 +169,8 @@ class Schema:
 
     def encode(self, part: pd.DataFrame, users: pd.Index, items: pd.Index) -> Entries:
         """Return the entries of a user-item matrix. Rows with an unknown id are left out."""
-        rows, columns = (
-            find_positions(users, part[self.user]),
-            find_positions(items, part[self.item]),
-        )
+        rows = find_positions(users, part[self.user])
+        columns = find_positions(items, part[self.item])
         values = self._read_values(part)
         is_kept = (rows >= 0) & (columns >= 0) & ((values > 0.0) | (not self.is_implicit))
         return Entries(rows[is_kept], columns[is_kept], values[is_kept])
@@ -183,7 +181,9 @@ class Schema:
         if not np.array_equal(values, np.round(2.0 * values) / 2.0):
             # Such sums are rounded, so their order must not depend on the order of the rows.
             order = np.lexsort((values, columns, rows))
-            rows, columns, values = rows[order], columns[order], values[order]
+            rows = rows[order]
+            columns = columns[order]
+            values = values[order]
         matrix = csr_array((values, (rows, columns)), shape)
         if not self.is_implicit and matrix.nnz < len(values):
             matrix.data /= csr_array((np.ones(len(values)), (rows, columns)), shape).data
@@ -196,7 +196,8 @@ class Schema:
 
         ``encode`` converts a partition of the frame to entries of the whole matrix.
         """
-        split, shared = delayed(_split, nout=len(edges) - 1, pure=False), as_delayed(encode)
+        split = delayed(_split, nout=len(edges) - 1, pure=False)
+        shared = as_delayed(encode)
         pieces = [split(shared, part, tuple(edges)) for part in list_partitions(frame)]
         join = delayed(self.to_matrix, pure=False)
         return [

@@ -9,7 +9,8 @@ import numpy as np
 from dask_dml._matrix.kernels.jit import borrowing, lazy_jit, read_only, writable
 from dask_dml._matrix.kernels.simd import LANES, load, prefetch, splat, store, total
 
-_F32, _I64 = np.dtype(np.float32), np.dtype(np.int64)
+_F32 = np.dtype(np.float32)
+_I64 = np.dtype(np.int64)
 # The squared preconditioned residual estimates how much further a row's loss can fall. Conjugate
 # gradients stop when it is below this fraction both of its initial value and of the loss.
 _TOLERANCE = 1e-3
@@ -55,11 +56,17 @@ def solve_rows(
     ``factors`` receives x. ``losses`` holds each row's loss at zero, and receives that at x.
     """
     k = other.shape[1]
-    x, residual = np.empty(k), np.empty(k)
-    inverse, direction, product = np.empty(k), np.empty(k), np.empty(k)
+    x = np.empty(k)
+    residual = np.empty(k)
+    inverse = np.empty(k)
+    direction = np.empty(k)
+    product = np.empty(k)
     for row in range(len(factors)):
-        first, stop, weight = indptr[row], indptr[row + 1], 0.0
-        x[:], residual[:] = 0.0, 0.0
+        first = indptr[row]
+        stop = indptr[row + 1]
+        weight = 0.0
+        x[:] = 0.0
+        residual[:] = 0.0
         for entry in range(first, stop):
             ahead = indices[min(entry + _PREFETCH_DISTANCE, len(indices) - 1)] * k
             for j in range(0, k, 2 * LANES):
@@ -103,7 +110,8 @@ def _replace_worst(scores: Any, items: Any, score: float, item: int) -> None:
         if (score, -item) <= (scores[child], -items[child]):
             break
         scores[node], items[node], node = scores[child], items[child], child
-    scores[node], items[node] = score, item
+    scores[node] = score
+    items[node] = item
 
 
 @lazy_jit(
@@ -116,10 +124,14 @@ def keep_best(tile: Any, items: Any, indptr: Any, excluded: Any, scores: Any, be
     ``indptr`` and ``excluded`` are a CSR pattern of the items to leave out, with sorted indices.
     """
     for user in range(len(tile)):
-        row, heap, heap_items = tile[user], scores[user], best[user]
+        row = tile[user]
+        heap = scores[user]
+        heap_items = best[user]
         own = excluded[indptr[user] : indptr[user + 1]]
         for first in range(0, len(row), _SCANNED):
-            run, threshold, n_above = row[first : first + _SCANNED], heap[0], np.int32(0)
+            run = row[first : first + _SCANNED]
+            threshold = heap[0]
+            n_above = np.int32(0)
             for j in range(len(run)):
                 n_above = np.int32(n_above + (run[j] > threshold))
             for j in range(len(run) if n_above else 0):

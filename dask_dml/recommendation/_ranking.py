@@ -19,7 +19,8 @@ from dask_dml.errors import DataError
 from dask_dml.recommendation._interactions import open_table
 
 # Scores are computed in tiles of this many users and items, which fit into the CPU's cache.
-_TILE_USERS, _TILE_ITEMS = 256, 512
+_TILE_USERS = 256
+_TILE_ITEMS = 512
 
 
 def check_k(k: Any) -> int:
@@ -49,8 +50,10 @@ def find_best(
         numbers = numbers[allowed]
         items = items[allowed]
     shape = (len(queries), min(k, len(items)))
-    scores, best = np.full(shape, -np.inf, np.float32), np.zeros(shape, np.int64)
-    indptr, indices = excluded.indptr.astype(np.int64), excluded.indices.astype(np.int64)
+    scores = np.full(shape, -np.inf, np.float32)
+    best = np.zeros(shape, np.int64)
+    indptr = excluded.indptr.astype(np.int64)
+    indices = excluded.indices.astype(np.int64)
     with single_threaded_blas():
         for first in range(0, len(queries), _TILE_USERS):
             own = slice(first, first + _TILE_USERS)
@@ -146,7 +149,9 @@ def ranking_metrics(
         )
     k = k or (1 if pd.isna(last) else int(last))
     found = by_kind.sort_index().rename("n").reset_index().query(f"rank <= {k}")
-    n_hits, ranks, possible = found["n"], found["rank"], found["n_relevant"].clip(upper=k)
+    n_hits = found["n"]
+    ranks = found["rank"]
+    possible = found["n_relevant"].clip(upper=k)
     ideal = np.cumsum(1.0 / np.log2(np.arange(k) + 2.0))[possible.to_numpy(int) - 1]
     sums = {
         "recall": n_hits / possible,

@@ -59,12 +59,14 @@ class FixedSide:
     @classmethod
     def of(cls, factors: NDArray[np.float32], objective: Objective) -> Self:
         """Prepare factors of shape (n, k)."""
-        (n_rows, width), n_biases = factors.shape, int(not objective.is_implicit)
+        n_rows, width = factors.shape
+        n_biases = int(not objective.is_implicit)
         k = width - n_biases
         spectrum, vectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))
         rotation = np.eye(width, width + -width % _PADDING, dtype=np.float32)
         rotation[:k, :k] = vectors
-        columns, squares = factors @ rotation, np.zeros(rotation.shape[1])
+        columns = factors @ rotation
+        squares = np.zeros(rotation.shape[1])
         columns[:, k:width], squares[:k], squares[k:width] = 1.0, np.maximum(spectrum, 0.0), n_rows
         return cls(objective, columns, squares, factors[:, k:].ravel(), rotation[:, :width])
 
@@ -77,17 +79,22 @@ class FixedSide:
         """Return the best factors of a CSR matrix's rows, in the rotated basis, and the losses."""
         from dask_dml.recommendation._kernels import solve_rows
 
-        objective, (n_rows, width) = self.objective, (matrix.shape[0], len(self.rotation))
-        indptr, indices = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int64)
+        objective = self.objective
+        n_rows, width = (matrix.shape[0], len(self.rotation))
+        indptr = matrix.indptr.astype(np.int64)
+        indices = matrix.indices.astype(np.int64)
         diagonal = np.ones(len(self.squares))
         diagonal[:width] = objective.penalties(width)
         if objective.is_implicit:
             targets = at_zero = objective.confidence * matrix.data
-            weights, diagonal = targets - 1.0, diagonal + self.squares
+            weights = targets - 1.0
+            diagonal = diagonal + self.squares
         else:
             targets = matrix.data - objective.mean - self.biases[indices]
-            weights, at_zero = np.ones(len(targets)), targets**2
-        factors, losses = np.empty((n_rows, len(diagonal)), np.float32), sum_rows(matrix, at_zero)
+            weights = np.ones(len(targets))
+            at_zero = targets**2
+        factors = np.empty((n_rows, len(diagonal)), np.float32)
+        losses = sum_rows(matrix, at_zero)
         mean_square = self.squares / len(self.columns)
         solve_rows(
             indptr, indices, weights, targets, self.columns, diagonal, mean_square, factors, losses
@@ -182,8 +189,10 @@ class ALSSolver(Solver[ALSState]):
         return SolveSide(sides[state.n_rounds % 2], FixedSide.of(state.solved, self.objective))
 
     def tell(self, state: ALSState, query: Any, answer: list[Any]) -> ALSState:
-        (solved, losses), fixed = answer, query.fixed
-        n_factors, is_last = self.n_factors, state.n_rounds == 2 * self.max_iter
+        solved, losses = answer
+        fixed = query.fixed
+        n_factors = self.n_factors
+        is_last = state.n_rounds == 2 * self.max_iter
         penalty = self.objective.regularization * fixed.squares[:n_factors].sum()
         value = float(losses.sum() + penalty + _BIAS_PENALTY * np.square(fixed.biases).sum())
         if not (math.isfinite(value) and np.isfinite(solved).all()):

@@ -55,7 +55,8 @@ def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
 
 
 def test_a_member_that_waits_hears_of_a_result_only_when_the_directory_has_it():
-    directory, state = Rendezvous(), Silent()
+    directory = Rendezvous()
+    state = Silent()
     member = Registration("worker", "address", (0,))
     play(member.join(), directory)
     host = ServerHost(member, state)

@@ -19,7 +19,9 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._objective.local_steps import LinearSteps
 from dask_dml.linear_model._objective.step_rule import LOG, OPTIMAL, StepRule
 
-N_ROWS, N_BLOCKS, ALPHA = 16_000, 16, 1e-2
+N_ROWS = 16_000
+N_BLOCKS = 16
+ALPHA = 1e-2
 RULE = StepRule(
     loss=LOG,
     width=0.0,
@@ -85,7 +87,8 @@ class Rows:
 
 def lose_datagrams(network, share, seed):
     """Lose datagrams, which only carry changes."""
-    drawn, send = random.Random(seed), network.send
+    drawn = random.Random(seed)
+    send = network.send
 
     def send_or_lose(to, message, answer):
         if message.kind != "change" or drawn.random() >= share:

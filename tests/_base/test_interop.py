@@ -136,7 +136,9 @@ def test_custom_scorers_of_our_estimators_get_data_and_routed_metadata_in_memory
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", [Ridge, sklearn.linear_model.Ridge])
 def test_a_dataset_supplies_its_names_target_and_weights(tmp_path, kind):
-    X, y, weights = TABLE[["a", "b"]], TABLE["y"], TABLE["w"]
+    X = TABLE[["a", "b"]]
+    y = TABLE["y"]
+    weights = TABLE["w"]
     dataset = dml.write_dataset(tmp_path / "rows.zarr", X, y, sample_weight=weights)
     options = {"param_grid": {"alpha": [0.1, 9.0]}, "cv": 2, "scoring": "neg_mean_absolute_error"}
     actual = GridSearchCV(kind(), **options).fit(dataset)

@@ -93,7 +93,8 @@ def test_a_saved_model_comes_back_with_the_same_bits_and_without_pickle(name, tm
         (loaded.gap_, loaded.n_iter_, loaded.n_passes_, loaded.n_features_in_),
         (model.gap_, model.n_iter_, model.n_passes_, model.n_features_in_),
     )
-    mine, theirs = model.get_params(), loaded.get_params()
+    mine = model.get_params()
+    theirs = loaded.get_params()
     assert theirs.pop("runtime") is None
     mine.pop("runtime")
     assert theirs == mine
@@ -142,7 +143,8 @@ def test_other_languages_read_a_model_with_zarr_and_json(tmp_path):
     assert said["n_features"] == 3
     assert said["parameters"]["alpha"] == 1.0
     group = zarr.open_group(tmp_path / "m.zarr", mode="r")
-    coef, intercept = np.asarray(group["coef"]), np.asarray(group["intercept"])
+    coef = np.asarray(group["coef"])
+    intercept = np.asarray(group["intercept"])
     scores = X @ coef.T + intercept
     labels = np.array(said["classes"]["values"])[scores.argmax(axis=1)]
     frame = pd.DataFrame(X, columns=said["feature_names"])
@@ -150,7 +152,8 @@ def test_other_languages_read_a_model_with_zarr_and_json(tmp_path):
 
 
 def test_an_existing_store_is_kept_unless_overwrite(tmp_path):
-    first, second = MODELS["binary"](), MODELS["ridge"]()
+    first = MODELS["binary"]()
+    second = MODELS["ridge"]()
     first.save(tmp_path / "m.zarr")
     with pytest.raises(StoreExistsError, match="overwrite=True"):
         second.save(tmp_path / "m.zarr")
@@ -184,7 +187,8 @@ def test_a_model_that_is_not_fitted_is_not_saved(tmp_path):
 
 
 def test_a_step_of_another_package_is_refused_with_a_remedy(tmp_path):
-    X, y = np.arange(20.0).reshape(-1, 1), np.arange(20.0)
+    X = np.arange(20.0).reshape(-1, 1)
+    y = np.arange(20.0)
     for scaler, remedy in [
         (sklearn.preprocessing.StandardScaler(), r"use dask_dml\.preprocessing\.StandardScaler"),
         (sklearn.preprocessing.Normalizer(), r"sklearn's Normalizer .*joblib\.dump"),

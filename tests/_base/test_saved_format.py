@@ -77,10 +77,13 @@ def test_a_model_that_was_saved_earlier_predicts_the_same(fixtures, name):
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_is_saved_with_the_same_keys_as_earlier(fixtures, name, tmp_path):
     fit_and_save(name, tmp_path)
-    earlier, today = read_structure(fixtures / name), read_structure(tmp_path / name)
+    earlier = read_structure(fixtures / name)
+    today = read_structure(tmp_path / name)
     saved_with = load_arrays(fixtures / "linear" / "model.zarr")[1]["environment"]["scikit-learn"]
     if name == "columns" and saved_with != sklearn.__version__:
         # These transformers inherit their parameters and private attributes from scikit-learn.
-        earlier, today = without_private_details(earlier), without_private_details(today)
-    added, removed = sorted(today - earlier), sorted(earlier - today)
+        earlier = without_private_details(earlier)
+        today = without_private_details(today)
+    added = sorted(today - earlier)
+    removed = sorted(earlier - today)
     assert today == earlier, f"Added: {added}. Removed: {removed}. {ADVICE}"

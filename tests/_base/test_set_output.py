@@ -40,7 +40,10 @@ def make_columns(library, sparse_output):
 
 
 class Mine:
-    cluster, compose, impute, preprocessing = cluster, compose, impute, preprocessing
+    cluster = cluster
+    compose = compose
+    impute = impute
+    preprocessing = preprocessing
 
 
 TRANSFORMERS = {
@@ -93,7 +96,8 @@ def assert_is_frame(found, X, names):
 def test_results_have_the_container_of_the_rows(name, container, tmp_path):
     if (name, container) == ("KMeans", "file"):
         pytest.skip("models take datasets, and no tables in files")
-    X, mine = put_into(container, tmp_path), TRANSFORMERS[name](Mine)
+    X = put_into(container, tmp_path)
+    mine = TRANSFORMERS[name](Mine)
     expected = TRANSFORMERS[name](sklearn).fit_transform(ROWS.to_numpy())
     found = mine.fit_transform(X)
     if container in ("pandas", "polars", "dask frame") and name not in WITH_CODES:
@@ -117,7 +121,8 @@ def test_results_have_the_container_of_the_rows(name, container, tmp_path):
 @pytest.mark.parametrize("container", ["numpy", "polars", "dask array", "dask frame", "dataset"])
 @pytest.mark.parametrize("is_global", [False, True])
 def test_frames_are_returned_if_set_output_asks(name, container, is_global, tmp_path):
-    X, mine = put_into(container, tmp_path), TRANSFORMERS[name](Mine)
+    X = put_into(container, tmp_path)
+    mine = TRANSFORMERS[name](Mine)
     if not is_global:
         mine.set_output(transform="pandas")
     with sklearn.config_context(transform_output="pandas") if is_global else nullcontext():
@@ -133,7 +138,8 @@ def test_frames_are_returned_if_set_output_asks(name, container, is_global, tmp_
 )
 @pytest.mark.parametrize("container", ["pandas", "dask array", "dask frame"])
 def test_rows_are_transformed_back_into_their_container(name, container, tmp_path):
-    X, mine = put_into(container, tmp_path), TRANSFORMERS[name](Mine)
+    X = put_into(container, tmp_path)
+    mine = TRANSFORMERS[name](Mine)
     found = mine.inverse_transform(mine.fit_transform(X))
     if name != "OneHotEncoder" and container != "dask array":
         assert_is_frame(found, X, [*ROWS])
@@ -144,7 +150,8 @@ def test_rows_are_transformed_back_into_their_container(name, container, tmp_pat
 
 @pytest.mark.parametrize("container", ["numpy", "pandas", "polars", "dask array", "dask frame"])
 def test_components_are_transformed_back_into_their_container(container, tmp_path):
-    X, parts = put_into(container, tmp_path), decomposition.PCA(3)
+    X = put_into(container, tmp_path)
+    parts = decomposition.PCA(3)
     found = parts.inverse_transform(parts.fit_transform(X))
     assert isinstance(found, type(X))
     if container not in ("numpy", "dask array"):
@@ -188,7 +195,8 @@ def test_persisted_categories_stay_codes_for_models(tmp_path):
 
 
 def test_selected_rows_keep_their_codes(tmp_path):
-    X, y = put_into("dask array", tmp_path), ROWS["a"].to_numpy() > 0
+    X = put_into("dask array", tmp_path)
+    y = ROWS["a"].to_numpy() > 0
     rows = preprocessing.OneHotEncoder().fit_transform(X[:, 2:])
     chosen = np.random.default_rng(0).permutation(40)[:30]
     found = LogisticRegression().fit(rows[chosen], y[chosen])
@@ -201,7 +209,8 @@ def test_predictions_for_frames_go_with_arrays_of_known_length():
     frame = dd.from_pandas(ROWS, npartitions=3)
     frame = frame[frame["a"] > -10.0]  # Dask knows no lengths after a selection
     model = LinearRegression().fit(frame[["a", "b"]], frame["c"])
-    known, found = ROWS["c"].to_numpy(), model.predict(ROWS[["a", "b"]])
+    known = ROWS["c"].to_numpy()
+    found = model.predict(ROWS[["a", "b"]])
     alike = frame["c"].to_dask_array(lengths=True)
     for y in (alike, alike.rechunk(25), known):
         np.testing.assert_array_equal(y - model.predict(frame[["a", "b"]]), known - found)
@@ -213,7 +222,8 @@ def test_predictions_for_frames_go_with_arrays_of_known_length():
 def test_residuals_of_lazy_rows_are_lazy():
     frame = dd.from_pandas(ROWS, npartitions=3)
     model = LinearRegression().fit(frame[["a", "b"]], frame["c"])
-    y, calls = frame["c"].to_dask_array(lengths=True), []
+    y = frame["c"].to_dask_array(lengths=True)
+    calls = []
 
     def count(part):
         calls.append(len(part))

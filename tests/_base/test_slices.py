@@ -38,7 +38,8 @@ MODELS = {
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     """Fitted to the columns of three owners, of whom the shop has the target."""
-    folder, found = tmp_path_factory.mktemp("owned"), {}
+    folder = tmp_path_factory.mktemp("owned")
+    found = {}
     for name, model in MODELS.items():
         y = TARGETS.get(name, NOISY)
         for owner, (start, stop) in OWNERS.items():
@@ -105,7 +106,8 @@ def test_slices_in_any_order_make_the_identical_model(models, slices, tmp_path, 
             key: values.tobytes() for key, values in arrays.items()
         }
     assert model.owner_columns_ == OWNERS
-    whole, frame = dml.load_model(tmp_path / "whole.zarr"), named(X)
+    whole = dml.load_model(tmp_path / "whole.zarr")
+    frame = named(X)
     np.testing.assert_array_equal(model.predict(frame), whole.predict(frame))
     assert model.get_params() == whole.get_params()
     # And so it can be saved as slices again.
@@ -181,7 +183,8 @@ def test_a_loaded_slice_can_be_fitted_again(slices):
 
 
 def test_slices_that_do_not_fit_together_are_named(models, slices, tmp_path):
-    stores, others = slices("two"), slices("three", "others")
+    stores = slices("two")
+    others = slices("three", "others")
     bank, shop, clinic = stores.values()
     models["two"].save(tmp_path / "whole.zarr")
     for stores_given, message in (

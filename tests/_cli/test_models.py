@@ -55,7 +55,8 @@ class TestFit:
             "fit", stores / "two.zarr", "--model", tmp_path / "m.zarr", "--solver", "lbfgs",
             "--checkpoint", tmp_path / "checkpoint", "--overwrite",
         )  # fmt: skip
-        first, again = call_json(*arguments), call_json(*arguments)
+        first = call_json(*arguments)
+        again = call_json(*arguments)
         assert first["faults"] == []
         assert [fault["kind"] for fault in again["faults"]] == ["checkpoint-resumed"]
         assert again["objective"] == first["objective"]
@@ -82,7 +83,8 @@ class TestFit:
         settings = ("--set", "max_leaf_nodes=5", "--set", "early_stopping=True", "--max-iter", 3)
         trees = ("--estimator", "HistGradientBoostingClassifier", *settings)
         result = call("fit", stores / "two.zarr", "--model", tmp_path / "m.zarr", *trees, "--json")
-        found, model = json.loads(result.stdout), dml.load_model(tmp_path / "m.zarr")
+        found = json.loads(result.stdout)
+        model = dml.load_model(tmp_path / "m.zarr")
         expected = HistGradientBoostingClassifier(max_iter=3, max_leaf_nodes=5, early_stopping=True)
         assert model.get_params() == expected.get_params()
         assert (found["stopped"], found["rounds"], found["gap"]) == ("all rounds done", 3, None)
@@ -93,7 +95,8 @@ class TestFit:
         "trees", [HistGradientBoostingClassifier(max_iter=3), RandomForestClassifier(3)]
     )
     def test_trees_of_files_are_those_of_a_pipeline(self, data, tmp_path, trees):
-        X, late = data[0].assign(kind=data[2]), data[1]
+        X = data[0].assign(kind=data[2])
+        late = data[1]
         X.loc[::7, "a"] = np.nan
         rows, model, out = (tmp_path / name for name in ("rows.csv", "m.zarr", "p.csv"))
         X.assign(late=late).to_csv(rows, index=False)
@@ -194,7 +197,8 @@ class TestOwners:
     @pytest.mark.slow
     def test_fit_evaluate_and_predict(self, data, owned, tmp_path):
         X, late, _, _, ids = data
-        model, out = tmp_path / "m.zarr", tmp_path / "p.csv"
+        model = tmp_path / "m.zarr"
+        out = tmp_path / "p.csv"
         found = call_json("fit", *owned, "--model", model)
         expected = LogisticRegression().fit(X[:500], late[:500])
         assert (found["n_rows"], found["n_features"]) == (500, 4)

@@ -56,7 +56,9 @@ def files(tmp_path, orders):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["parquet", "csv"])
 def test_from_files_to_predictions(files, orders, kind):
-    train, test, model = files / "train", files / "test", files / "returns.zarr"
+    train = files / "train"
+    test = files / "test"
+    model = files / "returns.zarr"
     found = call_json(
         "split", files / kind, "--train", train, "--test", test, "--test-size", 0.2,
         "--stratify", "returned",

@@ -28,7 +28,8 @@ from sklearn.preprocessing import OneHotEncoder, OrdinalEncoder, StandardScaler,
 import dask_dml
 from dask_dml._compat import sklearn as compat
 
-X, Y = np.arange(12.0).reshape(6, 2), np.array([0, 1] * 3)
+X = np.arange(12.0).reshape(6, 2)
+Y = np.array([0, 1] * 3)
 FRAME = pd.DataFrame(X, columns=["a", "b"])
 
 
@@ -210,7 +211,8 @@ def test_is_passthrough_scorer():
 
 
 def test_metric_of_a_scorer():
-    scorer, model = get_scorer("neg_mean_squared_error"), DummyRegressor().fit(X, Y)
+    scorer = get_scorer("neg_mean_squared_error")
+    model = DummyRegressor().fit(X, Y)
     assert compat.with_metric(scorer, max_error)(model, X, Y) == -0.5
     assert compat.get_metric(scorer) is mean_squared_error
     assert compat.get_metric(check_scoring(model)) is None
@@ -272,7 +274,8 @@ def test_a_search_submits_fit_and_score_with_the_options_that_the_backend_reads(
 
 
 def test_score_fitted():
-    model, weights = DummyRegressor().fit(X, Y), {"sample_weight": np.ones(6)}
+    model = DummyRegressor().fit(X, Y)
+    weights = {"sample_weight": np.ones(6)}
     scorer = get_scorer("neg_mean_squared_error")
     assert compat.score_fitted(model, X, Y, scorer, weights, "raise") == -0.25
     with pytest.warns(UserWarning, match="Scoring failed"):
@@ -356,7 +359,8 @@ def test_encoder_n_features_outs_and_infrequent_enabled():
 
 
 def test_encoder_fit_and_transform_results():
-    encoder, options = TargetEncoder(), {"ensure_all_finite": "allow-nan"}
+    encoder = TargetEncoder()
+    options = {"ensure_all_finite": "allow-nan"}
     fitted = encoder._fit(
         [[1.0], [np.nan]], return_and_ignore_missing_for_infrequent=True, **options
     )

@@ -6,7 +6,8 @@ from dask_dml._compat.xarray import is_unread
 
 def test_in_memory_is_false_until_an_array_is_loaded():
     class OnDisk(xr.backends.BackendArray):
-        shape, dtype = (2,), np.dtype(float)
+        shape = (2,)
+        dtype = np.dtype(float)
 
         def __getitem__(self, key):
             return np.zeros(2)

@@ -22,7 +22,8 @@ from dask_dml._data.chunking import MIN_PARTS
 from dask_dml._matrix.operations import ColumnBlocks, empty_csr
 from dask_dml.errors import DataError
 
-N, P = 100, 3
+N = 100
+P = 3
 CHUNKS = (40, 35, 25)
 
 

@@ -79,7 +79,8 @@ def test_all_containers_have_the_same_rule_for_numbers(holder, tmp_path):
     written = dml.write_dataset(MemoryStore(), source, LATE)
     np.testing.assert_array_equal(written.X.compute(), expected)
     assert (written.feature_names, written.target) == (list(PLAIN), "late")
-    model, plain = Ridge().fit(source, COUNT), Ridge().fit(PLAIN, COUNT)
+    model = Ridge().fit(source, COUNT)
+    plain = Ridge().fit(PLAIN, COUNT)
     np.testing.assert_allclose(model.coef_, plain.coef_, rtol=1e-9)
     assert list(model.feature_names_in_) == list(PLAIN)
     np.testing.assert_allclose(np.asarray(model.predict(source)), plain.predict(PLAIN), rtol=1e-9)
@@ -104,7 +105,8 @@ def test_columns_of_zeros_are_kept_sparse(lazy):
     streets = pd.get_dummies(pd.Series([f"street {c}" for c in COUNT]), sparse=True)
     frame = streets.assign(late=LATE.astype(float), floor=PLAIN["count"])
     given = dd.from_pandas(frame, npartitions=2) if lazy else frame
-    X, y = given.drop(columns="late"), given["late"]
+    X = given.drop(columns="late")
+    y = given["late"]
     expected = frame.drop(columns="late").to_numpy(float)
     written = [dml.write_dataset(MemoryStore(), X, y), dml.ingest(given, MemoryStore(), "late")]
     for dataset in written:
@@ -155,7 +157,8 @@ LABELS = {
 @pytest.mark.parametrize("kind", LABELS)
 @pytest.mark.parametrize("lazy", [False, True])
 def test_boolean_targets_stay_boolean(kind, lazy):
-    X, y = PLAIN, LABELS[kind]
+    X = PLAIN
+    y = LABELS[kind]
     if lazy:
         X = dd.from_pandas(PLAIN, npartitions=2)
         if isinstance(y, pd.Series) and y.dtype != object:  # which Dask turns into text
@@ -184,7 +187,8 @@ def test_targets_that_no_model_predicts_are_refused(y, message, lazy):
 
 
 def test_a_column_vector_is_accepted_with_a_warning():
-    X, y = PLAIN.to_numpy(float), LATE.to_numpy()
+    X = PLAIN.to_numpy(float)
+    y = LATE.to_numpy()
     expected = LogisticRegression().fit(X, y)
     for given in ((X, y[:, None]), (da.from_array(X), da.from_array(y[:, None]))):
         with pytest.warns(DataConversionWarning, match="column-vector"):
@@ -222,7 +226,8 @@ LAZY = {
 def test_arrays_in_stores_stay_lazy(kind, tmp_path):
     plain = PLAIN.to_numpy(float)
     X, y = LAZY[kind](plain, COUNT.astype(float), tmp_path)
-    model, expected = Ridge().fit(X, y), Ridge().fit(plain, COUNT)
+    model = Ridge().fit(X, y)
+    expected = Ridge().fit(plain, COUNT)
     np.testing.assert_allclose(model.coef_, expected.coef_, rtol=1e-9)
     predicted = model.predict(X)
     assert isinstance(predicted, da.Array)
@@ -271,7 +276,9 @@ def test_rows_keep_their_targets_if_the_source_changes_with_each_computation(has
 
 def test_rows_keep_their_targets_if_the_target_has_other_partitions():
     rows = dd.from_map(shuffled, range(4), meta=shuffled(0))
-    X, y, weight = rows[["x"]], rows["y"].repartition(npartitions=2), rows["weight"]
+    X = rows[["x"]]
+    y = rows["y"].repartition(npartitions=2)
+    weight = rows["weight"]
     model = LinearRegression().fit(X, y, weight)
     assert model.coef_[0] == pytest.approx(3.0)
     assert model.score(X, y, weight) == pytest.approx(1.0)
@@ -291,7 +298,9 @@ def test_arrays_of_one_graph_are_computed_together():
 
 @pytest.mark.parametrize("has_weights", [False, True])
 def test_unequal_lengths_are_refused(has_weights):
-    X, y, weight = da.ones((9, 2), chunks=3), da.ones(9, chunks=4), da.ones(8, chunks=4)
+    X = da.ones((9, 2), chunks=3)
+    y = da.ones(9, chunks=4)
+    weight = da.ones(8, chunks=4)
     given = (X, y, weight) if has_weights else (X, weight)
     with pytest.raises(DataError, match=r"rows|samples"):
         Ridge().fit(*given)
@@ -317,7 +326,8 @@ def test_a_dask_array_of_decimal_objects_can_be_the_target():
 
 
 def test_a_column_vector_is_scored_as_its_values():
-    X, y = PLAIN.to_numpy(float), COUNT + 1.0
+    X = PLAIN.to_numpy(float)
+    y = COUNT + 1.0
     model = PoissonRegressor().fit(X, y)
     assert model.score(X, y[:, None]) == pytest.approx(model.score(X, y))
 
@@ -376,7 +386,8 @@ def test_rows_of_a_dask_frame_keep_the_order_of_a_target_in_memory():
 @pytest.mark.slow
 def test_scorers_take_predictions_for_a_dask_frame():
     frame = dd.from_pandas(PLAIN.astype(float).assign(late=LATE), npartitions=4)
-    X, y = frame[list(PLAIN)], frame["late"]
+    X = frame[list(PLAIN)]
+    y = frame["late"]
     model = LogisticRegression()
     expected = cross_val_score(model, PLAIN.astype(float), LATE, cv=3, scoring="f1")
     found = cross_val_score(model, X, y, cv=3, scoring="f1", error_score="raise")

@@ -27,7 +27,8 @@ def same(dataset, X, y) -> None:
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("dtype", ["float32", "float64", ">f8", ">f4"])
 def test_round_trip_in_every_layout_keeps_values_and_dtype(tmp_path, flights, layout, dtype):
-    X, y = flights[0].astype(dtype), flights[1]
+    X = flights[0].astype(dtype)
+    y = flights[1]
     written = write_dataset(tmp_path / "d.zarr", X, y, layout=layout, chunks=LAYOUTS[layout])
     opened = open_dataset(str(tmp_path / "d.zarr"))
     for dataset in (written, opened):
@@ -83,7 +84,8 @@ def test_a_frame_of_float32_stays_float32():
 @pytest.mark.slow
 def test_dask_arrays_of_unknown_chunks_and_other_chunks(tmp_path, flights):
     X, y = flights
-    lazy_X, lazy_y = da.from_array(X, chunks=(170, 4)), da.from_array(y, chunks=90)
+    lazy_X = da.from_array(X, chunks=(170, 4))
+    lazy_y = da.from_array(y, chunks=90)
     keep = X[:, 1] > 0
     unknown = da.from_array(X, chunks=(170, 7))[da.from_array(keep, chunks=170)]
     unknown_y = lazy_y[da.from_array(keep, chunks=90)]

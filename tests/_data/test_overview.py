@@ -20,7 +20,8 @@ from dask_dml._data.chunking import (
 )
 from dask_dml._data.compute import THIS_PROCESS, Worker, current_workers, is_cluster
 
-MB, GB = 10**6, 10**9
+MB = 10**6
+GB = 10**9
 HERE = [Worker(THIS_PROCESS, 2, 16 * GB)]
 
 

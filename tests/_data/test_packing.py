@@ -53,7 +53,8 @@ def test_a_task_can_be_unpickled_while_another_thread_imports_the_package():
 
 
 def test_a_packed_graph_gives_the_same_result_without_naming_the_package():
-    first, second = dask.delayed(int)("1"), dask.delayed(keep_value)(2)
+    first = dask.delayed(int)("1")
+    second = dask.delayed(keep_value)(2)
     (packed,) = packed_tasks([dask.delayed(keep_value)({"a": [first, second], "b": first})])
     assert packed.compute(scheduler="sync") == {"a": [1, 2], "b": 1}
 

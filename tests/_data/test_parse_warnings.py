@@ -20,7 +20,8 @@ def table():
     days = pd.Timestamp("2024-01-01") + pd.to_timedelta(rng.integers(0, 300, 600), unit="D")
     table = pd.DataFrame({"amount": rng.gamma(2.0, size=600).round(3).astype(str)})
     table["day"] = days.strftime("%Y-%m-%d")
-    table.iloc[::50, 0], table.iloc[::60, 1] = "closed", "soon"
+    table.iloc[::50, 0] = "closed"
+    table.iloc[::60, 1] = "soon"
     return table
 
 

@@ -101,7 +101,8 @@ def test_columns_that_were_split_by_count_stay_aligned_without_a_shuffle(folder)
 
 @pytest.mark.slow
 def test_only_the_columns_in_use_are_read(folder, monkeypatch):
-    read, columns = ArrowDatasetEngine.read_partition, set()
+    read = ArrowDatasetEngine.read_partition
+    columns = set()
 
     def record(_, filesystem, pieces, wanted, *arguments, **options):
         columns.update(wanted)
@@ -119,7 +120,8 @@ def test_only_the_columns_in_use_are_read(folder, monkeypatch):
 
 @pytest.mark.slow
 def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
-    frame, keys = dd.read_parquet(folder), pd.DataFrame({"key": range(7)})
+    frame = dd.read_parquet(folder)
+    keys = pd.DataFrame({"key": range(7)})
     merged = frame.merge(dd.from_pandas(keys, npartitions=3), on="key")
     with pytest.warns(UserWarning, match="rows were shuffled"):
         Ridge().fit(merged[["a"]], np.zeros(400))

@@ -31,7 +31,8 @@ def make_sources(chunks, is_sparse=False):
     X = np.column_stack([y, y])
     lazy = da.from_array(X, (tuple(chunks), -1))
     if is_sparse:
-        X, lazy = scipy.sparse.csr_array(X), lazy.map_blocks(scipy.sparse.csr_array)
+        X = scipy.sparse.csr_array(X)
+        lazy = lazy.map_blocks(scipy.sparse.csr_array)
     columns = da.from_array(y, (tuple(chunks),))
     return ArraySource(X, y, y, ("a", "b"), (len(y),)), dask_source(lazy, columns, columns, None)
 

@@ -17,7 +17,9 @@ from zarr.storage import MemoryStore
 from dask_dml import open_dataset, write_dataset
 from dask_dml.errors import CorruptChunkError, DataError, IncompatibleError, StoreFormatError
 
-N, P, ROWS = 70, 9, 20
+N = 70
+P = 9
+ROWS = 20
 
 
 @pytest.fixture
@@ -58,7 +60,8 @@ FORMS = {
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("form", FORMS)
 def test_sparse_blocks_are_stored_and_read_unchanged(tmp_path, rows, form, dtype):
-    X, y = rows[0].astype(dtype), rows[1]
+    X = rows[0].astype(dtype)
+    y = rows[1]
     written = write_dataset(tmp_path / "d.zarr", FORMS[form](X), y, chunks=(ROWS, -1))
     for dataset in (
         written,

@@ -107,7 +107,8 @@ def traffic(before, after, nbytes, holders):
 def test_moves_pay_off(fleet, worth):
     nbytes, capacity, holders = fleet
     # So dear that nothing moves.
-    before, after = assign_blocks(*fleet, 1e-12), assign_blocks(*fleet, worth)
+    before = assign_blocks(*fleet, 1e-12)
+    after = assign_blocks(*fleet, worth)
     saved = max(busy(before, nbytes, capacity).values()) - max(
         busy(after, nbytes, capacity).values()
     )
@@ -183,7 +184,8 @@ def test_shards_of_equal_blocks_are_equal():
     st.dictionaries(st.sampled_from("abc"), st.floats(0.0, 3000.0)),
 )
 def test_blocks_that_stay_fit_in_the_memory_of_their_worker(blocks, room):
-    nbytes, placed = [n for n, _ in blocks], dict(enumerate(at for _, at in blocks))
+    nbytes = [n for n, _ in blocks]
+    placed = dict(enumerate(at for _, at in blocks))
     kept = choose_resident(nbytes, placed, room)
     for worker in "abc":
         own = [block for block, at in placed.items() if at == worker]

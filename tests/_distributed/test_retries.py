@@ -262,7 +262,8 @@ def test_the_blocks_of_a_dead_worker_are_given_to_others():
 
 
 def test_attempts_that_dask_or_another_worker_repeats_are_not_submitted_again():
-    by_dask, duplicated = three_workers(), three_workers()
+    by_dask = three_workers()
+    duplicated = three_workers()
     by_dask.kill("a", fails=False)
     by_dask.move({(0, 0): "b", (1, 0): "c"})
     duplicated.unable = {"a"}
@@ -459,7 +460,8 @@ def test_parts_of_a_training_are_repeated_whole_after_several_deaths():
 
 def test_splitting_a_shard_does_not_renew_its_retries():
     cluster = Cluster([("a", (0, 1)), ("b", (2,))], retries=3, poison_deaths=50)
-    found, n_failed = [], Counter()
+    found = []
+    n_failed = Counter()
     for number in range(300):
         for key, attempt in list(cluster.recovery.live.items()):
             if 0 in attempt.blocks and key in cluster.recovery.live:

@@ -62,7 +62,8 @@ def test_a_short_round_is_never_uneven():
 
 @pytest.mark.parametrize(("speed", "n_uneven"), [(1e4, 1), (0.6e4, 0)])
 def test_a_move_is_undone_if_short_rounds_show_that_the_worker_is_not_slow(speed, n_uneven):
-    speeds, skewed = speeds_of(a=1e4, b=10.0), dict(enumerate("aaaaabbb"))
+    speeds = speeds_of(a=1e4, b=10.0)
+    skewed = dict(enumerate("aaaaabbb"))
     speeds.note_move()
     found = []
     for chance in [0.7, 1.75] * 100:  # b's times are right in the mean
@@ -73,7 +74,8 @@ def test_a_move_is_undone_if_short_rounds_show_that_the_worker_is_not_slow(speed
 
 
 def test_a_review_believes_that_a_worker_is_much_slower_and_is_not_reviewed_itself():
-    speeds, found = speeds_of(a=1e4, b=1e3), []
+    speeds = speeds_of(a=1e4, b=1e3)
+    found = []
     speeds.note_move()
     for _ in range(100):
         speeds.learn({"a": 1e4, "b": 1e3}, [], THREADS, busy_s=0.4)

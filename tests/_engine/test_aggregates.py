@@ -26,7 +26,8 @@ Y = np.arange(200) % 2
 
 @pytest.fixture(scope="module")
 def parties(tmp_path_factory):
-    folder, names = tmp_path_factory.mktemp("parties"), ["north", "south"]
+    folder = tmp_path_factory.mktemp("parties")
+    names = ["north", "south"]
     for name, rows in zip(names, (slice(100), slice(100, None)), strict=True):
         dml.write_dataset(folder / name, X[rows], Y[rows])
     return dml.open_dataset([folder / name for name in names], join="rows", owners=names)

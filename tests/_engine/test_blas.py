@@ -18,7 +18,8 @@ def blas_threads():
 def test_threads_that_overlap_in_time_restore_the_setting():
     with threadpool_limits(2, user_api="blas"):
         before = blas_threads()
-        inside, first_has_left = Barrier(2, timeout=60), Barrier(2, timeout=60)
+        inside = Barrier(2, timeout=60)
+        first_has_left = Barrier(2, timeout=60)
 
         def leaves_first():
             with single_threaded_blas():

@@ -149,7 +149,8 @@ def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
     target = wide[:, :3].sum(axis=1) + rng.normal(size=300)
     model = Lasso(0.05, runtime=LOCAL)
     if is_logistic:
-        model, target = LogisticRegression(0.1, l1_ratio=1.0, runtime=LOCAL), target > 0.0
+        model = LogisticRegression(0.1, l1_ratio=1.0, runtime=LOCAL)
+        target = target > 0.0
     expected = clone(model).fit(wide, target)
     for number in range(len(expected.history_)):
         model.set_params(checkpoint=tmp_path / f"{number}")

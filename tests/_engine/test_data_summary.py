@@ -185,7 +185,8 @@ def test_a_class_that_appears_late_is_found():
 def test_moments_of_a_target_of_numbers():
     X, _ = rows()
     rng = np.random.default_rng(3)
-    y, weight = rng.normal(5, 2, len(X)), rng.random(len(X))
+    y = rng.normal(5, 2, len(X))
+    weight = rng.random(len(X))
     found = survey(X, y, weight, TargetKind.NUMBERS)
     assert found.target_moments.mean == pytest.approx(weight @ y / weight.sum(), rel=1e-12)
     assert found.target_moments.sum_of_squares() == pytest.approx(weight @ y**2, rel=1e-12)

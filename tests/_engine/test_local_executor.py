@@ -26,7 +26,8 @@ from dask_dml.linear_model._solvers.minimize import minimise
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal
 
-N, P = 1000, 3
+N = 1000
+P = 3
 CHUNKS = (130, 200, 1, 300, 69, 200, 100)
 NAMES = ("a", "b", "c")
 
@@ -51,7 +52,8 @@ REQUEST = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.4]]), np.zeros(P)
 
 def by_hand(given, request=REQUEST):
     """Survey and sums without an executor."""
-    surveys, sums = TreeSum(len(CHUNKS)), TreeSum(len(CHUNKS))
+    surveys = TreeSum(len(CHUNKS))
+    sums = TreeSum(len(CHUNKS))
     for number, load in enumerate(given.loaders()):
         block = load()
         surveys.add((0, number), summarise_block(TargetKind.CLASSES, NAMES, number, *block))

@@ -212,7 +212,8 @@ def test_classes_that_would_share_an_output_are_refused(tmp_path, dialect, class
 
 def test_a_model_that_is_too_large_for_the_database_is_refused(tmp_path, monkeypatch):
     wide = Ridge().fit(TABLE[["size"]].to_numpy(), Y)
-    wide.coef_, wide.n_features_in_ = np.ones(1_700), 1_700
+    wide.coef_ = np.ones(1_700)
+    wide.n_features_in_ = 1_700
     with pytest.raises(IncompatibleError, match=r"Ridge .* postgresql: it needs 1,700 columns"):
         dml.export(wide, tmp_path / "m.sql", dialect="postgresql", table="rows")
     monkeypatch.setattr("dask_dml._export.to_sql._MAX_BRANCHES", 5)

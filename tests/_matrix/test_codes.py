@@ -72,10 +72,12 @@ def test_sums_are_those_of_the_indicators(
 
 
 def test_a_category_that_every_row_has_vanishes_when_it_is_centred():
-    n, rng = 3_000, np.random.default_rng(0)
+    n = 3_000
+    rng = np.random.default_rng(0)
     codes = np.stack([np.full(n, 1), rng.integers(0, 3, n)], axis=1).astype(np.int32)
     block = CategoricalBlock(rng.normal(1e6, 1.0, (n, 1)), codes, (2, 3))
-    y, weight = rng.integers(0, 2, n), rng.uniform(0.1, 1.0, n)
+    y = rng.integers(0, 2, n)
+    weight = rng.uniform(0.1, 1.0, n)
     survey = summarise_block(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
     asked = Request(LogisticLoss(), np.zeros((1, 7)), survey.mean, 2)
     found = block_statistics(asked, block, y.astype(np.int32), weight)
@@ -99,7 +101,8 @@ def test_some_columns_stay_codes(columns):
 
 @pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)], ids=repr)
 def test_blocks_add_up_a_small_form_of_the_gram_matrix(loss):
-    n, rng = 400, np.random.default_rng(0)
+    n = 400
+    rng = np.random.default_rng(0)
     codes = np.stack([rng.integers(0, size, n) for size in (300, 4)], axis=1).astype(np.int32)
     numbers = rng.normal(size=(n, 3))
     parts = [slice(0, 150), slice(150, n)]

@@ -88,8 +88,10 @@ def test_rows_with_a_large_curvature_are_drawn_more_often():
 @pytest.mark.parametrize("share", [1.0, 0.3])
 def test_a_gram_matrix_of_some_columns_is_a_part_of_the_whole(loss, kind, share):
     rng = np.random.default_rng(3)
-    X, y = kind(rng.normal(size=(300, 7))), rng.integers(0, max(loss.n_outputs, 2), 300)
-    columns, terms = np.array([1, 4, 5]), np.array([1, 4, 5, 7])
+    X = kind(rng.normal(size=(300, 7)))
+    y = rng.integers(0, max(loss.n_outputs, 2), 300)
+    columns = np.array([1, 4, 5])
+    terms = np.array([1, 4, 5, 7])
     theta = np.zeros((loss.n_outputs, 8))
     theta[:, [1, 4, 7]] = rng.normal(size=(loss.n_outputs, 3))
     request = Request(loss, theta, rng.normal(size=7), 2, share)

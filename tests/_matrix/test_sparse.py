@@ -87,7 +87,8 @@ def test_sums_are_those_of_the_dense_block(
     X, y, weight = make_block(n, p, density, dtype, seed, index)
     center = np.linspace(-1.0, 1.0, p) * centred
     asked = request(loss, p, order, with_intercept, center, seed)
-    target, w = target_of(loss, y), weight if weighted else None
+    target = target_of(loss, y)
+    w = weight if weighted else None
     dense = reference_statistics(asked, X.toarray(), target, w)
     assert_close(block_statistics(asked, X, target, w), dense, 100.0 * max(n, 1))
 
@@ -135,7 +136,8 @@ def test_bits_do_not_depend_on_the_form_of_the_matrix(form, dtype):
 @pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)], ids=repr)
 def test_held_out_rows_are_scored_like_dense_ones(loss, monkeypatch):
     X, y, weight = make_block(700, 12)
-    dense, target = X.toarray(), target_of(loss, y)
+    dense = X.toarray()
+    target = target_of(loss, y)
     theta = 0.3 * np.random.default_rng(0).normal(size=(2, 4, loss.n_outputs, 13))
     asked = ValidationRequest(Accuracy(), theta, np.full(12, 0.3))
     held_out = FoldAssignment(np.arange(700) % 2, weight)
@@ -177,7 +179,8 @@ def test_a_column_with_one_zero_keeps_its_digits_where_it_is_centred():
     x = np.full(n, 1e3)
     x[7] = 0.0
     x += np.where(x, np.random.default_rng(0).normal(size=n), 0.0)
-    X, center = np.stack([x, np.ones(n)], axis=1), np.array([x.mean(), 0.0])
+    X = np.stack([x, np.ones(n)], axis=1)
+    center = np.array([x.mean(), 0.0])
     asked = request(SquaredLoss(), 2, center=center)
     y = np.random.default_rng(1).normal(size=n)
     dense = reference_statistics(asked, X, y, None)

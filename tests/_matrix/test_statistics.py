@@ -162,8 +162,10 @@ def test_pooling_in_two_stages_matches_numpy(drawn, data):
 @pytest.mark.parametrize("form", sorted(FORMS))
 @pytest.mark.parametrize("other", [0.1, 7.0])
 def test_a_column_that_is_constant_where_it_has_weight_has_no_variance(form, other):
-    X, weight = np.full((1000, 1), 0.1), np.random.default_rng(0).random(1000)
-    X[::7], weight[::7] = other, 0.0
+    X = np.full((1000, 1), 0.1)
+    weight = np.random.default_rng(0).random(1000)
+    X[::7] = other
+    weight[::7] = 0.0
     parts = [compute_moments(FORMS[form](X[:n]), weight[:n]) for n in (0, 1, 10, 1000)]
     total = reduce(add, parts)
     assert (total.mean, total.scatter) == ([0.1], [0.0])
@@ -175,5 +177,6 @@ def test_a_merge_overflows_only_if_its_result_does():
 
 
 def test_a_light_outlier_does_not_cost_the_mean_its_digits():
-    light, heavy = Moments(1e-30, 1e12), Moments(1.0, 0.1)
+    light = Moments(1e-30, 1e12)
+    heavy = Moments(1.0, 0.1)
     assert (light + heavy).mean == (heavy + light).mean == 0.1

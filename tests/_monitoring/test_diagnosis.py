@@ -51,7 +51,8 @@ def test_planted_troubles_are_named_first(trouble):
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_changes_that_come_too_late_are_named():
     descent = partial(SGDClassifier, "log_loss", max_iter=10, tol=None)
-    slow, even = Machines((1.0, 1.0, 1.0, 30.0), spread=0.05), Machines(spread=0.05)
+    slow = Machines((1.0, 1.0, 1.0, 30.0), spread=0.05)
+    even = Machines(spread=0.05)
     found = [diagnose(slow, seed, descent, "async") for seed in range(20)]
     assert sum(bool(each) and each[0].cause == "late changes" for each in found) >= 19
     assert "host:3 is much slower" in str(found[0])
@@ -61,7 +62,8 @@ def test_changes_that_come_too_late_are_named():
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(20))
 def test_stochastic_steps_that_are_too_long_are_named(seed):
-    X, y = np.eye(2)[[0, 1] * 500], [0, 1] * 500
+    X = np.eye(2)[[0, 1] * 500]
+    y = [0, 1] * 500
     model = SGDClassifier("log_loss", learning_rate="constant", eta0=1e3, max_iter=3, tol=None)
     rng = np.random.default_rng(seed)
     noisy = X + rng.normal(size=X.shape)
@@ -80,7 +82,8 @@ def test_a_regressor_whose_steps_are_too_long_warns():
 def test_advice_names_only_ways_to_train_that_the_estimator_has():
     linear = fit(TROUBLES["uneven load"], 0)
     trees = HistGradientBoostingClassifier(max_iter=1).fit([[0.0], [1.0]], [0, 1])
-    trees.history_, trees.faults_ = linear.history_, linear.faults_
+    trees.history_ = linear.history_
+    trees.faults_ = linear.faults_
     assert "or do not wait for the slowest: Runtime(consistency='async')" in str(linear.diagnose())
     assert str(trees.diagnose()).endswith("which can be moved to other workers.")
 

@@ -108,7 +108,8 @@ def test_no_threshold_of_the_most_patient_policy_is_less_patient_than_either(one
 
 
 def test_the_predictor_is_that_of_the_first_policy_that_has_one():
-    first, second = Constant(), Constant()
+    first = Constant()
+    second = Constant()
     assert FaultPolicy(predictor=first).most_patient(FaultPolicy()).predictor is first
     assert FaultPolicy().most_patient(FaultPolicy(predictor=second)).predictor is second
     both = FaultPolicy(predictor=first).most_patient(FaultPolicy(predictor=second))

@@ -47,7 +47,8 @@ def parameters(cls):
 
 @pytest.mark.parametrize("name", ESTIMATORS)
 def test_a_constructor_has_scikit_learns_parameters_in_its_places(name):
-    theirs, ours = parameters(sklearns(name)), parameters(ESTIMATORS[name])
+    theirs = parameters(sklearns(name))
+    ours = parameters(ESTIMATORS[name])
     assert set(theirs) <= set(ours)
     # A deprecated parameter has lost its place.
     first = [p.name for p in theirs.values() if p.kind != KEYWORD and p.default != "deprecated"]

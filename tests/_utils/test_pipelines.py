@@ -11,14 +11,16 @@ from dask_dml._utils.pipelines import flatten_pipeline, iter_steps
 
 
 def test_nested_pipelines_are_flattened_without_their_placeholders():
-    first, last = MinMaxScaler(), StandardScaler()
+    first = MinMaxScaler()
+    last = StandardScaler()
     pipeline = make_pipeline(make_pipeline("passthrough", first), None, last)
     assert flatten_pipeline(pipeline) == [first, last]
     assert flatten_pipeline("drop") == []
 
 
 def test_only_the_steps_of_a_fitted_model_look_inside_a_search():
-    first, best = MinMaxScaler(), StandardScaler()
+    first = MinMaxScaler()
+    best = StandardScaler()
     search = SimpleNamespace(best_estimator_=make_pipeline(best))
     assert [*iter_steps(make_pipeline(first, search))] == [first, best]
     assert flatten_pipeline(make_pipeline(first, search)) == [first, search]

@@ -10,7 +10,9 @@ from dask_dml._utils.threads import HelperThreads
 
 def test_each_number_is_done_once_and_an_error_of_a_helper_is_raised(monkeypatch):
     monkeypatch.setattr("dask_dml._utils.threads.n_cores", lambda: 2)
-    done, both_work, own = [], threading.Barrier(2, timeout=60), threading.get_ident()
+    done = []
+    both_work = threading.Barrier(2, timeout=60)
+    own = threading.get_ident()
 
     def fail_in_helper(_):
         both_work.wait()

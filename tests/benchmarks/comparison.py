@@ -163,7 +163,8 @@ class Comparison:
                     self._best = min(self._best, turns.objective)
                 except PeerError as error:
                     turns.theirs_s.clear()
-                    turns.remark, turns.stopped_s = str(error), error.stopped_s
+                    turns.remark = str(error)
+                    turns.stopped_s = error.stopped_s
                 say(f"  {peer}: {turns.median_s:.3g} s, {turns.remark}")
             if not work.peers:
                 self._alone_s = [self._fit(pair) for _ in range(TURNS)]
@@ -189,7 +190,8 @@ class Comparison:
         return (value - self._best) / abs(self._best)
 
     def _figures(self, gap: float) -> list[Figure]:
-        model, most_passes = self._model, self._work.most_passes
+        model = self._model
+        most_passes = self._work.most_passes
         figures = [self._ratio(target) for target in self._work.targets]
         detail = f"recomputed in float64; its own bound is {model.gap_:.0e}"
         figures.append(Figure(f"{self._title}, relative gap reached", gap, "", GAP, detail))
@@ -217,7 +219,8 @@ class Comparison:
             )
             return Figure(what, statistics.median(ratios), "x", target.ratio, detail)
         peer = min(counted, key=lambda peer: counted[peer].stopped_s)
-        stopped_s, ours_s = counted[peer].stopped_s, self._median_s()
+        stopped_s = counted[peer].stopped_s
+        ours_s = self._median_s()
         if target.peers and math.isfinite(stopped_s):
             detail = (
                 f"or less: {ours_s:.3g} s against more than {stopped_s:.3g} s of {peer}, after "

@@ -21,18 +21,22 @@ from dask_dml.decomposition import PCA, TruncatedSVD
 
 TURNS = 3
 LIMIT_BYTES = 1_000_000_000
-N_WORDS, ROW_WORDS, CHUNK_ROWS = 20_000, 200, 10_000
+N_WORDS = 20_000
+ROW_WORDS = 200
+CHUNK_ROWS = 10_000
 
 
 def bench_pca(scale: float) -> Part:
     """Ten components of rows in this process, beside scikit-learn's default solver."""
-    n_rows, n_columns = int(4_000_000 * scale), 100
+    n_rows = int(4_000_000 * scale)
+    n_columns = 100
     rng = np.random.default_rng(0)
     mixing = rng.normal(size=(n_columns, n_columns)) * np.linspace(2.0, 1.0, n_columns)[:, None]
     X = np.empty((n_rows, n_columns))
     for rows in np.array_split(X, max(n_rows // 100_000, 1)):
         np.matmul(rng.standard_normal(rows.shape), mixing, out=rows)
-    ours, theirs = PCA(10), sklearn.decomposition.PCA(10)
+    ours = PCA(10)
+    theirs = sklearn.decomposition.PCA(10)
     ours.fit(X[:10_000])  # compiles
     pairs = [[seconds_of(partial(model.fit, X)) for model in (ours, theirs)] for _ in range(TURNS)]
     ours_s, theirs_s = map(statistics.median, zip(*pairs, strict=True))

@@ -81,7 +81,8 @@ def bench_kernel(scale: float) -> Part:
 
 def numpy_pass(X: Any, y: Any, coef: Any, dtype: type[np.floating[Any]]) -> tuple[float, Any]:
     """Loss and gradient in NumPy, blocks of rows at a time."""
-    total, gradient = 0.0, np.zeros(len(coef) + 1)
+    total = 0.0
+    gradient = np.zeros(len(coef) + 1)
     w = coef.astype(dtype)
     for start in range(0, len(y), NUMPY_ROWS):
         rows = X[start : start + NUMPY_ROWS].astype(dtype, copy=False)
@@ -140,7 +141,8 @@ def bench_round(scale: float) -> Part:
     n_rows = int(4_000_000 * scale)
     figures = []
     for n_blocks, target_ms in ((4, 6.0), (16, 20.0)):
-        overhead, balance = [], []
+        overhead = []
+        balance = []
         with cluster() as client:
             X, y = persisted_rows(client, n_rows, n_rows // n_blocks)
             for _ in range(4):
@@ -277,7 +279,8 @@ def bench_wires(scale: float) -> Part:
             )
             server.start()
             wire = open_transport(transport, "127.0.0.1", lambda message: message, url=url)
-            address, times_us = here.recv(), []
+            address = here.recv()
+            times_us = []
             for step in range(n_calls):
                 start_s = time.perf_counter()
                 push = Message("push", {"step": step}, {"gradient": np.ones(1_000)})

@@ -84,7 +84,9 @@ def with_all_parts(X: pd.DataFrame) -> pd.DataFrame:
 
 def measure_table(name: str, table: Table) -> list[Figure]:
     """Compare the losses with and without the date after each cut-off, and on random splits."""
-    X, y, date = table.X, table.y, table.X["date"]
+    X = table.X
+    y = table.y
+    date = table.X["date"]
     ends = [date.min() + share * (date.max() - date.min()) for share in CUT_OFFS]
     ratios = []
     for cut_off, end in pairwise(ends):

@@ -22,13 +22,15 @@ from dask_dml.preprocessing import TableVectorizer
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 from support import databases, pipelines
 
-N_ROWS, N_TRAINING_ROWS = 20_000, 2_000
+N_ROWS = 20_000
+N_TRAINING_ROWS = 2_000
 
 
 def bench_exports(scale: float) -> Part:
     """Run every pipeline of the tests in every runtime."""
     table, _ = pipelines.make_table(max(int(N_ROWS * scale), 300), is_new=True)
-    figures, differences = [], dict[str, list[float]]()
+    figures = []
+    differences = dict[str, list[float]]()
     with ExitStack() as stack:
         stack.enter_context(warnings.catch_warnings(action="ignore"))
         folder = Path(stack.enter_context(TemporaryDirectory()))
@@ -46,9 +48,11 @@ def bench_exports(scale: float) -> Part:
                 "ONNX Runtime in Node": databases.run_node(model, table, folder),
             }
             for dialect, run in dialects.items():
-                query, start_s = databases.write_query(model, folder, dialect), time.perf_counter()
+                query = databases.write_query(model, folder, dialect)
+                start_s = time.perf_counter()
                 outputs[dialect] = databases.split_result(run(query))
-                seconds, kilobytes = time.perf_counter() - start_s, len(query.encode()) / 1e3
+                seconds = time.perf_counter() - start_s
+                kilobytes = len(query.encode()) / 1e3
                 say(f"    {dialect}: {kilobytes:.0f} kB, {seconds:.1f} s")
                 if name == "boosting":
                     what = f"100 trees of 31 leaves in {dialect}"
@@ -77,7 +81,8 @@ def bench_single_rows(scale: float) -> Part:
             start_s = time.perf_counter()
             model.predict(row)
             durations_ms.append(1e3 * (time.perf_counter() - start_s))
-        what, detail = f"one raw row as a {kind}", "17 columns, TableVectorizer and 100 trees"
+        what = f"one raw row as a {kind}"
+        detail = "17 columns, TableVectorizer and 100 trees"
         figures.append(Figure(what, statistics.median(durations_ms), "ms", math.inf, detail))
     return Part(figures)
 

@@ -25,7 +25,9 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.metrics import evaluate, roc_auc_score
 from dask_dml.model_selection import GridSearchCV
 
-N_WORKERS, N_ROWS, N_COLUMNS = 4, 320_000, 28
+N_WORKERS = 4
+N_ROWS = 320_000
+N_COLUMNS = 28
 SPARE_BYTES = 3e6
 
 
@@ -51,7 +53,8 @@ def bench_bytes(scale: float) -> Part:
     if not can_unshare():
         say("skipped: this user may not create network namespaces")
         return Part([])
-    figures, n_rows = [], int(N_ROWS * scale)
+    figures = []
+    n_rows = int(N_ROWS * scale)
     with (
         tempfile.TemporaryDirectory(prefix="dml-bench-") as folder,
         start_far_cluster(Path(folder), N_WORKERS) as far,

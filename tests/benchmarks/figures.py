@@ -32,7 +32,9 @@ class Figure:
 
     def row(self) -> str:
         digits = 4 if abs(self.value - 1.0) < 0.02 else 3  # ratios of losses differ little from 1
-        value, target, mark = f"{self.value:.{digits}g} {self.unit}", "none", ""
+        value = f"{self.value:.{digits}g} {self.unit}"
+        target = "none"
+        mark = ""
         if math.isfinite(self.target):
             target = f"at most {self.target:.{digits}g} {self.unit}"
             mark = "yes" if self.reached else "**no**"

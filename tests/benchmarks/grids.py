@@ -23,8 +23,12 @@ from figures import Figure, Part, say
 from sklearn.feature_extraction.text import TfidfTransformer
 from sklearn.metrics import log_loss, mean_squared_error
 
-OURS, SKLEARN, LIGHTGBM, XGBOOST = "dask_dml", "scikit-learn", "LightGBM", "XGBoost"
-N_TEST_ROWS, WORDS_PER_DOCUMENT = 5_000, 120
+OURS = "dask_dml"
+SKLEARN = "scikit-learn"
+LIGHTGBM = "LightGBM"
+XGBOOST = "XGBoost"
+N_TEST_ROWS = 5_000
+WORDS_PER_DOCUMENT = 120
 SHORT_S = 1.0  # Fits that are shorter than this are repeated, and the fastest counts.
 
 
@@ -80,7 +84,8 @@ GRIDS = {
 
 def make_data(name: str, shape: Shape, n_rows: int) -> tuple[Any, Any]:
     """Return float32 features and a target, which is None for k-means and PCA."""
-    random, p = np.random.default_rng(0), shape.n_columns
+    random = np.random.default_rng(0)
+    p = shape.n_columns
     if name == "boosting-sparse":
         words = (p ** random.random((n_rows, WORDS_PER_DOCUMENT))).astype(np.int32) - 1
         starts = np.arange(0, words.size + 1, WORDS_PER_DOCUMENT, dtype=np.int32)
@@ -160,7 +165,8 @@ def fit_shapes(program: str, name: str, scale: float) -> list[tuple[float, float
             train = spread(*train)
         warm_up = make_model(program, name, shape._replace(n_trees=2), X)
         warm_up.fit(*(train if name == "boosting-dask" else (each[:2_000] for each in train)))
-        model, times_s = make_model(program, name, shape, X), list[float]()
+        model = make_model(program, name, shape, X)
+        times_s = list[float]()
         while len(times_s) < 3 and sum(times_s) < SHORT_S:
             start_s = time.perf_counter()
             model.fit(*train)
@@ -175,7 +181,8 @@ def spread(*arrays: Any) -> list[Any]:
     import dask.array as da
     from distributed import default_client
 
-    client, lazy = default_client(), []
+    client = default_client()
+    lazy = []
     for array in arrays:
         parts = zip(np.array_split(array, 2), sorted(client.nthreads()), strict=True)
         placed = [(client.scatter(part, workers=[worker]), part.shape) for part, worker in parts]
@@ -203,7 +210,8 @@ def describe(name: str, shape: Shape, scale: float) -> str:
 
 def bench_grid(name: str, scale: float, python: str) -> Part:
     """Compare our time for each shape with that of the fastest peer."""
-    grid, figures = GRIDS[name], []
+    grid = GRIDS[name]
+    figures = []
     ours = run_program(sys.executable, OURS, name, scale)
     theirs = {peer: run_program(python, peer, name, scale) for peer in grid.peers}
     for number, (shape, (seconds, loss)) in enumerate(zip(grid.shapes, ours, strict=True)):

@@ -16,14 +16,17 @@ from works import cluster
 
 from dask_dml.cluster import KMeans
 
-N_GROUPS, N_COLUMNS, STARTS = 20, 28, 10
+N_GROUPS = 20
+N_COLUMNS = 28
+STARTS = 10
 
 
 def draw_groups(n_rows: int) -> np.ndarray[Any, Any]:
     """Draw rows in groups of unlike size and spread."""
     rng = np.random.default_rng(0)
     group = rng.choice(N_GROUPS, n_rows, p=rng.dirichlet(np.full(N_GROUPS, 0.7)))
-    centers, spread = 3 * rng.normal(size=(N_GROUPS, N_COLUMNS)), rng.uniform(0.3, 3, N_GROUPS)
+    centers = 3 * rng.normal(size=(N_GROUPS, N_COLUMNS))
+    spread = rng.uniform(0.3, 3, N_GROUPS)
     return centers[group] + rng.normal(size=(n_rows, N_COLUMNS)) * spread[group][:, None]
 
 
@@ -31,7 +34,10 @@ def bench_groups(scale: float) -> Part:
     """Compare inertia and the time of a round with scikit-learn's in one process."""
     n_rows = int(2_000_000 * scale)
     X = draw_groups(n_rows)
-    found, ours_s, theirs_s, fits_s = [], [], [], []
+    found = []
+    ours_s = []
+    theirs_s = []
+    fits_s = []
     with cluster() as client:
         rows = client.persist(da.from_array(X, chunks=(n_rows // 16, N_COLUMNS)))
         wait(rows)
@@ -49,7 +55,8 @@ def bench_groups(scale: float) -> Part:
         f"{ours.inertia_:.6g} against {min(found):.6g}, the best of {STARTS} runs with other "
         f"seeds, whose worst was {max(found):.6g}; a fit took {statistics.median(fits_s):.3g} s"
     )
-    round_s, other_s = statistics.median(ours_s), statistics.median(theirs_s)
+    round_s = statistics.median(ours_s)
+    other_s = statistics.median(theirs_s)
     rounds = f"{1e3 * round_s:.3g} ms on two workers against {1e3 * other_s:.3g} ms on two threads"
     ratio = ours.inertia_ / min(found)
     return Part(

@@ -15,7 +15,8 @@ from works import GAP, cluster, persisted_rows
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV
 
 TURNS = 5
-FOLDS, VALUES = 5, 20
+FOLDS = 5
+VALUES = 20
 
 
 def seconds_of(fit: Callable[[], Any]) -> float:

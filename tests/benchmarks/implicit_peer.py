@@ -10,7 +10,9 @@ from threadpoolctl import threadpool_limits
 
 if __name__ == "__main__":
     with np.load(sys.argv[1]) as task:
-        users, items, settings = task["users"], task["items"], task["settings"]
+        users = task["users"]
+        items = task["items"]
+        settings = task["settings"]
     n_factors, regularization, alpha, iterations, n_ranked, k = settings
     matrix = csr_matrix((np.ones(len(users), np.float32), (users, items)))
     # One thread, since waiting threads would add to its CPU time.
@@ -25,7 +27,8 @@ if __name__ == "__main__":
         )
         start_s = time.process_time()
         model.fit(matrix, show_progress=False)
-        fitted_s, ranked = time.process_time(), np.arange(int(n_ranked))
+        fitted_s = time.process_time()
+        ranked = np.arange(int(n_ranked))
         best, _ = model.recommend(ranked, matrix[ranked], int(k))
     np.savez(
         sys.argv[1],

@@ -27,7 +27,9 @@ N_COLUMNS = 28
 # Blocks down and across.
 GRIDS = {"horizontal": (8, 1), "vertical": (1, 4), "vertical in row chunks": (8, 4)}
 TURNS = 5
-WIDE_ROWS, WIDE_COLUMNS, WIDE_BLOCKS = 20_000, 50_000, 8
+WIDE_ROWS = 20_000
+WIDE_COLUMNS = 50_000
+WIDE_BLOCKS = 8
 WIDE_LIMIT_BYTES = 2_000_000_000
 NONZERO = 0.02
 
@@ -54,7 +56,8 @@ def bench_layouts(scale: float) -> Part:
         if n_across == 1:
             continue
         what = f"logistic, {n_rows:,} x {N_COLUMNS}, {name}, {n_down} x {n_across} blocks"
-        nbytes, own = statistics.median(sent[name]), statistics.median(seconds[name])
+        nbytes = statistics.median(sent[name])
+        own = statistics.median(seconds[name])
         detail = f"{nbytes:,.0f} bytes where scores, residuals and slices have {needed:,}"
         timed = f"{1e3 * own:.3g} ms; {detail}; median of {len(seconds[name])} rounds of lbfgs"
         figures += [
@@ -70,7 +73,8 @@ def _held(client: Client, X: da.Array, y: da.Array, grid: tuple[int, int]) -> tu
     n_down, n_across = grid
     rows = math.ceil(X.shape[0] / n_down)
     columns = math.ceil(X.shape[1] / n_across)
-    X, y = X.rechunk((rows, columns)), y.rechunk(rows)
+    X = X.rechunk((rows, columns))
+    y = y.rechunk(rows)
     if n_across == 1:
         parts = [
             client.persist([X.blocks[i], y.blocks[i]], workers=[workers[i * 2 // n_down]])
@@ -82,7 +86,8 @@ def _held(client: Client, X: da.Array, y: da.Array, grid: tuple[int, int]) -> tu
             client.persist(X.blocks[:, j], workers=[workers[j * 2 // n_across]])
             for j in range(n_across)
         ]
-        X, y = da.concatenate(halves, axis=1), client.persist(y, workers=workers[:1])
+        X = da.concatenate(halves, axis=1)
+        y = client.persist(y, workers=workers[:1])
     wait([X, y])
     return X, y
 
@@ -103,7 +108,8 @@ def bench_wide(scale: float) -> Part:
     needed = 16 * n_rows + 16 * (WIDE_COLUMNS + 1)
     history = model.history_
     # The median leaves out the first round, which also sends the means of columns.
-    nbytes, round_s = history["bytes"].median(), history["seconds"].median()
+    nbytes = history["bytes"].median()
+    round_s = history["seconds"].median()
     name = f"logistic, {n_rows:,} x {WIDE_COLUMNS:,} float32 in {WIDE_BLOCKS} blocks of columns"
     stayed = "no worker" if is_whole else "**a worker**"
     return Part(

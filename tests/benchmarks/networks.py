@@ -20,8 +20,11 @@ from figures import Figure, Part, say
 from dask_dml.neural_network import TorchClassifier
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
-EPOCHS, BATCH_SIZE, DDP_STEPS = 5, 32, 300
-ENCODER, N_TOKENS = "sentence-transformers/all-MiniLM-L6-v2", 48
+EPOCHS = 5
+BATCH_SIZE = 32
+DDP_STEPS = 300
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+N_TOKENS = 48
 
 
 def read_fashion(part: str) -> tuple[np.ndarray, np.ndarray]:
@@ -66,15 +69,19 @@ def bench_accuracy(scale: float) -> Part:
     if not FASHION.is_dir():
         say("skipped: apt install dataset-fashion-mnist")
         return Part([])
-    (X, y), test, make_module = read_fashion("train"), read_fashion("t10k"), make_maker(128)
-    X, y = X[: int(len(y) * scale)], y[: int(len(y) * scale)]
+    X, y = read_fashion("train")
+    test = read_fashion("t10k")
+    make_module = make_maker(128)
+    X = X[: int(len(y) * scale)]
+    y = y[: int(len(y) * scale)]
     torch.manual_seed(0)
     plain = make_module()
     batches = [rows for _ in range(EPOCHS) for rows in torch.randperm(len(y)).split(64)]
     take_steps(plain, torch.tensor(X), torch.tensor(y), batches)
     theirs = 100 * np.mean(plain(torch.tensor(test[0])).argmax(1).numpy() == test[1])
     order = np.argsort(y, kind="stable")
-    figures, accuracies = [], []
+    figures = []
+    accuracies = []
     for kind, data, target in (
         ("as a dask array", (da.from_array(X, (5_000, -1, -1, -1)), y), 0.5),
         ("sorted by class, in memory", (X[order], y[order]), 2.0),
@@ -196,10 +203,12 @@ def run_ddp(rank: int, rendezvous: str) -> tuple[float, int]:
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo", rendezvous, rank=rank, world_size=2)
     module = torch.nn.parallel.DistributedDataParallel(make_maker(1024, 200)())
-    X, y = torch.rand(DDP_STEPS * BATCH_SIZE, 784), torch.randint(10, (DDP_STEPS * BATCH_SIZE,))
+    X = torch.rand(DDP_STEPS * BATCH_SIZE, 784)
+    y = torch.randint(10, (DDP_STEPS * BATCH_SIZE,))
     batches = torch.arange(len(y)).split(BATCH_SIZE)
     take_steps(module, X, y, batches[:5])
-    start_s, start_bytes = time.process_time(), count_bytes()
+    start_s = time.process_time()
+    start_bytes = count_bytes()
     take_steps(module, X, y, batches)
     cost = time.process_time() - start_s, count_bytes() - start_bytes
     torch.distributed.destroy_process_group()
@@ -212,7 +221,8 @@ def bench_cost(scale: float) -> Part:
     with TemporaryDirectory() as folder, ProcessPoolExecutor(2, context) as pool:
         ranks = [*pool.map(run_ddp, (0, 1), [(Path(folder) / "rendezvous").as_uri()] * 2)]
     theirs = np.array([ranks[0][0] + ranks[1][0], ranks[0][1]]) / (2 * DDP_STEPS)
-    n_rows, rng = max(int(60_000 * scale), 1_200), da.random.default_rng(0)
+    n_rows = max(int(60_000 * scale), 1_200)
+    rng = da.random.default_rng(0)
     with Client(n_workers=2, threads_per_worker=1, dashboard_address=":0") as client:
 
         def read_meters() -> np.ndarray:

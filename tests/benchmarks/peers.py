@@ -92,9 +92,12 @@ class Table(NamedTuple):
         """Convert to a sparse matrix in float64."""
         from scipy.sparse import csr_matrix
 
-        (n, m), k = self.numbers.shape, self.codes.shape[1]
-        columns, values = np.empty((n, m + k), np.int32), np.ones((n, m + k))
-        columns[:, :m], values[:, :m] = np.arange(m), self.numbers
+        n, m = self.numbers.shape
+        k = self.codes.shape[1]
+        columns = np.empty((n, m + k), np.int32)
+        values = np.ones((n, m + k))
+        columns[:, :m] = np.arange(m)
+        values[:, :m] = self.numbers
         columns[:, m:] = self.codes + self.offsets
         ends = np.arange(n + 1) * (m + k)
         return csr_matrix((values.ravel(), columns.ravel(), ends), (n, m + sum(self.sizes)))
@@ -230,7 +233,8 @@ def load_on_workers(client: Any, rows: Rows) -> tuple[Any, Any]:
 
     n_rows, n_columns = rows.X.shape
     height = -(-n_rows // DASK_CHUNKS)
-    xs, ys = [], []
+    xs = []
+    ys = []
     workers = sorted(client.nthreads())
     # Read by the workers: a graph with all the rows in it would take long to send.
     part = dask.delayed(_dask_part, pure=False)
@@ -295,7 +299,8 @@ def spark(task: Task, rows: Rows) -> Fit:
     def fit() -> Model:
         model = estimator.fit(frame)
         if task.is_logistic:
-            matrix, intercept = model.coefficientMatrix.toArray(), model.interceptVector.toArray()
+            matrix = model.coefficientMatrix.toArray()
+            intercept = model.interceptVector.toArray()
             return Model(matrix, intercept, model.summary.totalIterations)
         is_counted = hasattr(model.summary, "totalIterations")
         rounds = model.summary.totalIterations if is_counted else model.summary.numIterations
@@ -389,9 +394,11 @@ def answer_fits(
 
 
 def main() -> int:
-    folder, peer = Path(sys.argv[1]), sys.argv[2]
+    folder = Path(sys.argv[1])
+    peer = sys.argv[2]
     task = Task(**json.loads((folder / "task.json").read_text()))
-    X, y = read_features(folder), np.load(folder / "y.npy")
+    X = read_features(folder)
+    y = np.load(folder / "y.npy")
     X = np.array(X) if isinstance(X, np.ndarray) else X
     fit, package = PEERS[peer]
 

@@ -130,7 +130,8 @@ def measure_plain(task: Task) -> float:
     """Return the mean test loss of scikit-learn's linear model, without privacy."""
     categorical = [n for n, e in task.schema.items() if isinstance(e, dict) and n != task.target]
     X = pd.get_dummies(task.frame.drop(columns=task.target), columns=categorical, dtype=float)
-    X, y = ((X - X.mean()) / X.std()).fillna(0.0), task.frame[task.target]
+    X = ((X - X.mean()) / X.std()).fillna(0.0)
+    y = task.frame[task.target]
     model = LogisticRegression(max_iter=1000) if task.is_classification else LinearRegression()
     losses = []
     for train, test in task.splits():
@@ -143,14 +144,16 @@ def bench_accuracy(scale: float, python: str) -> Part:
     """Measure the test losses, whatever the scale."""
     figures = []
     for name, task in load_tasks(python or sys.executable).items():
-        plain, loss = measure_plain(task), measure_private(task, 1.0)
+        plain = measure_plain(task)
+        loss = measure_private(task, 1.0)
         wide = measure_private(task.widened(), 1.0)
         if not task.is_classification:
             what = f"private regression of {name} at epsilon 1, squared error over least squares"
             detail = f"{len(task.frame):,} rows; {wide / plain:.3f} with ranges ten times too wide"
             figures.append(Figure(what, loss / plain, "x", 1.05, detail))
             continue
-        what, detail = f"private log loss on {name}", f"{plain:.3f} without privacy"
+        what = f"private log loss on {name}"
+        detail = f"{plain:.3f} without privacy"
         low = measure_private(task, 0.1)
         figures += [
             Figure(f"{what} at epsilon 0.1", low, "", TARGETS[name][0], detail),
@@ -212,7 +215,8 @@ def draw_accuracy(python: str) -> None:
     """Draw the plot for docs/privacy.md: `python tests/benchmarks/private_models.py PEERS`."""
     import matplotlib.pyplot as plt
 
-    tasks, epsilons = load_tasks(python), [0.03, 0.1, 0.3, 1.0, 3.0]
+    tasks = load_tasks(python)
+    epsilons = [0.03, 0.1, 0.3, 1.0, 3.0]
     figure, axes = plt.subplots(1, 3, figsize=(9, 3.1), layout="constrained")
     for ax, name in zip(axes, TARGETS, strict=True):
         task = tasks[name]

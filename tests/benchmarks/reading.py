@@ -57,7 +57,9 @@ class SlowStore(WrapperStore[LocalStore]):
 
     def __init__(self, store: LocalStore, first_s: float, speed: float, is_shared: bool) -> None:
         super().__init__(store)
-        self._first_s, self._speed, self._is_shared = first_s, speed, is_shared
+        self._first_s = first_s
+        self._speed = speed
+        self._is_shared = is_shared
         self._free_s = 0.0
 
     async def get(self, key: str, *args: Any, **options: Any) -> Any:
@@ -77,7 +79,8 @@ def reading_times(array: zarr.Array[Any]) -> tuple[float, float]:
     blocks = [slice(start, start + height) for start in range(0, array.shape[0], height)]
     taken = []
     for _ in range(TURNS):
-        start_s, cpu_s = time.perf_counter(), time.process_time()
+        start_s = time.perf_counter()
+        cpu_s = time.process_time()
         with ThreadPoolExecutor(READERS) as readers:
             for _ in readers.map(array.__getitem__, blocks):
                 pass

@@ -31,8 +31,10 @@ from dask_dml.preprocessing import StandardScaler
 
 SIGNALS = {"SIGSTOP": 5.0, "SIGKILL": 1.5}
 REPEATS = 5
-PAIRS, PAUSE_S = 9, 30.0
-FLEET, FLEET_S = 1_000, 20.0
+PAIRS = 9
+PAUSE_S = 30.0
+FLEET = 1_000
+FLEET_S = 20.0
 
 
 def recovery_s(client: Client, data: Any, name: str) -> float:
@@ -107,7 +109,9 @@ def noted_updates() -> list[float]:
 def pause_s(client: Client, data: Any, name: str) -> float:
     """Longest time without an update after the parameter server's host got a signal."""
     client.run(note_updates)
-    pids, hosts, sent_s = client.run(os.getpid), [], []
+    pids = client.run(os.getpid)
+    hosts = []
+    sent_s = []
     handle = Rendezvous.handle
 
     def strike() -> None:
@@ -179,7 +183,8 @@ def bench_watching(scale: float) -> Part:
     with cluster() as plain, cluster() as watched:
         data, other = (persisted_rows(client, n_rows) for client in (plain, watched))
         # This process has both schedulers, and a fault monitor stays for a while after its fit.
-        without, shares = idle_shares(plain, data, False), idle_shares(watched, other, True)
+        without = idle_shares(plain, data, False)
+        shares = idle_shares(watched, other, True)
         ratio, detail = in_turns(
             lambda: lbfgs(watched, True).fit(*other), lambda: lbfgs(plain, False).fit(*data), PAIRS
         )

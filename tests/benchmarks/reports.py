@@ -21,10 +21,12 @@ def bench_report(scale: float) -> Part:
     n_rows = int(2_000_000 * scale)
     model = make_pipeline(TableVectorizer(), LogisticRegression())
     with tempfile.TemporaryDirectory(prefix="dml-bench-") as name:
-        files, page = Path(name, "orders"), Path(name, "orders.html")
+        files = Path(name, "orders")
+        page = Path(name, "orders.html")
         orders(n_rows).drop(columns="order_id").to_parquet(files)
         table = dml.read_frame(files)
-        X, y = table.drop(columns="returned"), table["returned"]
+        X = table.drop(columns="returned")
+        y = table["returned"]
         model.fit(X, y)  # compiles
         ratio, detail = in_turns(
             lambda: dml.write_report(model, page, X, y), lambda: model.fit(X, y)

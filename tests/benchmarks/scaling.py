@@ -39,7 +39,8 @@ from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.request import Request
 
-N_WORKERS, N_BLOCKS = 1_000, 10_000
+N_WORKERS = 1_000
+N_BLOCKS = 10_000
 N_ROUNDS = 10
 N_COLUMNS = 28
 PATIENT = {"distributed.comm.timeouts.connect": "600s"}
@@ -133,7 +134,8 @@ def time_rounds(workers: list[str]) -> list[float]:
     with ExitStack() as stack:
         executor = open_executor(workers, stack)
         # The first round of a kind would go by tasks.
-        executor._rounds_s[request.label], executor._busy_s[request.label] = [0.01], [0.01]
+        executor._rounds_s[request.label] = [0.01]
+        executor._busy_s[request.label] = [0.01]
         for _ in range(N_ROUNDS + 1):
             start_s = time.process_time()
             result = executor.ask(request)

@@ -63,7 +63,9 @@ def bench_streaming(scale: float) -> Part:
             X, y = persisted_rows(client, n_rows // COPIES)
             dml.write_dataset(store, da.concatenate([X] * COPIES), da.concatenate([y] * COPIES))
         stored = sum(file.stat().st_size for file in (store / "X").rglob("*") if file.is_file())
-        reading_s, fit_s, reads = [], [], []
+        reading_s = []
+        fit_s = []
+        reads = []
         with Uncached(store), cluster(memory_limit=f"{LIMIT_BYTES}B") as client:
             pids = client.run(os.getpid)
             model = LogisticRegression(tol=GAP).fit(store)

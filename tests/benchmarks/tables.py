@@ -50,7 +50,8 @@ def load_table(name: str, n_flights: int) -> pd.DataFrame:
 
 def held_out_loss(make: Callable[[], Any], table: pd.DataFrame) -> float:
     """Return the mean log loss of cross-validation."""
-    X, y = table.drop(columns="target"), table["target"].astype(str)
+    X = table.drop(columns="target")
+    y = table["target"].astype(str)
     losses = []
     for train, test in KFold(FOLDS, shuffle=True, random_state=0).split(X):
         model = make().fit(X.iloc[train], y.iloc[train])
@@ -100,7 +101,8 @@ def bench_tables(scale: float, python: str) -> Part:
         detail = f"{loss:.4f} and {theirs[name]:.4f}, {len(table):,} rows"
         what = f"test log loss of {name}, over that with skrub"
         figures.append(Figure(what, loss / theirs[name], "x", 1.01, detail))
-    X, y = tables["loans"].drop(columns="target"), tables["loans"]["target"]
+    X = tables["loans"].drop(columns="target")
+    y = tables["loans"]["target"]
     return Part([*figures, time_of_one_row("predicting one row", ours().fit(X, y), X.iloc[[0]])])
 
 

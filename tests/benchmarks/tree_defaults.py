@@ -69,7 +69,8 @@ def compute_loss(model: Any, table: Columns, has_classes: bool, n_splits: int) -
     for train, test in ShuffleSplit(n_splits, test_size=0.2, random_state=0).split(table.X):
         model.fit(table.X[train], table.y[train])
         test = test[np.isin(table.y[test], model.classes_)] if has_classes else test
-        X, y = table.X[test], table.y[test]
+        X = table.X[test]
+        y = table.y[test]
         if has_classes:
             losses.append(log_loss(y, model.predict_proba(X), labels=model.classes_))
         else:
@@ -79,7 +80,8 @@ def compute_loss(model: Any, table: Columns, has_classes: bool, n_splits: int) -
 
 def bench_defaults(scale: float) -> Part:
     """Compare the losses of forests and of boosting on each table."""
-    figures, n_splits = [], max(round(SPLITS * scale), 1)
+    figures = []
+    n_splits = max(round(SPLITS * scale), 1)
     for kind in KINDS:
         own = []
         for name in TABLES:

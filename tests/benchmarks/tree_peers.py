@@ -46,7 +46,8 @@ def lightgbm(task: Trees, rows: Rows, is_dask: bool = False, **options: Any) -> 
         "max_bin": task.max_bins,
         "verbose": -1,
     }
-    X, y = rows.X, rows.y
+    X = rows.X
+    y = rows.y
     if is_dask:
         X, y = load_on_workers(dask_client(), rows)
         model = lightgbm.DaskLGBMClassifier(client=dask_client(), **options)
@@ -101,7 +102,8 @@ PEERS: dict[str, tuple[Callable[[Trees, Rows], Any], str]] = {
 
 
 def main() -> int:
-    folder, peer = Path(sys.argv[1]), sys.argv[2]
+    folder = Path(sys.argv[1])
+    peer = sys.argv[2]
     task = Trees(**json.loads((folder / "task.json").read_text()))
     X, y, others = (np.load(folder / f"{name}.npy") for name in ("X", "y", "test_X"))
     fit, package = PEERS[peer]

@@ -53,7 +53,9 @@ Fit = Callable[[Columns], Any]
 def encode(table: pd.DataFrame, target: str) -> Columns:
     """Turn text into codes, and dates into parts; rows without a target are left out."""
     table = table[table[target].notna()]
-    y, columns, categories = table.pop(target), dict[str, Any](), []
+    y = table.pop(target)
+    columns = dict[str, Any]()
+    categories = []
     y = pd.factorize(y, sort=True)[0] if y.dtype.kind not in "iuf" else y.to_numpy()
     for name, column in table.items():
         if column.dtype.kind == "M":
@@ -93,7 +95,8 @@ def held_out_losses(fit: Fit, table: Columns, n_splits: int) -> list[float]:
     losses = []
     for train, test in ShuffleSplit(n_splits, test_size=0.2, random_state=0).split(table.X):
         model = fit(table._replace(X=table.X[train], y=table.y[train]))
-        X, y = table.X[test], table.y[test]
+        X = table.X[test]
+        y = table.y[test]
         if table.has_classes:
             losses.append(log_loss(y, model.predict_proba(X)))
         else:
@@ -140,13 +143,15 @@ def losses_of_peers(folder: Path, n_splits: int) -> dict[str, dict[str, list[flo
 
 def bench_tree_tables(scale: float, python: str) -> Part:
     """Compare mean held-out losses on flights and three other real tables."""
-    tables, n_splits = load_tables(), max(round(SPLITS * scale), 1)
+    tables = load_tables()
+    n_splits = max(round(SPLITS * scale), 1)
     with tempfile.TemporaryDirectory(prefix="dml-bench-") as folder:
         for name, table in tables.items():
             np.savez(Path(folder) / f"{name}.npz", **table._asdict())
         command = [python, __file__, folder, str(n_splits)]
         done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
-    found, figures = json.loads(done.stdout), []
+    found = json.loads(done.stdout)
+    figures = []
     for name, table in tables.items():
         theirs = {peer: float(np.mean(losses)) for peer, losses in found[name].items()}
         best = min(theirs, key=lambda peer: theirs[peer])

@@ -25,8 +25,10 @@ CATEGORIES = tuple(range(23, 28))
 
 def bench_waiting(scale: float) -> Part:
     """Count the rounds of a tree, and their time beyond the computing of the busier worker."""
-    n_rows, task = int(2_000_000 * scale), GROWN._replace(categories=CATEGORIES)
-    waits_s, ask = list[float](), ClusterExecutor.ask
+    n_rows = int(2_000_000 * scale)
+    task = GROWN._replace(categories=CATEGORIES)
+    waits_s = list[float]()
+    ask = ClusterExecutor.ask
 
     def timed(*arguments: Any) -> Any:
         result = ask(*arguments)
@@ -55,7 +57,8 @@ def bench_waiting(scale: float) -> Part:
 
 def bench_memory(scale: float) -> Part:
     """Grow trees on rows that are larger than the workers' memory, and kill a worker on the way."""
-    n_rows, task = int(30_000_000 * scale), GROWN._replace(n_trees=20, categories=CATEGORIES)
+    n_rows = int(30_000_000 * scale)
+    task = GROWN._replace(n_trees=20, categories=CATEGORIES)
     with cluster(memory_limit=f"{LIMIT_BYTES}B") as client, ExitStack() as watching:
         watches: dict[int, PeakMemory] = {}
 

@@ -139,7 +139,8 @@ def grow_in_turns(
     work: Work, peers: Sequence[str], folder: Path, python: str
 ) -> tuple[Run, dict[str, Run]]:
     """Fit the rows in the folder with our model on two workers, and with other programs."""
-    ours, others = Run("**dask_dml**"), {peer: Run(peer) for peer in peers if python}
+    ours = Run("**dask_dml**")
+    others = {peer: Run(peer) for peer in peers if python}
     model = make_ours(work.task)
     with ExitStack() as stack:
         processes = {}

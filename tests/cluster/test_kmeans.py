@@ -27,7 +27,8 @@ def draw_groups(seed, n_rows=6_000, n_groups=12, n_columns=6):
     rng = np.random.default_rng(seed)
     shares = rng.dirichlet(np.full(n_groups, 0.5))
     group = rng.choice(n_groups, n_rows, p=shares)
-    centers, spread = rng.normal(size=(n_groups, n_columns)) * 3, rng.uniform(0.1, 2, n_groups)
+    centers = rng.normal(size=(n_groups, n_columns)) * 3
+    spread = rng.uniform(0.1, 2, n_groups)
     return centers[group] + rng.normal(size=(n_rows, n_columns)) * spread[group][:, None]
 
 
@@ -51,8 +52,10 @@ def test_the_inertia_is_nearly_that_of_scikit_learns_best_start(seed):
 @pytest.mark.parametrize("form", [np.asarray, scipy.sparse.csr_array])
 def test_each_row_belongs_to_its_nearest_centre(form, n_columns, n_centers):
     rng = np.random.default_rng(n_columns)
-    X, centers = rng.normal(size=(37, n_columns)), rng.normal(size=(n_centers, n_columns)) + 100
-    weight, origin = rng.uniform(size=37), rng.normal(size=n_columns)
+    X = rng.normal(size=(37, n_columns))
+    centers = rng.normal(size=(n_centers, n_columns)) + 100
+    weight = rng.uniform(size=37)
+    origin = rng.normal(size=n_columns)
     X[::3, 1::2] = 0.0
     distance2 = ((X[:, None] - centers) ** 2).sum(axis=2)
     found = Nearest(form(X), centers, weight, origin)
@@ -182,7 +185,8 @@ def test_rows_that_cannot_be_clustered_are_named(rows):
 def test_a_constant_feature_far_from_zero_changes_nothing(form, offset):
     X = 0.01 * draw_groups(1, 600, 3, 2)
     shifted = form(np.column_stack([X, np.full(600, offset)]))
-    expected, model = KMeans(3).fit(X), KMeans(3).fit(shifted)
+    expected = KMeans(3).fit(X)
+    model = KMeans(3).fit(shifted)
     np.testing.assert_array_equal(model.labels_, expected.labels_)
     np.testing.assert_allclose(model.transform(shifted), expected.transform(X), rtol=1e-7)
     assert -model.score(shifted) == pytest.approx(expected.inertia_)
@@ -227,7 +231,8 @@ def test_several_starts_from_given_centres_are_warned_of(rows):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_sums_of_parties_give_nearly_the_inertia_of_the_pooled_rows(seed, tmp_path):
-    X, stores = draw_groups(seed), [tmp_path / "north", tmp_path / "south"]
+    X = draw_groups(seed)
+    stores = [tmp_path / "north", tmp_path / "south"]
     for store, own in zip(stores, np.split(X, 2), strict=True):
         dml.write_dataset(store, own, np.zeros(len(own)))
     model = KMeans(12).fit(dml.open_dataset(stores, join="rows", owners=["north", "south"]))

@@ -17,10 +17,12 @@ reviews = pd.DataFrame(
     {"text": [" ".join(rng.choice(words[s], 4)) for s in stars], "positive": stars}
 )
 df = dd.from_pandas(reviews, npartitions=10)
-train, test = df.partitions[:8], df.partitions[8:]
+train = df.partitions[:8]
+test = df.partitions[8:]
 
 vect = HashingVectorizer(n_features=2**12, alternate_sign=False)
-X_train, X_test = vect.fit_transform(train["text"]), vect.transform(test["text"])
+X_train = vect.fit_transform(train["text"])
+X_test = vect.transform(test["text"])
 
 clf = Incremental(SGDClassifier(random_state=0), scoring="accuracy", random_state=0)
 clf.fit(X_train, train["positive"].values, classes=[0, 1])

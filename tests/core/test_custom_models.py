@@ -51,7 +51,9 @@ def test_lists_tuples_and_dicts_are_added_item_by_item():
     [lambda block, point: point[0], lambda block, point: block.X, lambda block, point: block.y],
 )
 def test_a_query_cannot_modify_shared_arrays(target):
-    point, X, y = [np.zeros(2)], ROWS.copy(), np.zeros(24)
+    point = [np.zeros(2)]
+    X = ROWS.copy()
+    y = np.zeros(24)
     with pytest.raises(IncompatibleError, match=r"read-only.*copy"):
         total(lambda block, point: target(block, point).fill(7.0), X, y, arguments=(point,))
     assert (point[0].sum(), X.sum(), y.sum()) == (0.0, ROWS.sum(), 0.0)

@@ -20,7 +20,8 @@ from dask_dml.errors import DataError
 from dask_dml.linear_model import LinearRegression, LogisticRegression, PoissonRegressor, Ridge
 
 LOCAL = dml.Runtime(client="local")
-N, P = 1000, 4
+N = 1000
+P = 4
 CHUNKS = (300, 300, 300, 100)
 
 

@@ -60,7 +60,8 @@ def test_nothing_is_a_column_that_is_known_only_after_departure(data):
 
 @pytest.mark.slow
 def test_days_are_held_out_whole(data, table):
-    train, test = dates_of(table, data.train_X.index), dates_of(table, data.test_X.index)
+    train = dates_of(table, data.train_X.index)
+    test = dates_of(table, data.test_X.index)
     assert train.isdisjoint(test)
     assert len(train) + len(test) == 365
     assert sorted(test) == list(data.report.days_test)

@@ -92,7 +92,8 @@ def test_tabular_is_a_problem_for_trees_with_categories():
         assert 0.9 * n_levels < len(found) <= n_levels
         assert set(found) <= set(range(n_levels))
     assert np.abs(np.corrcoef(X[:, 0], X[:, 12])[0, 1]) > 0.7
-    train, test = slice(15_000), slice(15_000, None)
+    train = slice(15_000)
+    test = slice(15_000, None)
     trees = HistGradientBoostingClassifier(categorical_features=range(24, 28), max_iter=50)
     trees.fit(X[train], y[train])
     filled = np.nan_to_num(X)

@@ -141,7 +141,8 @@ def test_categories_are_components_of_their_indicators():
 def test_a_fitted_model_does_what_scikit_learns_does(rows, whiten, tmp_path):
     expected = sklearn.decomposition.PCA(4, whiten=whiten, svd_solver="full").fit(rows)
     PCA(4, whiten=whiten).fit(rows).save(tmp_path / "model.zarr")
-    found, lazy = dml.load_model(tmp_path / "model.zarr"), da.from_array(rows, chunks=(600, 12))
+    found = dml.load_model(tmp_path / "model.zarr")
+    lazy = da.from_array(rows, chunks=(600, 12))
     transformed = found.transform(lazy)
     assert transformed.chunks == ((600, 600, 600, 200), (4,))
     np.testing.assert_allclose(transformed, expected.transform(rows), atol=1e-9)
@@ -155,14 +156,16 @@ def test_a_fitted_model_does_what_scikit_learns_does(rows, whiten, tmp_path):
 
 
 def test_rows_that_keep_coming_are_added_like_scikit_learn_does(rows):
-    found, expected = IncrementalPCA(12), sklearn.decomposition.IncrementalPCA(12)
+    found = IncrementalPCA(12)
+    expected = sklearn.decomposition.IncrementalPCA(12)
     for part in np.split(rows, 4):
         found.partial_fit(part)
         expected.partial_fit(part)
     assert_like(found, expected)
     assert_like(found, PCA().fit(rows))
     np.testing.assert_allclose(found.var_, rows.var(axis=0))
-    few, expected = IncrementalPCA(3), sklearn.decomposition.IncrementalPCA(3)
+    few = IncrementalPCA(3)
+    expected = sklearn.decomposition.IncrementalPCA(3)
     for part in np.split(rows, 4):
         few.partial_fit(part)
         expected.partial_fit(part)
@@ -260,7 +263,8 @@ def test_odd_rows_are_named(rows, wide):
 def test_hashed_words_take_little_memory(kind):
     rng = np.random.default_rng(0)
     counts = rng.poisson(0.3, (300, 40)) * np.linspace(1.0, 4.0, 40)
-    used, narrow = np.sort(rng.choice(2**18, 40, replace=False)), scipy.sparse.csr_array(counts)
+    used = np.sort(rng.choice(2**18, 40, replace=False))
+    narrow = scipy.sparse.csr_array(counts)
     X = scipy.sparse.csr_array((narrow.data, used[narrow.indices], narrow.indptr), (300, 2**18))
     expected = kind(2).fit(counts)
     kind(2).fit(X[:, : used[5]]).transform(X[:, : used[5]])  # compiles

@@ -101,7 +101,8 @@ def test_text_is_no_number(make_regressor, convert):
 @pytest.mark.sampled(1)
 def test_classes_and_levels_only_among_held_out_rows(convert):
     model = BOOSTING(early_stopping=True)
-    other, labels = X[:20].assign(kind=pd.Categorical(["unseen"] * 20)), Y[:20]
+    other = X[:20].assign(kind=pd.Categorical(["unseen"] * 20))
+    labels = Y[:20]
     given = {"X_val": convert(other), "y_val": convert(labels)}
     model.fit(convert(X), convert(Y), **given)
     missing = model.predict_proba(other.assign(kind=None))

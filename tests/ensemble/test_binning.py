@@ -35,7 +35,9 @@ def count_mixed(column, bins):
 
 
 def learn(X, row_chunks, categories=(), max_bins=255):
-    query, first, blocks = SampleRows(row_chunks, categories, 0), 0, []
+    query = SampleRows(row_chunks, categories, 0)
+    first = 0
+    blocks = []
     for number, n_rows in enumerate(row_chunks):
         blocks.append(query(Block(number, X[first : first + n_rows])))
         first += n_rows
@@ -81,7 +83,8 @@ def test_columns_may_be_cut_into_chunks():
 
 
 def test_rows_of_zero_weight_take_no_bins():
-    X, is_kept = np.column_stack([COLUMNS["normal"], COLUMNS["counts"]]), COLUMNS["normal"] > 2.0
+    X = np.column_stack([COLUMNS["normal"], COLUMNS["counts"]])
+    is_kept = COLUMNS["normal"] > 2.0
     model = HistGradientBoostingRegressor(max_iter=1, categorical_features=[1])
     expected = model.fit(X[is_kept], X[is_kept, 0])._ensemble.binner
     assert same_bits(model.fit(X, X[:, 0], 1.0 * is_kept)._ensemble.binner, expected)

@@ -22,7 +22,8 @@ SETTINGS = {"max_iter": 10, "early_stopping": False}
 def make_shops(n_rows=3000, n_levels=40, seed=0):
     """Rows whose target depends on a random set of shops, and on a number."""
     rng = np.random.default_rng(seed)
-    shop, x = rng.integers(0, n_levels, n_rows), rng.normal(size=n_rows)
+    shop = rng.integers(0, n_levels, n_rows)
+    x = rng.normal(size=n_rows)
     is_good = np.random.default_rng(9).random(n_levels) < 0.5
     frame = pd.DataFrame({"x": x, "shop": pd.Series(shop).map("s{}".format).astype("category")})
     frame.loc[rng.random(n_rows) < 0.1, "shop"] = None
@@ -32,7 +33,8 @@ def make_shops(n_rows=3000, n_levels=40, seed=0):
 
 @pytest.mark.slow
 def test_categories_are_as_good_as_scikit_learns():
-    (X, y), (other, other_y) = make_shops(seed=0), make_shops(seed=1)
+    X, y = make_shops(seed=0)
+    other, other_y = make_shops(seed=1)
     ours = HistGradientBoostingClassifier(max_iter=30).fit(X, y)
     theirs = sklearn_ensemble.HistGradientBoostingClassifier(max_iter=30).fit(X, y)
     loss, reached = (log_loss(other_y, each.predict_proba(other)) for each in (theirs, ours))
@@ -65,7 +67,8 @@ def shops():
 )
 def test_all_frames_give_the_same_trees(shops, convert):
     X, y, expected = shops
-    given, target = convert(X), y
+    given = convert(X)
+    target = y
     if isinstance(given, dd.DataFrame):
         target = dd.from_pandas(pd.Series(y), npartitions=given.npartitions)
     model = HistGradientBoostingClassifier(**SETTINGS).fit(given, target)
@@ -101,7 +104,8 @@ def test_levels_may_be_numbers_or_booleans(shops):
 def test_new_levels_count_as_missing(shops):
     X, y, _ = shops
     model = HistGradientBoostingClassifier(**SETTINGS).fit(X, y)
-    new, missing = X.assign(shop="new"), X.assign(shop=None)
+    new = X.assign(shop="new")
+    missing = X.assign(shop=None)
     np.testing.assert_array_equal(model.predict_proba(new), model.predict_proba(missing))
     assert model.predict_proba(X).std() > 1.1 * model.predict_proba(new).std()
 
@@ -119,9 +123,11 @@ def test_a_column_may_have_thousands_of_levels():
 
 @pytest.mark.parametrize("npartitions", [0, 2])
 def test_text_is_refused_with_its_remedies(npartitions):
-    X, y = pd.DataFrame({"x": [1.0, 2.0] * 20, "shop": ["a", "b"] * 20}), np.arange(40) % 2
+    X = pd.DataFrame({"x": [1.0, 2.0] * 20, "shop": ["a", "b"] * 20})
+    y = np.arange(40) % 2
     if npartitions:
-        X, y = dd.from_pandas(X, npartitions=2), da.from_array(y, chunks=20)
+        X = dd.from_pandas(X, npartitions=2)
+        y = da.from_array(y, chunks=20)
     with pytest.raises(DataError, match=r"'shop' holds text.*'category'.*for_trees=True"):
         HistGradientBoostingClassifier().fit(X, y)
     mixed = pd.DataFrame({"x": [1, "a"] * 20})
@@ -178,7 +184,8 @@ def test_sparse_rows_give_the_trees_of_dense_ones():
 def stored_shops(tmp_path):
     """A table with many shops, and the same as a dataset."""
     rng = np.random.default_rng(0)
-    shop, x = rng.integers(300, size=6_000), rng.normal(size=6_000).astype(np.float32)
+    shop = rng.integers(300, size=6_000)
+    x = rng.normal(size=6_000).astype(np.float32)
     table = pd.DataFrame({"x": x, "shop": [f"<={number:03}" for number in shop]})
     table["y"] = rng.normal(size=300)[shop] + x
     dataset = dml.ingest(table, tmp_path / "shops.zarr", target="y", categorical=["shop"])
@@ -188,7 +195,8 @@ def stored_shops(tmp_path):
 @pytest.mark.slow
 def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
     table, dataset = stored_shops
-    X, y = table[["x", "shop"]], table["y"]
+    X = table[["x", "shop"]]
+    y = table["y"]
     expected = HistGradientBoostingRegressor(**SETTINGS).fit(X, y).predict(X)
     model = HistGradientBoostingRegressor(**SETTINGS).fit(dataset)
     assert [*model.feature_names_in_] == ["x", "shop"]
@@ -209,7 +217,8 @@ def test_codes_in_place_of_categories_are_refused(stored_shops):
 @pytest.mark.parametrize(("n_rows", "min_samples_leaf"), [(180, 20), (24, 2)])
 def test_small_nodes_split_on_categories_whatever_the_unit_of_the_weights(n_rows, min_samples_leaf):
     kind = np.arange(n_rows) % 6
-    X, y = pd.DataFrame({"seed": pd.Categorical(kind)}), np.array([0.0, 5, 1, 9, 3, 7])[kind]
+    X = pd.DataFrame({"seed": pd.Categorical(kind)})
+    y = np.array([0.0, 5, 1, 9, 3, 7])[kind]
     model = HistGradientBoostingRegressor(min_samples_leaf=min_samples_leaf, min_hessian_leaf=0.0)
     for weight in (1.0, 1e-6):
         assert model.fit(X, y, np.full(n_rows, weight)).score(X, y) > 0.99

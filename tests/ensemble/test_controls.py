@@ -19,7 +19,8 @@ from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)
 GROUP = np.repeat([0, 1], 200)
-X, ENDS = GROUP[:, None].astype(float), [[0.0], [1.0]]
+X = GROUP[:, None].astype(float)
+ENDS = [[0.0], [1.0]]
 STEP = 2.0 * GROUP - 1.0  # Each half has a gradient sum of 200 and a hessian sum of 200.
 EXPOSURE = RNG.uniform(0.1, 5.0, size=400)
 CLAIMS = RNG.poisson(EXPOSURE * (1.0 + 2.0 * GROUP))
@@ -128,7 +129,8 @@ def test_a_validation_set_needs_its_own_offset():
 
 
 def test_a_custom_loss_gives_the_model_of_the_built_in_one(tmp_path):
-    counts, weight = 1e4 * CLAIMS, EXPOSURE
+    counts = 1e4 * CLAIMS
+    weight = EXPOSURE
     custom = HistGradientBoostingRegressor(poisson, max_iter=5).fit(X, counts, weight)
     built_in = HistGradientBoostingRegressor("poisson", max_iter=5).fit(X, counts, weight)
     np.testing.assert_allclose(np.exp(custom.predict(X)), built_in.predict(X), rtol=1e-4)
@@ -194,7 +196,8 @@ def test_lazy_offsets_are_matched_by_position():
     table = pd.DataFrame({"x0": X[:, 0], "log": np.log(EXPOSURE)})
     model = HistGradientBoostingRegressor("poisson", max_iter=2)
     model.fit(table[["x0"]], CLAIMS, offset=table["log"])
-    frame, expected = dd.from_pandas(table, 2), model.predict(table[["x0"]], offset=table["log"])
+    frame = dd.from_pandas(table, 2)
+    expected = model.predict(table[["x0"]], offset=table["log"])
     relabelled = frame["log"].map_partitions(lambda part: part.set_axis(part.index[::-1]))
     separate = dd.from_pandas(table["log"].set_axis(table.index + 5_000), 3)
     for offset in (relabelled, separate):

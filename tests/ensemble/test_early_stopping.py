@@ -17,7 +17,8 @@ from dask_dml.errors import IncompatibleError
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(900, 3))
 NUMBER = X[:, 0] + RNG.normal(size=900)
-TWO, THREE = 1 + (NUMBER > 0.5), np.array(["a", "b", "c"])[np.digitize(NUMBER, [-1, 1])]
+TWO = 1 + (NUMBER > 0.5)
+THREE = np.array(["a", "b", "c"])[np.digitize(NUMBER, [-1, 1])]
 WEIGHT = RNG.uniform(0.5, 2.0, size=900)
 
 
@@ -39,7 +40,8 @@ def test_the_trees_up_to_the_best_iteration_are_kept():
 
 def test_a_warm_start_goes_on_from_the_best_iteration():
     model = fit(NUMBER, learning_rate=0.3, warm_start=True)
-    expected, best = model.predict(X), model.n_iter_
+    expected = model.predict(X)
+    best = model.n_iter_
     model.set_params(early_stopping=False, max_iter=best + 2).fit(X[:600], NUMBER[:600])
     assert model.n_iter_ == best + 2
     np.testing.assert_allclose([*model.staged_predict(X)][best - 1], expected)
@@ -65,7 +67,8 @@ def test_a_warm_start_goes_on_from_the_best_iteration():
     ],
 )
 def test_scores_are_those_of_scikit_learns_scorers(y, scoring):
-    model, scorer = fit(y, scoring=scoring, max_iter=4), get_scorer(scoring)
+    model = fit(y, scoring=scoring, max_iter=4)
+    scorer = get_scorer(scoring)
     expected = scorer(model, X[600:], y[600:], sample_weight=WEIGHT[600:])
     assert model.validation_score_[model.n_iter_] == pytest.approx(expected, rel=1e-9)
     assert model.validation_score_[1:].max() == model.validation_score_[model.n_iter_]

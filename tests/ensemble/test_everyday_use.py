@@ -99,7 +99,8 @@ def test_raw_tables_are_split_and_searched_in_a_pipeline(table):
 
 
 def test_a_regressor_scores_weighted_rows_of_a_dataset_by_r2(table, tmp_path):
-    X, weight = table[0], np.arange(600.0)
+    X = table[0]
+    weight = np.arange(600.0)
     y = np.maximum(X["a"], X["b"])
     rows = dml.write_dataset(tmp_path / "rows.zarr", X, y, sample_weight=weight)
     model = HistGradientBoostingRegressor(max_iter=5).fit(rows)
@@ -116,7 +117,8 @@ def test_the_history_has_the_losses_of_training_and_held_out_rows(table):
 
 
 def test_raw_rows_for_the_last_step_of_a_pipeline_are_refused_with_the_remedy(table):
-    X, y = table[0].assign(kind=["new", "old"] * 300), table[1]
+    X = table[0].assign(kind=["new", "old"] * 300)
+    y = table[1]
     model = make_pipeline(TableVectorizer(), make_trees(early_stopping=True)).fit(X, y)
     for use in (model[-1].shap_values, lambda X: model[-1].report("unused.html", X, y)):
         with pytest.raises(DataError, match=r"(?s)unseen.*- kind\n.*takes model\[:-1\]\.transform"):

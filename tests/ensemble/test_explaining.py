@@ -31,7 +31,8 @@ def fitted():
 
 def expect_score(trees, known, bins, node):
     """Mean prediction below a node, given some columns of a row, by the rows in each node."""
-    left, column = trees.children[node], trees.columns[node]
+    left = trees.children[node]
+    column = trees.columns[node]
     if left == node:
         return trees.values[node]
     if column in known:
@@ -46,7 +47,9 @@ def expect_score(trees, known, bins, node):
 
 def test_shap_values_follow_their_definition(fitted):
     model, X, _ = fitted
-    trees, binner, n_columns = model._ensemble.trees, model._ensemble.binner, X.shape[1]
+    trees = model._ensemble.trees
+    binner = model._ensemble.binner
+    n_columns = X.shape[1]
     # An error in the order of the columns, or with many categories, would show.
     assert binner.columns.tolist() == [1, 2, 3, 4, 0]
     assert 4 in trees.columns
@@ -76,7 +79,8 @@ def test_shap_values_and_the_expected_value_add_up_to_the_score(n_classes):
     y = np.digitize(X.sum(axis=1), [0, 4][: n_classes - 1])
     model = HistGradientBoostingClassifier(max_iter=2, min_samples_leaf=1, max_leaf_nodes=300)
     model.fit(X, y)
-    values, scores = model.shap_values(X), model.decision_function(X)
+    values = model.shap_values(X)
+    scores = model.decision_function(X)
     assert values.shape == ((2_000, 30) if n_classes == 2 else (2_000, 30, 3))
     np.testing.assert_allclose(values.sum(axis=1) + model.expected_value_, scores, atol=1e-12)
     lazy = model.shap_values(da.from_array(X, chunks=(700, 10)))

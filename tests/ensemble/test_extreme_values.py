@@ -30,18 +30,22 @@ Y = np.maximum(X[:, 0], X[:, 1]) + 0.3 * RNG.normal(size=3_000)
 @pytest.mark.parametrize("n_large", [0, 1, 600, 20_000])
 @pytest.mark.parametrize("large_curvature", [7.0, 3e4])
 def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
-    n_rows, is_whole = 20_000, large_curvature == 7.0
+    n_rows = 20_000
+    is_whole = large_curvature == 7.0
     derivatives = np.full((n_rows, 2), [-0.01, 1.0 if is_whole else 0.3], np.float32)
     derivatives[:n_large] = -5e6, large_curvature
     sizes = np.abs(derivatives.astype(float))
     stats = GradientStats(*sizes.max(axis=0), *sizes.sum(axis=0), float(not is_whole), 0.0)
     scale = GradientScale.choose(stats, np.dtype(np.int32))
-    memory, bins = derivatives.view(np.int32).ravel(), np.zeros((n_rows, 1), np.uint8)
+    memory = derivatives.view(np.int32).ravel()
+    bins = np.zeros((n_rows, 1), np.uint8)
     scales = np.array([scale], GRADIENT_SCALE)
     quantize_gradients(memory[None], 0, 0, scales)
-    order, spans = np.arange(n_rows, dtype=np.int32), np.array([[[0, n_rows], [n_rows, n_rows]]])
+    order = np.arange(n_rows, dtype=np.int32)
+    spans = np.array([[[0, n_rows], [n_rows, n_rows]]])
     block = (n_rows, *(each.ctypes.data for each in (order, spans, memory, bins)), *[0] * 6)
-    blocks, sums = np.array([block], BLOCK_ADDRESSES), np.zeros((1, 3, 1), np.int32)
+    blocks = np.array([block], BLOCK_ADDRESSES)
+    sums = np.zeros((1, 3, 1), np.int32)
     build_packed_histograms(blocks, 1, np.array([0, 1]), scales, np.zeros((1, 2), np.int64), sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
@@ -133,7 +137,8 @@ def test_counts_do_not_overflow_at_ten_billion_rows(monkeypatch):
     settings = {"max_iter": 3, "max_leaf_nodes": 4, "min_samples_leaf": 1, "early_stopping": False}
     rows = X[:1_000], Y[:1_000]
     expected = HistGradientBoostingRegressor(**settings).fit(*rows).predict(X)
-    find, dtype = BoostingSolver._find_best_splits, choose_histogram_dtype(10**10)
+    find = BoostingSolver._find_best_splits
+    dtype = choose_histogram_dtype(10**10)
     monkeypatch.setattr("dask_dml.ensemble._booster.choose_histogram_dtype", lambda _: dtype)
     monkeypatch.setattr(
         BoostingSolver, "_find_best_splits", lambda *args: find(*args[:2], args[2] * 10**7)

@@ -186,19 +186,22 @@ def test_the_out_of_bag_score_does_not_depend_on_the_mean_of_the_target():
 def test_a_tree_of_all_rows_and_features_is_scikit_learns(criterion):
     is_classifier = criterion in ("gini", "entropy")
     X, y = draw_rows(250, 0, 4 if is_classifier else None)
-    y, weight = y if is_classifier else np.exp(y), np.random.default_rng(1).uniform(1, 3, 250)
+    y = y if is_classifier else np.exp(y)
+    weight = np.random.default_rng(1).uniform(1, 3, 250)
     settings = {"criterion": criterion, "max_leaf_nodes": 9, "min_samples_leaf": 0.05}
     forest = RandomForestClassifier if is_classifier else RandomForestRegressor
     tree = DecisionTreeClassifier if is_classifier else DecisionTreeRegressor
     ours = forest(1, bootstrap=False, max_features=None, **settings).fit(X, y, weight)
-    theirs, method = tree(**settings).fit(X, y, weight), "predict" + "_proba" * is_classifier
+    theirs = tree(**settings).fit(X, y, weight)
+    method = "predict" + "_proba" * is_classifier
     np.testing.assert_allclose(getattr(ours, method)(X), getattr(theirs, method)(X), atol=1e-9)
     np.testing.assert_allclose(ours.feature_importances_, theirs.feature_importances_, atol=1e-9)
     assert len({*zip(ours.apply(X)[:, 0], theirs.apply(X), strict=True)}) == 9
 
 
 def test_a_node_draws_more_features_if_its_own_are_constant():
-    X, y = np.eye(40), np.arange(40)
+    X = np.eye(40)
+    y = np.arange(40)
     model = RandomForestClassifier(1, bootstrap=False, max_features=1)
     with pytest.warns(UserWarning, match="different numbers"):
         assert model.fit(X, y).score(X, y) == 1.0
@@ -229,7 +232,8 @@ def test_out_of_bag_predictions_give_the_out_of_bag_score(n_classes):
         ("oob_decision_function_", accuracy_score) if n_classes else ("oob_prediction_", r2_score)
     )
     model = kind(25, oob_score=True).fit(X, y)
-    found, score = getattr(model, name), model.oob_score_
+    found = getattr(model, name)
+    score = model.oob_score_
     assert score == pytest.approx(metric(y, found.argmax(axis=1) if n_classes else found))
     model.set_params(oob_score=metric).fit(da.from_array(X, chunks=(70, 6)), da.from_array(y, 70))
     assert model.oob_score_ == pytest.approx(score)
@@ -266,7 +270,8 @@ def test_a_warm_start_warns_about_values_outside_its_bins():
 
 def test_out_of_bag_results_of_a_warm_start_on_other_rows_get_a_warning():
     rng = np.random.default_rng(0)
-    X, y = rng.normal(size=(100, 2)), rng.normal(size=100)
+    X = rng.normal(size=(100, 2))
+    y = rng.normal(size=100)
     model = RandomForestRegressor(25, warm_start=True, oob_score=True).fit(X, y)
     model.set_params(n_estimators=27).fit(X, y)
     with pytest.warns(UserWarning, match="other rows than before"):

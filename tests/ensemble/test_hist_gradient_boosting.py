@@ -26,7 +26,8 @@ def draw_rows(n_rows, seed):
 def test_classifier_is_as_good_as_scikit_learns(n_classes):
     (X, score), (other_X, other_score) = (draw_rows(4_000, seed) for seed in (0, 1))
     edges = np.quantile(score, np.arange(1, n_classes) / n_classes)
-    y, other_y = np.searchsorted(edges, score), np.searchsorted(edges, other_score)
+    y = np.searchsorted(edges, score)
+    other_y = np.searchsorted(edges, other_score)
     settings = {"max_iter": 30, "early_stopping": False}
     ours = HistGradientBoostingClassifier(**settings).fit(X, y)
     theirs = sklearn_ensemble.HistGradientBoostingClassifier(**settings).fit(X, y)
@@ -48,7 +49,8 @@ def test_regressor_is_as_good_as_scikit_learns():
 def test_quantiles_are_as_good_as_scikit_learns(level):
     (X, y), (other_X, other_y) = (draw_rows(4_000, seed) for seed in (0, 1))
     noise = np.random.default_rng(2).exponential(size=(2, 4_000))
-    y, other_y = y + noise[0], other_y + noise[1]
+    y = y + noise[0]
+    other_y = other_y + noise[1]
     settings = {"max_iter": 30, "loss": "quantile", "quantile": level}
     ours = HistGradientBoostingRegressor(**settings).fit(X, y)
     theirs = sklearn_ensemble.HistGradientBoostingRegressor(**settings).fit(X, y)
@@ -60,8 +62,10 @@ def test_quantiles_are_as_good_as_scikit_learns(level):
 
 def test_a_leaf_predicts_the_median_of_its_rows_whatever_the_blocks():
     rng = np.random.default_rng(0)
-    group, weight = rng.integers(0, 3, 600), rng.integers(1, 4, 600)
-    X, y = group[:, None].astype(float), 5.0 * group + rng.standard_cauchy(600)
+    group = rng.integers(0, 3, 600)
+    weight = rng.integers(1, 4, 600)
+    X = group[:, None].astype(float)
+    y = 5.0 * group + rng.standard_cauchy(600)
     model = HistGradientBoostingRegressor("absolute_error", max_iter=1, learning_rate=1.0)
     found = model.fit(X, y, weight).predict([[0.0], [1.0], [2.0]])
     medians = [
@@ -87,7 +91,8 @@ def test_class_weights_are_weights_of_rows():
 
 @pytest.mark.slow
 def test_rows_without_weight_teach_nothing():
-    X, y = [[1, 0], [1, 0], [1, 0], [0, 1], [0, 1]], [0, 0, 1, 0, 0]
+    X = [[1, 0], [1, 0], [1, 0], [0, 1], [0, 1]]
+    y = [0, 0, 1, 0, 0]
     for kind in (HistGradientBoostingClassifier, HistGradientBoostingRegressor):
         model = kind(min_samples_leaf=1).fit(X, y, sample_weight=[0, 0, 1, 1, 1])
         assert model.predict([[1, 0]])[0] > 0.5
@@ -144,7 +149,8 @@ def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_rows_beside_x_stop_the_fit_and_grow_no_trees(is_lazy):
     X, score = draw_rows(1_000, 0)
-    y, other_X = score > 1.0, np.random.default_rng(1).normal(size=(200, 6))
+    y = score > 1.0
+    other_X = np.random.default_rng(1).normal(size=(200, 6))
     other_y = np.arange(200) % 2 == 0  # noise, which nothing predicts
     model = HistGradientBoostingClassifier(early_stopping=True, n_iter_no_change=3)
     rows = [da.from_array(values, chunks=300) for values in (X, y)] if is_lazy else [X, y]

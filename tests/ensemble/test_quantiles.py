@@ -11,11 +11,13 @@ from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch, bin_digit
 @pytest.mark.parametrize("level", [0.01, 0.5, 0.8])
 def test_search_finds_the_weighted_quantile_of_each_leaf(level):
     rng = np.random.default_rng(0)
-    residuals, leaf = rng.standard_cauchy(3_000), rng.integers(0, 5, 3_000)
+    residuals = rng.standard_cauchy(3_000)
+    leaf = rng.integers(0, 5, 3_000)
     residuals[:500] = 0.0
     weight = rng.integers(0, 4, 3_000)
     weight[leaf == 4] = 0
-    search, ranks = QuantileSearch(level, range(5)), rank_residuals(residuals)
+    search = QuantileSearch(level, range(5))
+    ranks = rank_residuals(residuals)
     while search.values is None:
         upper = search.upper[leaf] if len(search.upper) else None
         bins = bin_digits(ranks, upper).view("<u2")[:, 0]

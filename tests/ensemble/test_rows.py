@@ -46,7 +46,9 @@ def fit(request):
     rng = np.random.default_rng(0)
     X = rng.normal(size=(4_000, 4))
     y = np.searchsorted([-0.5, 0.5], X[:, 0] * X[:, 1] + rng.normal(size=4_000) / 4)
-    queries, blocks, ask = [], [], LocalExecutor.ask
+    queries = []
+    blocks = []
+    ask = LocalExecutor.ask
 
     def record(executor, query, *number):
         if isinstance(query, StartTrees | HistogramQuery):
@@ -86,7 +88,8 @@ def test_queries_in_any_order_have_the_same_answers(fit, n_threads, disturb):
     rng = np.random.default_rng(1)
     # Mostly forwards, as in a fit, with queries from before and others left out.
     steps = rng.choice([-6, -1, 0, 1, 1, 1, 2], 300)
-    numbers, block = np.cumsum(steps) % len(fit.queries), fit.block
+    numbers = np.cumsum(steps) % len(fit.queries)
+    block = fit.block
     with ThreadPoolExecutor(n_threads) as pool:
         for part in np.split(numbers, 10):
             block = disturb(block)
@@ -100,7 +103,9 @@ def test_queries_in_any_order_have_the_same_answers(fit, n_threads, disturb):
 
 
 def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, monkeypatch):
-    block, add_predictions, n_predicted = forget(fit.block), Trees.add_predictions, []
+    block = forget(fit.block)
+    add_predictions = Trees.add_predictions
+    n_predicted = []
 
     def count(trees, *arguments):
         n_predicted.append(len(trees))
@@ -118,7 +123,9 @@ def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, mon
     [(TreeBlockState, "_add_leaves", 2), (TreeBlockState, "locate", 5), (np, "empty", 2)],
 )
 def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch, owner, name, n_calls):
-    block, function, calls = forget(fit.block), getattr(owner, name), []
+    block = forget(fit.block)
+    function = getattr(owner, name)
+    calls = []
 
     def fail_once(*arguments):
         calls.append(1)

@@ -140,7 +140,8 @@ def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
 def test_an_interrupted_forest_goes_on_to_the_same_trees(tmp_path, monkeypatch):
     # Two trees grow at a time.
     monkeypatch.setattr(forests, "_GROWING_BYTES", 4e4)
-    settings, rows = {"n_estimators": 6, "max_leaf_nodes": 8}, (X[:2_000], CLASS[:2_000])
+    settings = {"n_estimators": 6, "max_leaf_nodes": 8}
+    rows = (X[:2_000], CLASS[:2_000])
     expected = RandomForestClassifier(**settings).fit(*rows)
     assert expected.history_["n_iter"].tolist() == [2, 4, 6]
     found = interrupt(RandomForestClassifier(**settings, checkpoint=tmp_path), 1, *rows).fit(*rows)

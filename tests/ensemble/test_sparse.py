@@ -35,8 +35,10 @@ NUMBER = np.nan_to_num(DENSE, nan=2.0).sum(axis=1)
     ],
 )
 def test_blocks_of_either_kind_give_the_same_trees(model, y):
-    sparse, expected = scipy.sparse.csr_array(DENSE), model.fit(DENSE, y)._ensemble
-    predictions, shap_values = model.predict(DENSE), model.shap_values(DENSE[:5])
+    sparse = scipy.sparse.csr_array(DENSE)
+    expected = model.fit(DENSE, y)._ensemble
+    predictions = model.predict(DENSE)
+    shap_values = model.shap_values(DENSE[:5])
     assert same_bits(model.fit(sparse, y)._ensemble, expected)
     np.testing.assert_array_equal(model.predict(sparse), predictions)
     np.testing.assert_array_equal(model.shap_values(sparse[:5]), shap_values)
@@ -53,7 +55,8 @@ def test_blocks_of_either_kind_give_the_same_trees(model, y):
     "model", [HistGradientBoostingClassifier(max_iter=5), RandomForestClassifier(3, max_depth=20)]
 )
 def test_memory_follows_the_stored_values(model):
-    n_rows, n_columns = 5_000, 100_000
+    n_rows = 5_000
+    n_columns = 100_000
     words = (np.random.default_rng(0).random((n_rows, 10)) ** 3 * 500).astype(np.int32) * 200
     starts = np.arange(0, words.size + 1, 10, dtype=np.int32)
     X = scipy.sparse.csr_array((np.ones(words.size), words.ravel(), starts), (n_rows, n_columns))

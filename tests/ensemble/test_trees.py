@@ -43,7 +43,8 @@ def map_to_bins(binner, row):
 
 def walk(ensemble, row):
     """Send a row down each tree."""
-    trees, (score,) = ensemble.trees, ensemble.baseline
+    trees = ensemble.trees
+    (score,) = ensemble.baseline
     bins = list(map_to_bins(ensemble.binner, row))
     for node, _ in trees.roots:
         while trees.children[node] != node:

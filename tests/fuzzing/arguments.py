@@ -114,7 +114,8 @@ def draw_arguments(random, kind) -> dict:
 
 def draw_rows(random) -> np.ndarray:
     """Draw a matrix, with columns that are hard for floating-point numbers."""
-    n, p = int(random.choice([0, 1, 2, 7, 40, 200, 200])), int(random.choice([0, 1, 3, 3, 8]))
+    n = int(random.choice([0, 1, 2, 7, 40, 200, 200]))
+    p = int(random.choice([0, 1, 3, 3, 8]))
     X = random.normal(size=(n, p))
     if not X.size:
         return X
@@ -214,13 +215,16 @@ def check_error(error: Exception, kind: type, case: str) -> None:
 def objective(name, params, X, y, coef, intercept) -> float | None:
     """Compute what an estimator minimises, as its docstring says; None if it is not known here."""
     z = X @ coef.T + intercept
-    n, square, absolute = len(X), float((coef**2).sum()), float(np.abs(coef).sum())
+    n = len(X)
+    square = float((coef**2).sum())
+    absolute = float(np.abs(coef).sum())
     if np.ndim(params.get("alpha", 0.0)):
         return None
     if name in ("LinearRegression", "Ridge"):
         return float(((y - z[:, 0]) ** 2).sum()) + float(params.get("alpha", 0.0)) * square
     if name in ("Lasso", "ElasticNet"):
-        ratio, alpha = params.get("l1_ratio", 1.0), params["alpha"]
+        ratio = params.get("l1_ratio", 1.0)
+        alpha = params["alpha"]
         loss = float(((y - z[:, 0]) ** 2).sum()) / (2 * n)
         return loss + alpha * ratio * absolute + 0.5 * alpha * (1.0 - ratio) * square
     if name == "PoissonRegressor":
@@ -240,7 +244,8 @@ def objective(name, params, X, y, coef, intercept) -> float | None:
 
 def check_objective(name, model, X, y, case) -> None:
     """Compare the objective with that of scikit-learn's model, which may be less exact."""
-    params, X = model.get_params(), X.astype(float)
+    params = model.get_params()
+    X = X.astype(float)
     if name == "LogisticRegression":
         params["C"] = get_c(model)
         del params["alpha"]
@@ -249,7 +254,8 @@ def check_objective(name, model, X, y, case) -> None:
     if y.ndim > 1 or (X.size and np.abs(X).max() > 1e9):
         return  # the scores of such rows are rounded
     y = y if name in CLASSIFIERS else y.astype(float)
-    coef, intercept = np.atleast_2d(model.coef_), np.atleast_1d(model.intercept_)
+    coef = np.atleast_2d(model.coef_)
+    intercept = np.atleast_1d(model.intercept_)
     with np.errstate(all="ignore"):
         found = objective(name, params, X, y, coef, intercept)
     if found is None or model.tol > 1e-6:

@@ -101,7 +101,8 @@ def write(random, table, path):
 
 def attempt(random, folder):
     """Write a table to some files, and compare what `read_frame` reads with the text in them."""
-    n_files, names = int(random.integers(1, 4)), ["a", "b c", "größe", "d"][: random.integers(2, 5)]
+    n_files = int(random.integers(1, 4))
+    names = ["a", "b c", "größe", "d"][: random.integers(2, 5)]
     n_rows = int(random.integers(2, 60)) * n_files
     table = pd.DataFrame({name: make_column(random, n_rows) for name in names})
     expected = []

@@ -87,7 +87,8 @@ def draw_table(random):
         if column.dtype.kind not in "iuf":
             column, types[name] = retype_other(random, column)
         elif is_all_float32:
-            column, types[name] = column.astype("float32"), ["real", "double precision"]
+            column = column.astype("float32")
+            types[name] = ["real", "double precision"]
         else:
             column, types[name] = retype_numbers(random, column)
         is_categorical = column.nunique() < 40 and random.random() < 0.4

@@ -60,7 +60,9 @@ def main() -> int:
     sys.path.append(str(Path(__file__).parents[1]))  # for `support`
     module = import_module(given.name)
     signal.signal(signal.SIGALRM, raise_timeout)
-    seed, failed, end_s = given.seed, [], time.monotonic() + given.seconds
+    seed = given.seed
+    failed = []
+    end_s = time.monotonic() + given.seconds
     while seed == given.seed or time.monotonic() < end_s:
         if not is_right(module.attempt, seed):
             failed.append(seed)

@@ -173,7 +173,8 @@ def alter(random: np.random.Generator, value):
 
 def forge(random: np.random.Generator, folder: Path, kind: str) -> None:
     """Save a pipeline with altered contents, load it, and call all that reads them."""
-    (arrays, attributes), rows = deepcopy(read_pipeline(kind)), FORGED[kind][1]
+    arrays, attributes = deepcopy(read_pipeline(kind))
+    rows = FORGED[kind][1]
     for _ in range(random.integers(1, 3)):
         places = list_places(arrays if random.random() < 0.5 else attributes)
         container, key = places[random.integers(len(places))]

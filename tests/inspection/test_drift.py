@@ -34,7 +34,8 @@ def test_all_statistics_follow_their_definitions(old, new):
     new.loc[:99, "b"] = np.nan
     table = dml.compare(old, new).columns
     for name in "abc":
-        x, z = old[name], new[name].dropna()
+        x = old[name]
+        z = new[name].dropna()
         row = table.loc[name]
         spread = np.sqrt((x.var() + z.var()) / 2)
         assert row["mean_difference"] == pytest.approx((z.mean() - x.mean()) / spread)
@@ -164,7 +165,8 @@ class TestTarget:
 
 
 def test_profiles_can_be_compared_without_reading_again(old, new):
-    before, after = dml.profile(old), dml.profile(new)
+    before = dml.profile(old)
+    after = dml.profile(new)
     del old, new
     found = dml.compare(before, after)
     pd.testing.assert_frame_equal(found.columns, dml.compare(before, after).columns)
@@ -174,12 +176,14 @@ def test_profiles_can_be_compared_without_reading_again(old, new):
 def test_representations_escape_names(tmp_path, old, new):
     names = ["<b>a</b>", "b", "c"]
     new["a"] += 5.0
-    old, new = old.set_axis(names, axis=1), new.set_axis(names, axis=1)
+    old = old.set_axis(names, axis=1)
+    new = new.set_axis(names, axis=1)
     y = np.where(np.arange(2_000) % 2, "<i>late</i>", "on time")
     before = dml.write_dataset(tmp_path / "a.zarr", old, y)
     after = dml.write_dataset(tmp_path / "b.zarr", new, y[:1_000])
     found = dml.compare(before, after)
-    text, page = repr(found), found._repr_html_()
+    text = repr(found)
+    page = found._repr_html_()
     assert f"{after.url} compared with {before.url}, column drift: 2 none, 1 large" in text
     assert "target" in text
     for tag in ("<b>", "<i>"):

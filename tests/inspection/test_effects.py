@@ -32,7 +32,8 @@ def test_the_p_value_of_a_share_is_not_below_the_exact_binomial_one(share, n):
 
 def test_the_stability_index_follows_its_definition():
     index, p_value = stability_index(np.array([100, 300, 600]), np.array([20, 20, 60]))
-    a, b = np.array([0.1, 0.3, 0.6]), np.array([0.2, 0.2, 0.6])
+    a = np.array([0.1, 0.3, 0.6])
+    b = np.array([0.2, 0.2, 0.6])
     assert index == pytest.approx(np.sum((b - a) * np.log(b / a)))
     scaled = index / (1 / 1_000 + 1 / 100)
     assert p_value == pytest.approx(scipy.stats.chi2.sf(scaled, 2))
@@ -52,7 +53,8 @@ def test_the_stability_index_follows_its_definition():
 @pytest.mark.parametrize("n", [2, 20, 200])
 def test_false_positives_are_not_more_frequent_than_the_significance_level(draw, n):
     rng = np.random.default_rng(2)
-    one, other = draw(rng, (1_000, 4_000)), draw(rng, (n, 4_000))
+    one = draw(rng, (1_000, 4_000))
+    other = draw(rng, (n, 4_000))
     found = mean_difference(column_statistics(one), column_statistics(other))
     assert (found.p_value <= SIGNIFICANCE).mean() <= SIGNIFICANCE
 

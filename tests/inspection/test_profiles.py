@@ -317,7 +317,8 @@ def test_representations_escape_names(tmp_path):
     y = np.where(np.arange(400) % 2, "<i>late</i>", "on time")
     ds = dml.write_dataset(tmp_path / "<u>d.zarr", X, y, chunks=100)
     found = dml.profile(ds)
-    text, page = repr(found), found._repr_html_()
+    text = repr(found)
+    page = found._repr_html_()
     assert "400 rows x 2 columns in 4 row blocks" in text
     assert "block 0: the mean of <b>x</b> is" in text
     for tag in ("<b>", "<i>", "<u>"):
@@ -361,7 +362,8 @@ class TestOwners:
     def stores(self, tmp_path, frame):
         ids = np.arange(N_ROWS)
         y = ids % 2
-        first, second = tmp_path / "bank.zarr", tmp_path / "shop.zarr"
+        first = tmp_path / "bank.zarr"
+        second = tmp_path / "shop.zarr"
         dml.write_dataset(first, frame[["a", "b"]], y, ids=ids, chunks=300)
         dml.ingest(frame[["c", "g"]].assign(id=ids), second, ids="id", missing="keep", chunks=300)
         return first, second

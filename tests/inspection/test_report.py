@@ -92,7 +92,8 @@ def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, t
     drivers = report(model, table, table["late"])["results"]["drivers"]
     assert [name for name, _, _ in drivers["importances"][:2]] == ["km", "country"]
     effects = {each["column"]: each for each in drivers["effects"]}
-    km, country = effects["km"], effects["country"]
+    km = effects["km"]
+    country = effects["country"]
     assert table["km"].min() <= km["at"][0] < km["at"][-1] <= table["km"].max()
     assert np.all(np.diff(np.ravel(km["means"])) > 0.0)
     by_name = dict(zip(country["at"], np.ravel(country["means"]), strict=True))
@@ -102,7 +103,8 @@ def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, t
 
 
 def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
-    X, y = table[["km", "noise"]], table["km"] * 2.0 + table["noise"]
+    X = table[["km", "noise"]]
+    y = table["km"] * 2.0 + table["noise"]
     y = y + np.random.default_rng(1).normal(size=N)
     model = LinearRegression().fit(X, y)
     drivers = report(model, X, y)["results"]["drivers"]
@@ -115,7 +117,9 @@ def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
 
 @pytest.mark.slow
 def test_fits_on_a_sample_tell_the_same_errors_as_the_covariance(table, report):
-    X, y, errors = table[["km"]], table["late"], []
+    X = table[["km"]]
+    y = table["late"]
+    errors = []
     for C in (np.inf, 1e6):
         drivers = report(LogisticRegression(C=C).fit(X, y), X, y)["results"]["drivers"]
         errors.append(np.mean(drivers["effects"][0]["errors"]))
@@ -124,7 +128,8 @@ def test_fits_on_a_sample_tell_the_same_errors_as_the_covariance(table, report):
 
 @pytest.mark.slow
 def test_trees_have_shap_values_by_column_of_the_table(table, report):
-    X, y = table[["ordered", "km", "country"]], table["km"] * (table["country"] == "FR")
+    X = table[["ordered", "km", "country"]]
+    y = table["km"] * (table["country"] == "FR")
     trees = HistGradientBoostingRegressor(max_iter=10)
     model = make_pipeline(TableVectorizer(for_trees=True), trees).fit(X, y)
     results = report(model, X, y)["results"]
@@ -158,7 +163,8 @@ def test_thresholds_count_all_rows(model, table, report):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dask", "polars", "files", "lists", "dataset"])
 def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
-    X, y = table[["km", "noise"]].to_numpy(), table["late"].to_numpy()
+    X = table[["km", "noise"]].to_numpy()
+    y = table["late"].to_numpy()
     if kind == "dask":
         frame = dd.from_pandas(table, npartitions=3)
         frame = dd.concat([frame, frame[frame["km"] < 0]])  # some partitions have no rows
@@ -170,7 +176,8 @@ def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
         table.to_csv(tmp_path / "orders.csv", index=False)
         rows = tmp_path / "orders.csv", "late"
     else:
-        model, table = LogisticRegression().fit(X, y), X
+        model = LogisticRegression().fit(X, y)
+        table = X
         rows = X.tolist(), y.tolist()
         if kind == "dataset":
             rows = (dml.write_dataset(tmp_path / "rows.zarr", X, y, chunks=(1_000, -1)),)
@@ -185,7 +192,8 @@ def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
 @pytest.mark.slow
 def test_pipelines_of_scikit_learn_have_reports(table, report):
     encode = make_column_transformer((OneHotEncoder(), ["country"]), remainder="passthrough")
-    X, y = table[["km", "country"]], table["late"]
+    X = table[["km", "country"]]
+    y = table["late"]
     for last in (SklearnLogistic(), RandomForestClassifier(10, random_state=0)):
         model = make_pipeline(encode, last).fit(X, y)
         results = report(model, X, y)["results"]
@@ -236,7 +244,8 @@ def test_a_loaded_model_has_no_history_and_a_report_all_the_same(model, table, t
 
 
 def test_constant_predictions_have_a_report(table, report):
-    X, y = table[["km"]], table["late"]
+    X = table[["km"]]
+    y = table["late"]
     model = LogisticRegression(C=1e-12).fit(X, y)
     model.coef_ = np.zeros((1, 1))
     results = report(model, X, y)["results"]
@@ -263,7 +272,8 @@ def test_test_rows_of_one_class_have_a_report(model, table, report):
 
 
 def test_text_alone_has_a_report(table, report):
-    texts, y = (table["country"] + " sent it").tolist(), table["late"].tolist()
+    texts = (table["country"] + " sent it").tolist()
+    y = table["late"].tolist()
     model = make_pipeline(CountVectorizer(), SklearnLogistic()).fit(texts, y)
     drivers = report(model, texts, y)["results"]["drivers"]
     assert [each["column"] for each in drivers["effects"]] == ["text"]
@@ -281,7 +291,8 @@ def test_categories_of_a_dataset_are_one_column(table, report, tmp_path):
 
 @pytest.mark.slow
 def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
-    X, y = table[["km"]], table["country"]
+    X = table[["km"]]
+    y = table["country"]
     model = LogisticRegression().fit(X[y != "FR"], y[y != "FR"])
     for rows in (X, dd.from_pandas(X, npartitions=3)):
         results = report(model, rows, y.to_numpy())["results"]
@@ -298,7 +309,8 @@ def test_a_model_that_is_worse_than_a_constant_is_called_so(model, table, report
 
 
 def test_large_numbers_have_no_exponent(table, report):
-    X, y = table[["km"]], 25_346.0 + 1e4 * (table["noise"] - table["noise"].mean())
+    X = table[["km"]]
+    y = 25_346.0 + 1e4 * (table["noise"] - table["noise"].mean())
     summary = report(LinearRegression().fit(X, y), X, y)["results"]["summary"]
     assert "always the mean, 25,350" in summary
     assert "e+" not in summary
@@ -307,7 +319,8 @@ def test_large_numbers_have_no_exponent(table, report):
 def test_effects_show_a_rare_category_that_matters_most(report):
     names = np.repeat([f"stop {i}" for i in range(30)], 100).astype(object)
     names[:15] = "Central"
-    X, y = pd.DataFrame({"station": names}), np.where(names == "Central", 9_000.0, 1_000.0)
+    X = pd.DataFrame({"station": names})
+    y = np.where(names == "Central", 9_000.0, 1_000.0)
     model = make_pipeline(TableVectorizer(), LinearRegression()).fit(X, y)
     (effect,) = report(model, X, y)["results"]["drivers"]["effects"]
     assert effect["at"][1] == "Central"

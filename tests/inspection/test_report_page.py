@@ -40,9 +40,11 @@ def table():
 @pytest.fixture(scope="module")
 def reports(table, tmp_path_factory):
     """Reports of two classes, three classes and numbers, by their names."""
-    folder, km = tmp_path_factory.mktemp("reports"), table["km"]
+    folder = tmp_path_factory.mktemp("reports")
+    km = table["km"]
     late = (km + 50 * np.random.default_rng(1).normal(size=len(km)) > 200).rename("late")
-    country, rest = table["country_of_the_customer"], table.iloc[:, :2]
+    country = table["country_of_the_customer"]
+    rest = table.iloc[:, :2]
     trees = TableVectorizer(for_trees=True), HistGradientBoostingClassifier(max_iter=5)
     for name, steps, X, y in (
         ("linear", (TableVectorizer(), LogisticRegression()), table, late),
@@ -95,7 +97,8 @@ def test_folded_parts_are_printed(reports):
 @pytest.mark.slow
 def test_the_page_tells_what_its_figures_leave_out(tmp_path):
     X = np.random.default_rng(0).normal(size=(200, 52))
-    y, path = X.sum(axis=1), tmp_path / "wide.html"
+    y = X.sum(axis=1)
+    path = tmp_path / "wide.html"
     dml.write_report(LinearRegression().fit(X, y), path, X, y, sample_weight=1.0 + (y > 0.0))
     with open_page() as page:
         page.goto(path.as_uri())

@@ -50,7 +50,8 @@ def scores_of(model, X):
 def test_collinear_and_constant_columns_change_no_prediction(name):
     X, y, _ = make_data(MODELS[name].target)
     more = np.column_stack([X, X[:, 0] - 2.0 * X[:, 1], np.full(len(X), 1e3), X[:, 2]])
-    model, expected = without_penalty(name).fit(more, y), without_penalty(name).fit(X, y)
+    model = without_penalty(name).fit(more, y)
+    expected = without_penalty(name).fit(X, y)
     np.testing.assert_allclose(scores_of(model, more), scores_of(expected, X), rtol=1e-5, atol=1e-6)
     assert np.abs(model.coef_).max() <= 2.0 * np.abs(expected.coef_).max()
 
@@ -59,7 +60,8 @@ def test_collinear_and_constant_columns_change_no_prediction(name):
 @pytest.mark.parametrize("name", FREE)
 def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
     X, y, _ = make_data(MODELS[name].target, p=3)
-    scales, shifts = np.array([1e-8, 1.0, 1e8]), np.array([1e-7, 0.0, 1e10])
+    scales = np.array([1e-8, 1.0, 1e8])
+    shifts = np.array([1e-7, 0.0, 1e10])
     model = without_penalty(name).fit(X * scales + shifts, y)
     expected = without_penalty(name).fit(X, y)
     np.testing.assert_allclose(model.coef_ * scales, expected.coef_, rtol=1e-5, atol=1e-7)
@@ -79,7 +81,8 @@ def test_with_a_penalty_difficult_columns_have_a_certified_optimum(name, kind):
         "far from zero": lambda: X + 100.0,
         "wide": lambda: np.random.default_rng(1).normal(size=(40, 90)),
     }[kind]()
-    ours, theirs = clone(model.ours).fit(X, y), clone(model.theirs)
+    ours = clone(model.ours).fit(X, y)
+    theirs = clone(model.theirs)
     if name.endswith("l1"):  # saga would go on for long
         theirs.set_params(max_iter=1_000)
     with warnings.catch_warnings():
@@ -127,7 +130,8 @@ def test_fits_of_thousands_of_columns_and_few_rows_match_scikit_learn(ours, thei
     X = rng.normal(size=(60, 3000)) * np.exp(0.3 * rng.normal(size=3000))
     y = X[:, :20].sum(axis=1)
     y = y if isinstance(ours, Ridge) else (y > 0.0).astype(float)
-    model, expected = clone(ours).set_params(max_iter=300).fit(X, y), theirs.fit(X, y)
+    model = clone(ours).set_params(max_iter=300).fit(X, y)
+    expected = theirs.fit(X, y)
     assert model.gap_ <= 1e-8
     scale = np.abs(expected.coef_).max()
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=1e-4 * scale)
@@ -271,6 +275,7 @@ def test_targets_whose_squares_overflow_are_refused(name):
 @pytest.mark.parametrize("name", [name for name in FREE if "logistic" not in name])
 def test_numbers_in_text_are_targets_as_others(name):
     X, y, _ = make_data(MODELS[name].target)
-    model, expected = without_penalty(name).fit(X, y.astype(str)), without_penalty(name).fit(X, y)
+    model = without_penalty(name).fit(X, y.astype(str))
+    expected = without_penalty(name).fit(X, y)
     np.testing.assert_array_equal(model.coef_, expected.coef_)
     assert model.score(X, y.astype(str)) == expected.score(X, y)

@@ -49,7 +49,8 @@ def make_data(n=N, m=2, dtype="f8", seed=0):
 )
 def test_sums_are_those_of_the_indicators(n, m, order, loss, dtype, centred, weighted, seed):
     block, y, weight = make_data(n, m, dtype, seed)
-    target, w = (y if loss.n_outputs > 1 else np.minimum(y, 1)), weight if weighted else None
+    target = y if loss.n_outputs > 1 else np.minimum(y, 1)
+    w = weight if weighted else None
     p = m + sum(SIZES)
     theta = 0.3 * np.random.default_rng(seed).normal(size=(loss.n_outputs, p + 1))
     asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * centred, order)
@@ -142,7 +143,8 @@ def test_coefficients_equal_those_of_indicators(frame, tmp_path, model, target):
         frame = frame.rename(columns={"delay": "late", "late": "delay"}).copy()
         target = "late"
     dataset = ingested(frame, tmp_path / "d.zarr", target, frame)
-    X, y = indicators(frame), frame[target].to_numpy()
+    X = indicators(frame)
+    y = frame[target].to_numpy()
     assert dataset.storage == "categorical"
     assert dataset.feature_names == NAMES
     expected = type(model)(**model.get_params()).fit(X, y)

@@ -116,7 +116,8 @@ def test_arguments_mean_what_they_mean_in_scikit_learn(arguments):
     # Without a refit, the result depends on whether alpha or C is averaged.
     arguments = {"Cs": CS} | arguments
     settings = {"Cs": "deprecated"} | translated(**arguments)
-    mine, other = ours(X, y, weight, **settings), theirs(X, y, weight, **arguments)
+    mine = ours(X, y, weight, **settings)
+    other = theirs(X, y, weight, **arguments)
     if HAS_ALPHA and "class_weight" in arguments:
         # Since 1.10, scikit-learn weights the scores by class too, so only the models are the same.
         np.testing.assert_allclose(mine.coefs_paths_, other.coefs_paths_, rtol=1e-5, atol=1e-6)
@@ -205,7 +206,9 @@ def test_folds_may_be_listed():
 def test_dask_input_in_any_blocks_gives_the_folds_of_all_rows():
     X, y, weight = classification(3)
     order = np.argsort(y, kind="stable")[::-1]
-    X, y, weight = X[order], y[order], weight[order]
+    X = X[order]
+    y = y[order]
+    weight = weight[order]
     lazy = [da.from_array(values, chunks=(90, *values.shape[1:])) for values in (X, y, weight)]
     mine = ours(*lazy, scoring="neg_log_loss")
     assert_alike(mine, theirs(X, y, weight, scoring="neg_log_loss"))
@@ -355,9 +358,11 @@ def test_attributes_have_the_types_and_shapes_of_scikit_learns(n_classes, is_leg
     model = LogisticRegressionCV(**given).fit(X, y)
     assert np.shape(model.n_iter_) == np.shape(theirs.n_iter_)
     for name in ("C_", "l1_ratio_", "scores_", "coefs_paths_", "Cs_", "l1_ratios_"):
-        found, expected = getattr(model, name), get_fitted(theirs, name)
+        found = getattr(model, name)
+        expected = get_fitted(theirs, name)
         if isinstance(expected, dict):
             assert list(found) == list(expected)
-            found, expected = list(found.values()), list(expected.values())
+            found = list(found.values())
+            expected = list(expected.values())
         assert np.shape(found) == np.shape(expected)
         np.testing.assert_allclose(found, expected, atol=5e-3)

@@ -49,8 +49,10 @@ def odd_columns(rng, n, p):
 def least_ridge(X, y, alpha, fit_intercept):
     """The optimum of ridge regression by QR of columns that are centred and scaled."""
     if fit_intercept:
-        X, y = X - X.mean(axis=0), y - y.mean()
-        X, y = X - X.mean(axis=0), y - y.mean()
+        X = X - X.mean(axis=0)
+        y = y - y.mean()
+        X = X - X.mean(axis=0)
+        y = y - y.mean()
     rows = np.vstack([X, np.sqrt(alpha) * np.eye(X.shape[1])])
     sizes = np.linalg.norm(rows, axis=0)
     target = np.append(y, np.zeros(X.shape[1]))
@@ -63,9 +65,12 @@ def test_no_gap_of_least_squares_is_below_the_true_one():
     n_certain = 0
     for seed in range(N_SEARCHED):
         rng = np.random.default_rng(seed)
-        n, p = int(rng.choice([6, 30, 90])), int(rng.choice([3, 8, 30]))
-        X, alpha = odd_columns(rng, n, p), float(rng.choice([0.0, 1e-12, 1e-6, 1.0]))
-        noise, fit_intercept = float(rng.choice([1.0, 1e-3, 1e-6])), bool(rng.random() < 0.7)
+        n = int(rng.choice([6, 30, 90]))
+        p = int(rng.choice([3, 8, 30]))
+        X = odd_columns(rng, n, p)
+        alpha = float(rng.choice([0.0, 1e-12, 1e-6, 1.0]))
+        noise = float(rng.choice([1.0, 1e-3, 1e-6]))
+        fit_intercept = bool(rng.random() < 0.7)
         y = (X - X.mean(axis=0)) @ (rng.normal(size=p) / X.std(axis=0)) + noise * rng.normal(size=n)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -83,7 +88,8 @@ def test_no_gap_of_least_squares_is_below_the_true_one():
 
 def test_a_tiny_penalty_counts_if_the_rows_are_fitted_exactly():
     X = np.random.default_rng(42).normal(size=(50, 50))
-    y, alpha = X @ np.linspace(1.0, 90.0, 50) + 10.0, 1e-12
+    y = X @ np.linspace(1.0, 90.0, 50) + 10.0
+    alpha = 1e-12
     model = Ridge(alpha).fit(X, y)
     left = y - model.predict(X)
     found = left @ left + alpha * model.coef_ @ model.coef_
@@ -141,7 +147,9 @@ def test_without_a_penalty_folds_have_the_solution_of_least_norm(n_columns, fit_
 
 def all_levels(rng, n):
     """Indicators of all levels of two categories, and a number."""
-    region, kind, slope = rng.integers(0, 4, n), rng.integers(0, 3, n), rng.normal(size=n)
+    region = rng.integers(0, 4, n)
+    kind = rng.integers(0, 3, n)
+    slope = rng.normal(size=n)
     X = np.column_stack([np.eye(4)[region], np.eye(3)[kind], slope])
     return X, 0.4 * region - 0.3 * kind + 0.3 * slope
 
@@ -210,7 +218,8 @@ NO_PENALTY = {
 @pytest.mark.parametrize("kind", ["twins", "two pairs", "thrice", "sum", "nearly equal"])
 def test_columns_that_say_the_same_do_not_spoil_a_fit(kind, name, container):
     rng = np.random.default_rng(3)
-    celsius, miles = rng.normal(14.0, 7.0, 1000), rng.normal(100.0, 20.0, 1000)
+    celsius = rng.normal(14.0, 7.0, 1000)
+    miles = rng.normal(100.0, 20.0, 1000)
     wind = rng.normal(size=1000)
     repeated = {
         "twins": [1.8 * celsius + 32.0],
@@ -233,7 +242,8 @@ def test_columns_that_say_the_same_do_not_spoil_a_fit(kind, name, container):
 @pytest.mark.parametrize("seed", [47, 48, 99, 108])
 def test_digits_that_are_lost_in_float32_are_not_fitted(seed):
     rng = np.random.default_rng(seed)
-    celsius, miles = rng.normal(14.0, 7.0, 1000), rng.normal(100.0, 20.0, 1000)
+    celsius = rng.normal(14.0, 7.0, 1000)
+    miles = rng.normal(100.0, 20.0, 1000)
     wind = rng.normal(size=1000)
     X = np.column_stack([celsius, miles, wind, celsius + miles + wind]).astype(np.float32)
     rng.normal(size=1000)
@@ -252,7 +262,8 @@ def test_digits_that_are_lost_in_float32_are_not_fitted(seed):
 def test_columns_of_a_table_vectorizer_need_no_penalty(name):
     rng = np.random.default_rng(0)
     n = 20_000
-    size, rooms = rng.lognormal(-0.5, 0.6, n).round(2), rng.integers(1, 8, n)
+    size = rng.lognormal(-0.5, 0.6, n).round(2)
+    rooms = rng.integers(1, 8, n)
     table = pd.DataFrame({"size": size, "rooms": rooms, "class": rng.choice(list("abc"), n)})
     rows = TableVectorizer().fit_transform(table)
     # The number of rooms beside an indicator of each.
@@ -267,12 +278,15 @@ def test_columns_of_a_table_vectorizer_need_no_penalty(name):
 
 def excess(x, y, model):
     """How far squared errors are above the least ones, relatively, without rounding errors."""
-    a, b = [Fraction(value) for value in x], [Fraction(value) for value in y]
-    mean_a, mean_b = sum(a) / len(a), sum(b) / len(b)
+    a = [Fraction(value) for value in x]
+    b = [Fraction(value) for value in y]
+    mean_a = sum(a) / len(a)
+    mean_b = sum(b) / len(b)
     slope = sum((u - mean_a) * (v - mean_b) for u, v in zip(a, b, strict=True))
     slope /= sum((u - mean_a) ** 2 for u in a)
     least = sum((v - mean_b - slope * (u - mean_a)) ** 2 for u, v in zip(a, b, strict=True))
-    coef, intercept = Fraction(float(model.coef_[0])), Fraction(float(model.intercept_))
+    coef = Fraction(float(model.coef_[0]))
+    intercept = Fraction(float(model.intercept_))
     return float(
         sum((v - intercept - coef * u) ** 2 for u, v in zip(a, b, strict=True)) / least - 1
     )
@@ -284,7 +298,8 @@ def excess(x, y, model):
 @pytest.mark.parametrize("model", [LinearRegression(), Ridge(1e-12)], ids=["plain", "ridge"])
 def test_the_gap_counts_the_rounding_of_numbers_far_from_zero(shift, is_target, model):
     rng = np.random.default_rng(0)
-    x, noise = rng.normal(size=60), 0.1 * rng.normal(size=60)
+    x = rng.normal(size=60)
+    noise = 0.1 * rng.normal(size=60)
     y = x + noise + (shift if is_target else 0.0)
     x = x + (0.0 if is_target else shift)
     with warnings.catch_warnings(record=True) as caught:
@@ -331,7 +346,8 @@ def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
     rng = np.random.default_rng(seed)
-    celsius, wind = rng.normal(14.0, 7.0, 2000), rng.normal(size=2000)
+    celsius = rng.normal(14.0, 7.0, 2000)
+    wind = rng.normal(size=2000)
     columns = [celsius, 1.8 * celsius + 32.0, celsius + 273.15, wind]
     model, draw = NO_PENALTY[name]
     y = draw(0.1 * (celsius - 14.0) + 0.5 * wind, rng)

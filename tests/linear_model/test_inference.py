@@ -259,7 +259,8 @@ def test_a_summary_is_text_and_html():
     X, y, _ = make_data("gaussian")
     X = pd.DataFrame(X, columns=["<b>", "b", "c"])
     summary = LinearRegression().fit(X, y).summary()
-    text, page = str(summary), summary._repr_html_()
+    text = str(summary)
+    page = summary._repr_html_()
     for word in ("(Intercept)", "Std. error", "t value", "Residual deviance", "400 observations"):
         assert word in text
         assert word in page

@@ -108,10 +108,12 @@ def assert_scikit_learns(model, X, y, weight=None):
     given |= translated(C=get_c(model))
     expected = sk.LogisticRegression(**given, solver="newton-cholesky", tol=1e-12, max_iter=1000)
     expected.fit(X, y, sample_weight=weight)
-    coef, intercept = expected.coef_, expected.intercept_
+    coef = expected.coef_
+    intercept = expected.intercept_
     if len(coef) > 1:
         # The optimum adds up to zero over the classes; the objective is nearly flat across that.
-        coef, intercept = coef - coef.mean(axis=0), intercept - intercept.mean()
+        coef = coef - coef.mean(axis=0)
+        intercept = intercept - intercept.mean()
     np.testing.assert_allclose(model.coef_, coef, rtol=1e-6, atol=1e-12)
     atol = 1e-12 * np.abs(coef).max()
     np.testing.assert_allclose(model.intercept_, intercept, rtol=1e-6, atol=atol)
@@ -285,7 +287,8 @@ def test_positive_least_squares_have_the_optimum_of_nnls(shape, fit_intercept, a
     y = X[:, :3] @ [1.0, -2.0, 0.5] + rng.normal(size=len(X))
     model = Ridge(alpha, positive=True, fit_intercept=fit_intercept).fit(X, y)
     if fit_intercept:
-        X, y = X - X.mean(axis=0), y - y.mean()
+        X = X - X.mean(axis=0)
+        y = y - y.mean()
     X = np.vstack([X, np.sqrt(alpha) * np.eye(shape[1])])
     y = np.append(y, np.zeros(shape[1]))
     expected, residual = nnls(X, y)
@@ -318,7 +321,8 @@ def test_positive_coefficients_change_the_penalties_that_are_tried(name):
 )
 def test_an_objective_that_need_not_be_convex_has_scikit_learns_optimum_and_no_gap(power, link):
     X, y, weight = make_data("sizes", n=300, p=3)
-    X, y = 0.3 * X, 1.0 + y
+    X = 0.3 * X
+    y = 1.0 + y
     given = {"power": power, "link": link, "alpha": 0.1}
     expected = sk.TweedieRegressor(**given, tol=1e-9).fit(X, y, weight)
     model = TweedieRegressor(**given).fit(X, y, weight)
@@ -390,7 +394,8 @@ def test_a_scale_that_falls_to_zero_is_a_warning(share_exact):
 @pytest.mark.parametrize(("quantile", "alpha"), [(0.5, 0.0), (0.95, 0.01)])
 def test_quantiles_of_many_rows_are_sampled_first(quantile, alpha):
     X, y, weight = make_data("numbers", n=3000, p=3)
-    kind, arguments = MODELS["quantile"], {"quantile": quantile, "alpha": alpha}
+    kind = MODELS["quantile"]
+    arguments = {"quantile": quantile, "alpha": alpha}
     model = QuantileRegressor(**arguments, runtime=LOCAL).fit(X, y, weight)
     expected = sk.QuantileRegressor(**arguments, solver="highs").fit(X, y, weight)
     assert model.gap_ <= 1e-8
@@ -406,9 +411,11 @@ def test_quantiles_of_many_rows_are_sampled_first(quantile, alpha):
 def test_quantiles_whose_optimum_is_not_unique_have_the_least_objective(kind, alpha):
     X, y, _ = make_data("numbers")
     if kind == "integers":
-        X, y = np.round(X), np.round(y)
+        X = np.round(X)
+        y = np.round(y)
     elif kind == "repeated rows":
-        X, y = np.repeat(X[:50], 4, axis=0), np.repeat(y[:50], 4)
+        X = np.repeat(X[:50], 4, axis=0)
+        y = np.repeat(y[:50], 4)
     else:
         y = np.full(len(y), 7.0)
     arguments = {"quantile": 0.3, "alpha": alpha}

@@ -108,10 +108,12 @@ def test_a_glm_minimises_the_elastic_net_objective(model, target, l1_ratio, n_no
     penalty = {"alpha": 0.15, "l1_ratio": l1_ratio, "solver": "newton-cd-gram"}
     model = clone(model).set_params(**penalty, tol=1e-12).fit(X, y, weight)
     # At the optimum, the gradient of the smooth part is a subgradient of the L1 norm.
-    mean, coef = model.predict(X), model.coef_
+    mean = model.predict(X)
+    coef = model.coef_
     slope = weight * (mean - y) * (mean ** (1.0 - model.power) if model.power else 1.0)
     gradient = X.T @ slope / weight.sum() + 0.15 * (1.0 - l1_ratio) * coef
-    is_zero, bound = coef == 0.0, 0.15 * l1_ratio
+    is_zero = coef == 0.0
+    bound = 0.15 * l1_ratio
     assert 0 < is_zero.sum() < len(coef)
     np.testing.assert_allclose(gradient[~is_zero], -bound * np.sign(coef[~is_zero]), atol=1e-5)
     assert np.abs(gradient[is_zero]).max() <= bound + 1e-5

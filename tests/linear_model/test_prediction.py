@@ -20,7 +20,8 @@ from dask_dml.linear_model import (
 )
 
 LOCAL = dml.Runtime(client="local")
-N, P = 120, 7
+N = 120
+P = 7
 RNG = np.random.default_rng(9)
 X = np.where(RNG.random((N, P)) < 0.6, RNG.normal(size=(N, P)), 0.0)
 NOISY = X @ RNG.normal(size=P) + RNG.logistic(size=N)
@@ -65,7 +66,8 @@ def test_columns_in_chunks_are_predicted_as_whole_rows(fitted, name, chunks, sto
     lazy = storage(X, chunks)
     for method in METHODS:
         if hasattr(model, method):
-            found, expected = getattr(model, method)(lazy), getattr(model, method)(X)
+            found = getattr(model, method)(lazy)
+            expected = getattr(model, method)(X)
             assert isinstance(found, da.Array)
             assert (found.shape, found.dtype) == (expected.shape, expected.dtype)
             assert found.chunks[0] == lazy.chunks[0]
@@ -158,7 +160,8 @@ def owned(tmp_path_factory):
 def test_owners_rows_of_all_storages_are_predicted(owned):
     assert [owner.dataset.storage for owner in owned.owners] == ["dense", "sparse", "categorical"]
     joined = np.hstack([_dense(part) for part in owned.parts])
-    y, weight = owned.y.compute(), owned.sample_weight.compute()
+    y = owned.y.compute()
+    weight = owned.sample_weight.compute()
     model = LogisticRegression(runtime=LOCAL).fit(owned)
     found = model.predict_proba(owned)
     assert isinstance(found, da.Array)

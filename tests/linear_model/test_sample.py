@@ -27,7 +27,8 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 
-N_ROWS, SHARE = 160_000, 1 / 32
+N_ROWS = 160_000
+SHARE = 1 / 32
 NAMES = tuple(f"x{j}" for j in range(28))
 
 
@@ -81,7 +82,8 @@ def test_no_sample_is_drawn_of_short_rows_with_too_many_features_to_solve_it():
 @pytest.mark.slow
 def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
     X, y = higgs
-    survey, again = surveyed(X, y, SHARE), surveyed(X, y, SHARE)
+    survey = surveyed(X, y, SHARE)
+    again = surveyed(X, y, SHARE)
     assert [len(rows.y) for rows in survey.sample] == [N_ROWS // 4 // 32] * 4
     for rows, others in zip(survey.sample, again.sample, strict=True):
         np.testing.assert_array_equal(rows.X, others.X)
@@ -164,7 +166,8 @@ def test_a_warm_start_is_where_the_last_fit_ended(higgs):
 
 def test_a_sample_with_few_rows_for_its_coefficients_is_not_solved():
     X, y = multinomial(8_000, n_columns=20, n_classes=5)
-    X, y = X.compute(scheduler="threads"), y.compute(scheduler="threads")
+    X = X.compute(scheduler="threads")
+    y = y.compute(scheduler="threads")
     survey = surveyed(X, y, SHARE)
     problem = Problem(MultinomialLoss(5), L2Penalty(1.0), 1.0, survey, True)
     assert not is_worth_solving(problem, SHARE)

@@ -54,9 +54,11 @@ REGRESSIONS = ("squared_error", "huber", "epsilon_insensitive", "squared_epsilon
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: "-".join(map(str, rule.values())))
 @pytest.mark.parametrize("target", ["two", "three", "numbers"])
 def test_rows_of_one_block_give_scikit_learns_coefficients(target, rule):
-    ours, theirs = SGDClassifier, sk.SGDClassifier
+    ours = SGDClassifier
+    theirs = sk.SGDClassifier
     if target == "numbers":
-        ours, theirs = SGDRegressor, sk.SGDRegressor
+        ours = SGDRegressor
+        theirs = sk.SGDRegressor
         rule = {name: value for name, value in rule.items() if name != "class_weight"}
         if rule["loss"] not in REGRESSIONS:
             rule |= {"loss": "squared_error", "learning_rate": "constant"}
@@ -77,7 +79,8 @@ def test_batches_momentum_and_averages_follow_the_textbook():
     decay = np.append(np.full(X.shape[1], 1.0 - 0.01 * 0.1), 1.0)
     for _ in range(3):
         for start in range(0, len(X), 7):
-            x, residual = rows[start : start + 7], rows[start : start + 7] @ theta
+            x = rows[start : start + 7]
+            residual = rows[start : start + 7] @ theta
             residual -= y[start : start + 7]
             velocity = 0.8 * velocity - 0.01 * x.T @ residual / len(x)
             theta = decay * theta + velocity
@@ -97,7 +100,8 @@ def test_rows_that_come_one_by_one_give_the_result_of_an_epoch(tmp_path, penalty
     X[np.random.default_rng(0).random(X.shape) < 0.5] = 0.0
     rule = FIXED | {"loss": "log_loss", "penalty": penalty, "max_iter": 1}
     whole = SGDClassifier(**rule).fit(X, y)
-    later, steps = SGDClassifier(**rule), []
+    later = SGDClassifier(**rule)
+    steps = []
     for i in range(len(X)):
         later.partial_fit(X[i : i + 1], y[i : i + 1], classes=[0, 1])
         steps.append(later.coef_)
@@ -119,10 +123,13 @@ def test_many_blocks_give_an_objective_no_worse_than_scikit_learns(loss, order):
     kind = "numbers" if loss == "squared_error" else "two"
     X, y, _ = make_data(kind, n=8_000, p=10)
     if order != "random":
-        X, y = X[np.argsort(y)], np.sort(y)
-    ours, theirs = (SGDRegressor, sk.SGDRegressor)
+        X = X[np.argsort(y)]
+        y = np.sort(y)
+    ours = SGDRegressor
+    theirs = sk.SGDRegressor
     if kind == "two":
-        ours, theirs = (SGDClassifier, sk.SGDClassifier)
+        ours = SGDClassifier
+        theirs = sk.SGDClassifier
     rule = {"loss": loss, "max_iter": 20, "tol": None}
     lazy = da.from_array(X, chunks=(1_000, -1)), da.from_array(y, chunks=1_000)
     # Both depend on the order of the rows, by about 0.5 % for each seed.
@@ -150,7 +157,8 @@ def test_every_kind_of_input_gives_the_same_model(tmp_path):
 
 def test_early_stopping_watches_rows_that_take_no_steps():
     rng = np.random.default_rng(0)
-    X, y = rng.normal(size=(300, 200)), rng.normal(size=300)
+    X = rng.normal(size=(300, 200))
+    y = rng.normal(size=300)
     rule = {"learning_rate": "constant", "eta0": 0.003, "max_iter": 200}
     stopped = SGDRegressor(**rule, early_stopping=True).fit(X, y)
     # Noise can only be learnt by heart, so the loss of other rows rises from the start.
@@ -205,7 +213,8 @@ def test_ways_to_train_that_do_not_suit_an_estimator_are_refused(model, plan, ma
 
 
 def test_a_short_last_block_does_not_make_blocks_unlike():
-    X, y = np.random.default_rng(0).normal(size=(1_001, 2)), np.arange(1_001) % 2
+    X = np.random.default_rng(0).normal(size=(1_001, 2))
+    y = np.arange(1_001) % 2
     model = SGDClassifier(max_iter=1, tol=None, shuffle=False, runtime=LOCAL)
     model.fit(da.from_array(X, chunks=(250, -1)), da.from_array(y, chunks=250))
     assert model.history_.attrs["why"] == ""
@@ -222,7 +231,8 @@ def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch, shuffle)
     # Without shuffling, a block's last rows would count for more than its first.
     blocks = np.repeat(np.arange(len(chunks)), chunks)
     order = np.argsort(blocks + np.random.default_rng(1).random(4_000))
-    X, y = X[order], y[order]
+    X = X[order]
+    y = y[order]
     model = SGDRegressor(
         max_iter=60, tol=None, eta0=0.3 if batch else 0.01, shuffle=shuffle, **batch
     )
@@ -276,7 +286,8 @@ def test_a_result_that_is_worse_than_the_start_says_so():
 def test_the_true_objective_has_the_weights_and_the_penalty(rule):
     X, y, weight = make_data("three")
     model = SGDClassifier(**FIXED | rule, class_weight={0: 3.0}).fit(X, y, sample_weight=weight)
-    last, block = model._last, encoded_block(X, y.astype(np.int32), weight)
+    last = model._last
+    block = encoded_block(X, y.astype(np.int32), weight)
     summary = summarise_block(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
     found = LinearObjective(lambda query: query(block), summary, last.rule, last.class_weight)
     point, direction = np.random.default_rng(0).normal(size=(2, *last.theta.shape))

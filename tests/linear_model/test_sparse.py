@@ -16,7 +16,8 @@ from dask_dml._data.chunking import BlockGrid
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 
-N, P = 600, 12
+N = 600
+P = 12
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +84,8 @@ def test_the_rows_of_the_caller_are_left_as_they_were():
     odd.indices[: odd.indptr[1]] = odd.indices[: odd.indptr[1]][::-1].copy()
     odd.data[: odd.indptr[1]] = odd.data[: odd.indptr[1]][::-1].copy()
     odd.has_sorted_indices = False
-    data, indices = odd.data.copy(), odd.indices.copy()
+    data = odd.data.copy()
+    indices = odd.indices.copy()
     LogisticRegression().fit(odd, y)
     np.testing.assert_array_equal(odd.data, data)
     np.testing.assert_array_equal(odd.indices, indices)
@@ -100,7 +102,9 @@ def test_a_value_that_cannot_be_fitted_is_named():
 
 @pytest.mark.slow
 def test_wide_rows_are_fitted_in_the_memory_of_their_values():
-    n, p, in_row = 20_000, 50_000, 20
+    n = 20_000
+    p = 50_000
+    in_row = 20
     rng = np.random.default_rng(0)
     indices = rng.integers(0, p, n * in_row, dtype=np.int32)
     indptr = in_row * np.arange(n + 1, dtype=np.int32)

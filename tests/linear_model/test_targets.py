@@ -14,7 +14,8 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model import Lasso, LinearRegression, LogisticRegression, Ridge, RidgeCV
 
 LOCAL = dml.Runtime(client="local")
-N, P = 200, 5
+N = 200
+P = 5
 
 
 @pytest.fixture
@@ -51,7 +52,8 @@ def test_coefficients_predictions_and_scores_are_scikit_learns(rows, name, given
     model = getattr(linear_model, name)(**given, runtime=LOCAL).fit(X, y[:, :n_targets], weight)
     for attribute in ("coef_", "intercept_", "alpha_", "best_score_", "dual_gap_"):
         if hasattr(expected, attribute):
-            found, wanted = getattr(model, attribute), getattr(expected, attribute)
+            found = getattr(model, attribute)
+            wanted = getattr(expected, attribute)
             assert np.shape(found) == np.shape(wanted)
             np.testing.assert_allclose(found, wanted, rtol=1e-6, atol=1e-7)
     assert model.predict(X).shape == expected.predict(X).shape

@@ -47,7 +47,8 @@ def rows():
 @pytest.mark.parametrize("name", [*CLASSIFIERS, *PROBABILITIES, *REGRESSORS])
 def test_lazy_rows_have_the_metrics_of_scikit_learn(rows, name):
     rng = np.random.default_rng(1)
-    y, found = rows["late"].to_numpy(), rng.random(500)
+    y = rows["late"].to_numpy()
+    found = rng.random(500)
     if name in REGRESSORS:
         y = rows["weight"].to_numpy()
     elif name in CLASSIFIERS:
@@ -73,7 +74,8 @@ def test_metrics_are_lazy_if_asked_for():
 
 
 def test_scorers_take_lazy_rows(rows):
-    X, y = rows[["a", "b", "c"]], rows["late"]
+    X = rows[["a", "b", "c"]]
+    y = rows["late"]
     lazy = dd.from_pandas(X, npartitions=3), dd.from_pandas(y, npartitions=3)
     model = LogisticRegression().fit(X, y)
     for name in ("accuracy", "neg_log_loss", "roc_auc"):
@@ -86,9 +88,12 @@ def test_scorers_take_lazy_rows(rows):
 
 
 def test_a_model_is_evaluated_in_one_pass(rows, tmp_path):
-    X, y, weight = rows[["a", "b", "c"]], rows["late"], rows["weight"]
+    X = rows[["a", "b", "c"]]
+    y = rows["late"]
+    weight = rows["weight"]
     model = LogisticRegression().fit(X, y)
-    p, found = model.predict_proba(X)[:, 1], model.predict(X)
+    p = model.predict_proba(X)[:, 1]
+    found = model.predict(X)
     expected = {
         "n_rows": 500,
         "accuracy": sklearn.metrics.accuracy_score(y, found, sample_weight=weight),
@@ -111,7 +116,8 @@ def test_a_model_is_evaluated_in_one_pass(rows, tmp_path):
 
 
 def test_a_regressor_is_evaluated(rows):
-    X, y = rows[["a", "b"]], rows["weight"]
+    X = rows[["a", "b"]]
+    y = rows["weight"]
     model = PoissonRegressor().fit(X, y)
     found = metrics.evaluate(model, X, y)
     assert found["r2"] == pytest.approx(sklearn.metrics.r2_score(y, model.predict(X)))
@@ -123,7 +129,8 @@ def test_a_regressor_is_evaluated(rows):
 
 @pytest.mark.parametrize("labels", [2, 3])
 def test_models_that_only_have_probabilities_are_evaluated(rows, labels):
-    X, y = rows[["a", "b", "c"]], pd.cut(rows["a"], labels, labels=False)
+    X = rows[["a", "b", "c"]]
+    y = pd.cut(rows["a"], labels, labels=False)
     model = GaussianNB().fit(X, y)
     found = metrics.evaluate(model, X, y)
     assert found["log_loss"] == pytest.approx(
@@ -149,7 +156,9 @@ def columns_of(frame):
 @pytest.mark.parametrize("container", CONTAINERS)
 @pytest.mark.parametrize("estimator", [LogisticRegression, Ridge, PoissonRegressor])
 def test_missing_targets_and_weights_are_refused(estimator, container, missing):
-    X, y, weight = np.linspace(-1.0, 1.0, 40)[:, None], np.arange(40.0) % 2, np.ones(40)
+    X = np.linspace(-1.0, 1.0, 40)[:, None]
+    y = np.arange(40.0) % 2
+    weight = np.ones(40)
     model = estimator().fit(X, y)
     (y if missing == "y" else weight)[7] = np.nan
     rows = CONTAINERS[container]([X, y, weight])
@@ -159,7 +168,8 @@ def test_missing_targets_and_weights_are_refused(estimator, container, missing):
 
 
 def test_missing_targets_of_a_dataset_are_refused(tmp_path):
-    X, y = np.arange(40.0)[:, None], np.arange(40.0) % 2
+    X = np.arange(40.0)[:, None]
+    y = np.arange(40.0) % 2
     model = LogisticRegression().fit(X, y)
     y[3] = np.nan
     dataset = dml.write_dataset(tmp_path / "d.zarr", X, y, chunks=(20, 1))
@@ -180,7 +190,8 @@ def test_a_missing_value_is_refused_with_its_row(argument, kind):
 
 
 def test_a_score_says_which_row_of_all_has_no_target():
-    X, y = np.arange(60.0)[:, None], np.arange(60.0)
+    X = np.arange(60.0)[:, None]
+    y = np.arange(60.0)
     model = Ridge().fit(X, y)
     y[37] = np.nan
     with pytest.raises(DataError, match="1 of 20 rows of block 1, first at row 37"):
@@ -215,7 +226,8 @@ def test_answers_are_those_of_the_model(tmp_path):
 
 
 def test_models_without_predictions_to_measure_are_refused():
-    X, y = np.arange(20.0)[:, None], np.zeros(20)
+    X = np.arange(20.0)[:, None]
+    y = np.zeros(20)
     with pytest.raises(IncompatibleError, match="neither a classifier nor a regressor"):
         metrics.evaluate(KMeans(2).fit(X), X, y)
     with pytest.raises(DataError, match="fit it on samples of at least two classes"):

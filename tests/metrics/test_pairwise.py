@@ -15,7 +15,8 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.metrics import pairwise as own
 
 X, Y = np.random.default_rng(0).normal(size=(2, 120, 4))
-X_BLOCKS, Y_BLOCKS = da.from_array(X, chunks=(50, 2)), da.from_array(Y, chunks=(70, 4))
+X_BLOCKS = da.from_array(X, chunks=(50, 2))
+Y_BLOCKS = da.from_array(Y, chunks=(70, 4))
 
 
 @pytest.mark.sampled(6)
@@ -27,7 +28,8 @@ X_BLOCKS, Y_BLOCKS = da.from_array(X, chunks=(50, 2)), da.from_array(Y, chunks=(
     ],
 )  # fmt: skip
 def test_lazy_pairs_are_those_of_scikit_learn(name):
-    lazy, plain = getattr(own, name), getattr(pairwise, name)
+    lazy = getattr(own, name)
+    plain = getattr(pairwise, name)
     for others in (Y[:7], Y_BLOCKS):
         found = lazy(X_BLOCKS, others)
         assert found.shape == (len(X), len(others))

@@ -28,11 +28,14 @@ from dask_dml.metrics._scorer import accept_lazy_inputs, adapt_to_lazy_data
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.wrappers import ParallelPostFit
 
-N, CHUNKS = 60, (0, 7, 1, 0, 12, 9, 5, 6, 10, 10)
+N = 60
+CHUNKS = (0, 7, 1, 0, 12, 9, 5, 6, 10, 10)
 RANDOM = np.random.default_rng(0)
 # The labels are sorted, so that most blocks lack a class. The scores have many ties.
-TWO, THREE = np.sort(RANDOM.integers(0, 2, N)), np.sort(RANDOM.integers(0, 3, N))
-GUESS, SCORE = RANDOM.integers(0, 3, N), RANDOM.random(N).round(1)
+TWO = np.sort(RANDOM.integers(0, 2, N))
+THREE = np.sort(RANDOM.integers(0, 3, N))
+GUESS = RANDOM.integers(0, 3, N)
+SCORE = RANDOM.random(N).round(1)
 COUNTS = RANDOM.integers(1, 5, (N, 3))
 PROBA = COUNTS / COUNTS.sum(axis=1, keepdims=True)
 TAGS, GUESSED_TAGS = RANDOM.integers(0, 2, (2, N, 3))
@@ -41,7 +44,8 @@ NAMES = np.array(["ant", "bee", "cat"], object)
 WEIGHT = np.where(np.arange(N) < 8, 0.0, RANDOM.uniform(0.5, 2.0, N))  # two blocks weigh nothing
 CANCELLING = np.where(np.arange(N) < 7, [1, -1, 1, -1, 2, -2, 0] + [0] * (N - 7), 1)
 MANY = np.arange(N) % 30
-OVR, OVO = {"multi_class": "ovr"}, {"multi_class": "ovo", "sample_weight": None}
+OVR = {"multi_class": "ovr"}
+OVO = {"multi_class": "ovo", "sample_weight": None}
 
 CASES = [
     ("accuracy_score", THREE, GUESS, {"normalize": False}),
@@ -132,7 +136,8 @@ def with_warnings(function, *arguments, **options):
 
 @pytest.mark.parametrize(("name", "y", "scores", "options"), CASES, ids=[c[0] for c in CASES])
 def test_results_and_warnings_are_those_of_scikit_learn(name, y, scores, options):
-    metric, options = getattr(sklearn.metrics, name), {"sample_weight": WEIGHT} | options
+    metric = getattr(sklearn.metrics, name)
+    options = {"sample_weight": WEIGHT} | options
     expected, expected_warnings = with_warnings(metric, y, scores, **options)
     result, caught = with_warnings(accept_lazy_inputs(metric), lazy(y), lazy(scores), **options)
     assert caught == [*dict.fromkeys(expected_warnings)]
@@ -196,7 +201,8 @@ def test_each_block_is_predicted_once(y):
 
 
 def test_predictions_for_parties_are_not_shuffled_between_workers(tmp_path, monkeypatch):
-    X, names = AMOUNTS, ["north", "south"]
+    X = AMOUNTS
+    names = ["north", "south"]
     for name, rows in zip(names, (slice(30), slice(30, None)), strict=True):
         dml.write_dataset(tmp_path / name, X[rows], TWO[rows])
     parties = dml.open_dataset([tmp_path / name for name in names], join="rows", owners=names)
@@ -262,7 +268,8 @@ USES = {
 def test_neither_the_caller_nor_any_task_gets_all_rows(use, monkeypatch):
     monkeypatch.setattr("dask_dml.inspection._evaluation_pass._SAMPLE_ROWS", 10)
     monkeypatch.setattr("dask_dml.inspection._error_analysis._SAMPLE_ROWS", 100)
-    random, traffic = np.random.default_rng(0), Traffic()
+    random = np.random.default_rng(0)
+    traffic = Traffic()
     X = random.normal(size=(40_000, 1))
     y = X[:, 0] > random.normal(size=len(X))
     model = GaussianNB().fit(X[:100], y[:100])

@@ -59,7 +59,9 @@ def test_two_classes(seed, weighted):
 def test_several_classes(seed, weighted):
     rng = np.random.default_rng(seed)
     classes = np.array([2, 5, 7, 11])
-    y, scores, weight = rng.choice(classes, 60), rng.normal(0, 3, (60, 4)), weights(rng, weighted)
+    y = rng.choice(classes, 60)
+    scores = rng.normal(0, 3, (60, 4))
+    weight = weights(rng, weighted)
     found = classification_metrics(classes, y, scores, weight)
     p = np.exp(scores)
     p /= p.sum(axis=1, keepdims=True)
@@ -79,7 +81,8 @@ def test_several_classes(seed, weighted):
 def test_numbers_far_from_zero(seed, weighted):
     rng = np.random.default_rng(seed)
     y = 1e6 + rng.normal(size=60)
-    predicted, weight = y + rng.normal(size=60), weights(rng, weighted)
+    predicted = y + rng.normal(size=60)
+    weight = weights(rng, weighted)
     found = regression_metrics(y, predicted, weight)
     squared = metrics.mean_squared_error(y, predicted, sample_weight=weight)
     assert found == pytest.approx(

@@ -74,7 +74,8 @@ def test_a_steady_difference_is_more_certain_than_the_models_scores(orders):
 
 
 def test_scores_that_are_no_odds_give_no_log_loss_of_their_own(orders):
-    X, y = orders[["amount"]], orders["returned"]
+    X = orders[["amount"]]
+    y = orders["returned"]
     splits = [*StratifiedKFold(2).split(X, y)]
     model = AdaBoostClassifier(n_estimators=5, random_state=0)
     found = dml.compare_models({"boosted": model}, X, y, cv=splits, pos_label="yes")
@@ -93,7 +94,8 @@ def test_datasets_are_split_by_time(orders, tmp_path):
 
 
 def test_a_model_that_fails_has_an_empty_row(orders):
-    X, y = orders[["amount", "shop"]], orders["returned"]
+    X = orders[["amount", "shop"]]
+    y = orders["returned"]
     models = {
         "text": sklearn.linear_model.LogisticRegression(),
         "vectorised": make_pipeline(TableVectorizer(), LogisticRegression()),
@@ -147,7 +149,8 @@ def test_a_class_of_one_row_does_not_count():
 
 def test_folds_may_be_masks_and_the_target_a_name():
     table = pd.DataFrame({"x": np.arange(100.0), "y": np.arange(100.0) ** 2})
-    is_early, models = table["x"].to_numpy() < 30, {"linear": Ridge()}
+    is_early = table["x"].to_numpy() < 30
+    models = {"linear": Ridge()}
     found = dml.compare_models(models, table, "y", cv=[(is_early, ~is_early)])
     numbers = [(np.arange(30), np.arange(30, 100))]
     expected = dml.compare_models(models, table[["x"]], table["y"], cv=numbers)

@@ -97,7 +97,8 @@ def test_a_custom_metric_is_not_taken_for_a_standard_one_of_its_name(data):
     def r2_score(y_true, y_pred):
         return y_true.index[0] + y_pred[0]
 
-    X, y = data[0], pd.Series(data[1])
+    X = data[0]
+    y = pd.Series(data[1])
     assert_like_scikit_learn(Ridge(), {"alpha": [0.1, 9.0]}, X, y, scoring=make_scorer(r2_score))
 
 

@@ -38,7 +38,8 @@ from dask_dml.model_selection import _cache as keeping
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import MinMaxScaler, StandardScaler
 
-N_ROWS, N_BLOCKS = 1_200, 6
+N_ROWS = 1_200
+N_BLOCKS = 6
 CS = translated(logisticregression__C=[1e-4, 1e-3, 1e-2, 0.1, 1.0])
 
 
@@ -54,7 +55,8 @@ class Source:
     """Lazy rows that count how often they are read."""
 
     def __init__(self, X):
-        self.n_reads, size = 0.0, len(X) // N_BLOCKS
+        self.n_reads = 0.0
+        size = len(X) // N_BLOCKS
 
         def read(start):
             self.n_reads += 1 / N_BLOCKS
@@ -84,7 +86,8 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
         monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
         read = keeping._read
         monkeypatch.setattr(keeping, "_read", lambda path: n_loaded.append(1) or read(path))
-    single, source = Source(X), Source(X)
+    single = Source(X)
+    source = Source(X)
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())
     pipeline.fit(single.X, y)
     search = GridSearchCV(pipeline, CS, cv=5, scoring="neg_log_loss").fit(source.X, y)
@@ -124,11 +127,13 @@ def test_only_known_steps_are_fitted_once_for_each_fold(rows, monkeypatch, is_su
     class Subclass(StandardScaler):
         pass
 
-    fitted, learn = [], StandardScaler._fit_surrogate
+    fitted = []
+    learn = StandardScaler._fit_surrogate
     monkeypatch.setattr(StandardScaler, "_fit_surrogate", lambda *a: fitted.append(1) or learn(*a))
     grid = {"gaussiannb__var_smoothing": [1e-9, 10.0]}
     pipeline = make_pipeline(Subclass() if is_subclass else StandardScaler(), GaussianNB())
-    source, n_fits = Source(rows[0]), (4 if is_subclass else 2) + 1
+    source = Source(rows[0])
+    n_fits = (4 if is_subclass else 2) + 1
     found = GridSearchCV(pipeline, grid, cv=2).fit(source.X, rows[1])
     assert (source.n_reads, len(fitted)) == (pytest.approx(1.0), n_fits)
     assert_same_results(found, theirs.GridSearchCV(pipeline, grid, cv=2).fit(*rows))
@@ -150,7 +155,8 @@ def test_lazy_frames_and_plain_targets_stay_together_in_shuffled_splits(rows):
 
 @pytest.mark.slow
 def test_random_searches_are_scikit_learns(rows):
-    tree, values = DecisionTreeClassifier(random_state=0), {"max_depth": randint(1, 9)}
+    tree = DecisionTreeClassifier(random_state=0)
+    values = {"max_depth": randint(1, 9)}
     for name, more in (("RandomizedSearchCV", {"n_iter": 4}), ("HalvingRandomSearchCV", {})):
         ours = {"RandomizedSearchCV": RandomizedSearchCV}.get(name, HalvingRandomSearchCV)
         settings = {"cv": 3, "random_state": 1, **more}
@@ -222,7 +228,8 @@ def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
 @pytest.mark.slow
 def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_path, monkeypatch):
     X, y = rows
-    written, write = [], keeping.ResultStore.write
+    written = []
+    write = keeping.ResultStore.write
     monkeypatch.setattr(
         keeping.ResultStore, "write", lambda *args: written.append(1) or write(*args)
     )

@@ -175,7 +175,8 @@ def test_columns_of_a_frame_are_split_alike(frame):
 
 def test_arrays_and_datasets_are_split_as_by_scikit_learn(tmp_path):
     rng = np.random.default_rng(0)
-    X, y = rng.normal(size=(300, 3)), rng.integers(0, 2, 300)
+    X = rng.normal(size=(300, 3))
+    y = rng.integers(0, 2, 300)
     options = {"test_size": 0.3, "random_state": 5, "stratify": y}
     expected = sklearn.model_selection.train_test_split(np.arange(300), **options)[1]
     np.testing.assert_array_equal(train_test_split(X, **options)[1], X[expected])
@@ -241,7 +242,8 @@ def test_without_shuffling_a_frame_is_split_as_by_scikit_learn(orders, sizes):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"test_size": 100}, {"shuffle": False}])
 def test_rows_of_several_sources_stay_together(orders, options):
-    X, y = dd.from_pandas(orders, npartitions=3), dd.from_pandas(orders["number"], npartitions=5)
+    X = dd.from_pandas(orders, npartitions=3)
+    y = dd.from_pandas(orders["number"], npartitions=5)
     _, X, _, y, _, local = train_test_split(X, y, orders["number"].to_numpy(), **options)
     assert [*X["number"].compute()] == [*y.compute()] == [*local]
     assert (X["number"] - y).abs().sum().compute() == 0
@@ -262,7 +264,9 @@ def test_a_column_of_the_test_rows_is_attached_to_the_whole_frame(orders):
 
 
 def test_the_data_of_parties_is_refused_with_advice(tmp_path):
-    bank, shop, ids = tmp_path / "bank.zarr", tmp_path / "shop.zarr", np.arange(8)
+    bank = tmp_path / "bank.zarr"
+    shop = tmp_path / "shop.zarr"
+    ids = np.arange(8)
     dml.write_dataset(bank, np.ones((8, 2)), ids % 2, ids=ids)
     dml.write_dataset(shop, np.ones((8, 1)), None, ids=ids)
     with pytest.raises(IncompatibleError, match="separate stores for training and testing"):

@@ -21,7 +21,8 @@ from dask_dml.preprocessing import TableVectorizer
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("torch")]
 
 DIGITS = load_digits()
-IMAGES, LABELS = DIGITS.images[:, None].astype(np.uint8), np.array([*"abcdefghij"])[DIGITS.target]
+IMAGES = DIGITS.images[:, None].astype(np.uint8)
+LABELS = np.array([*"abcdefghij"])[DIGITS.target]
 LAZY = da.from_array(IMAGES, ((600, 0, 1, 600, 596), 1, 4, 8))
 
 
@@ -53,7 +54,8 @@ def test_an_interrupted_fit_resumes_to_the_same_bits_and_leaves_torch_alone(mode
         if getattr(event, "round", -1) == 2:
             raise KeyboardInterrupt
 
-    generator, n_threads = torch.get_rng_state(), torch.get_num_threads()
+    generator = torch.get_rng_state()
+    n_threads = torch.get_num_threads()
     other = classifier(checkpoint=tmp_path / "kept")
     with pytest.raises(KeyboardInterrupt):
         other.set_params(callbacks=[interrupt]).fit(LAZY, LABELS)
@@ -89,7 +91,12 @@ def test_a_pipeline_predicts_a_series_and_is_saved(tmp_path):
     rng = np.random.default_rng(0)
     table = pd.DataFrame({"x": rng.normal(size=600), "shop": rng.choice([*"abc"], 600)})
     frame = dd.from_pandas(table.assign(y=(table["x"] > 0) & (table["shop"] != "a")), 2)
-    X, y, make_module = frame[["x", "shop"]], frame["y"], lambda: nn().LazyLinear(1)
+    X = frame[["x", "shop"]]
+    y = frame["y"]
+
+    def make_module():
+        return nn().LazyLinear(1)
+
     model = make_pipeline(TableVectorizer(), TorchClassifier(make_module, learning_rate=0.05))
     dml.save(model.fit(X, y), tmp_path / "model")
     predicted = dml.load_model(tmp_path / "model", make_module=make_module).predict(X)
@@ -99,7 +106,8 @@ def test_a_pipeline_predicts_a_series_and_is_saved(tmp_path):
 
 def test_a_regressor_follows_weights_and_the_shape_of_y():
     X = np.random.default_rng(0).normal(size=(1_000, 2))
-    y, weight = np.column_stack([X @ [2.0, -1.0], X[:, 0] + 1.0]), np.arange(1_000) % 2
+    y = np.column_stack([X @ [2.0, -1.0], X[:, 0] + 1.0])
+    weight = np.arange(1_000) % 2
     model = TorchRegressor(lambda: nn().Linear(2, 2).double(), learning_rate=0.05)
     model.fit(X, y + 50.0 * (weight == 0)[:, None], sample_weight=weight)
     np.testing.assert_allclose(model.predict(X), y, atol=0.1)
@@ -108,7 +116,8 @@ def test_a_regressor_follows_weights_and_the_shape_of_y():
 @pytest.mark.parametrize("max_replicas", [None, 8])
 @pytest.mark.parametrize("shuffle", [True, False])
 def test_every_row_counts_the_same_in_blocks_of_any_size(shuffle, max_replicas):
-    y, chunks = np.repeat([0.0, 1.0], 1_000) + np.tile([-3.0, 3.0], 1_000), (1_000, *[200] * 5)
+    y = np.repeat([0.0, 1.0], 1_000) + np.tile([-3.0, 3.0], 1_000)
+    chunks = (1_000, *[200] * 5)
     model = TorchRegressor(lambda: nn().Linear(1, 1), epochs=20, learning_rate=0.02)
     model.set_params(shuffle=shuffle, max_replicas=max_replicas)
     with nullcontext() if shuffle else pytest.warns(UserWarning, match="unequal in size"):

@@ -355,7 +355,8 @@ def observers() -> tuple[Callable[..., Any], Callable[..., Any], Callable[..., A
     def look(dask_worker):
         import distributed.comm.tcp as tcp
 
-        dask_worker.frames_decoded, dask_worker.frames_seen = tcp.from_frames, []
+        dask_worker.frames_decoded = tcp.from_frames
+        dask_worker.frames_seen = []
 
         async def from_frames(frames, **options):
             dask_worker.frames_seen.extend(bytes(frame) for frame in frames)

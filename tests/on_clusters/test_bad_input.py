@@ -43,7 +43,8 @@ from dask_dml.linear_model import (
 def test_values_that_are_not_finite_are_found(client, problem, bad, persisted):
     values = problem.X.copy()
     values[300, 4] = bad
-    X, y = problem.lazy(values), problem.lazy(problem.two)
+    X = problem.lazy(values)
+    y = problem.lazy(problem.two)
     if persisted:
         X, y = client.persist([X, y])
     kind = "NaN" if np.isnan(bad) else "infinity"

@@ -25,7 +25,8 @@ from dask_dml.preprocessing import QuantileTransformer
 from dask_dml.wrappers import Incremental
 
 WORKER_BYTES = 500_000_000
-N_COLUMNS, N_BLOCKS = 100, 150
+N_COLUMNS = 100
+N_BLOCKS = 150
 BLOCK_ROWS = 3 * 2 * WORKER_BYTES // (8 * N_COLUMNS * N_BLOCKS)
 
 # Models, and the names of the attributes to compare.

@@ -22,9 +22,11 @@ from dask_dml.linear_model import LogisticRegression, Ridge
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "persisted"])
 def test_a_fit_inside_a_task_runs_in_its_process(client, problem, local, same_bits, kind):
-    X, y = problem.X, problem.two
+    X = problem.X
+    y = problem.two
     if kind != "numpy":
-        X, y = problem.lazy(X), problem.lazy(y)
+        X = problem.lazy(X)
+        y = problem.lazy(y)
     given = client.persist([X, y]) if kind == "persisted" else [X, y]
 
     def fit():

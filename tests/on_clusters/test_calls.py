@@ -94,7 +94,8 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     def hang():
         from dask_dml._engine import query
 
-        go_on, before = threading.Event(), query.Query.evaluate_shard
+        go_on = threading.Event()
+        before = query.Query.evaluate_shard
         query.Query.evaluate_shard = lambda *arguments: go_on.wait(30.0)
         query.release = lambda: (setattr(query.Query, "evaluate_shard", before), go_on.set())
 
@@ -163,7 +164,8 @@ def test_requests_by_tasks_do_not_grow_with_the_trees(client, problem, local, mo
             sizes.append(len(pickle.dumps(query)))
         return submit(self, function, query, *arguments, **options)
 
-    sizes, submit = [], TaskSubmitter.submit
+    sizes = []
+    submit = TaskSubmitter.submit
     monkeypatch.setattr(TaskSubmitter, "submit", record)
     monkeypatch.setattr(calls, "MAX_ROUND_S", 0.0)
     np.testing.assert_array_equal(fit(None).predict(problem.X), fit(local).predict(problem.X))

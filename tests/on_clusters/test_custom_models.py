@@ -68,7 +68,8 @@ def test_a_faulty_loss_is_refused_on_a_worker_too(client):
     ids=lambda plan: "-".join(map(str, plan.values())),
 )
 def test_sgd_without_a_driver_converges_although_a_worker_dies(client, local, plan, tmp_path):
-    marker, client_pid = str(tmp_path / "killed"), os.getpid()
+    marker = str(tmp_path / "killed")
+    client_pid = os.getpid()
 
     def deadly(theta, X, y):
         if theta[0] > 0.8 and os.getpid() != client_pid and not os.path.lexists(marker):
@@ -91,7 +92,8 @@ def test_als_gives_the_same_bits_after_a_kill(client, local, kill, monkeypatch, 
     table = make_interactions()
     expected = ALS(value="value", max_iter=5, runtime=local).fit(table)
     monkeypatch.setattr("dask_dml.recommendation._als._CHUNK_ENTRIES", 1_000)
-    frame, runtime = dd.from_pandas(table, npartitions=3), dml.Runtime(driver=driver)
+    frame = dd.from_pandas(table, npartitions=3)
+    runtime = dml.Runtime(driver=driver)
     model = ALS(value="value", max_iter=5, callbacks=[kill], runtime=runtime).fit(frame)
     np.testing.assert_array_equal(model.user_factors_, expected.user_factors_)
     assert kill.done

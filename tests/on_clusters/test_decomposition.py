@@ -26,7 +26,8 @@ def make_rows(n_columns, n_rows=4_000):
 def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, across):
     X = da.from_array(make_rows(n_columns, 600), chunks=(100, across))
     for kind in (PCA, IncrementalPCA, TruncatedSVD):
-        there, here = kind(4).fit(X), kind(4, runtime=local).fit(X)
+        there = kind(4).fit(X)
+        here = kind(4, runtime=local).fit(X)
         assert same_bits(there.components_, here.components_)
         assert same_bits(there.transform(X).compute(), here.transform(X).compute())
 
@@ -53,7 +54,8 @@ def test_components_have_the_same_bits_while_workers_are_killed(client, seed, mo
 @pytest.mark.exhaustive
 def test_wide_sparse_rows_need_little_memory(client):
     """As dense rows, each block would have 320 MB, and the matrix of all columns 3.2 GB."""
-    n_rows, n_columns = 2_000, 20_000
+    n_rows = 2_000
+    n_columns = 20_000
 
     def make_words(_, block_info=None):
         rng = np.random.default_rng(block_info[None]["chunk-location"][0])

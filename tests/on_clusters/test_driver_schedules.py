@@ -15,7 +15,8 @@ from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import SGDClassifier
 
-N_SCHEDULES, N_ROUNDS = 50, 60
+N_SCHEDULES = 50
+N_ROUNDS = 60
 MAX_REPEATED_S = 30.0
 
 
@@ -41,7 +42,9 @@ def test_the_model_survives(client, cluster, local, seed):
     rounds = sorted(random.integers(N_ROUNDS * 3 // 4, size=random.integers(1, 3)))
     signals = random.choice([signal.SIGKILL, signal.SIGSTOP], len(rounds))
     faults = [*zip(rounds, signals, [True, random.random() < 0.5], strict=False)]
-    durations_s, repeated_s, victims = {}, [], []
+    durations_s = {}
+    repeated_s = []
+    victims = []
 
     def strike(event):
         if isinstance(event, FitStarted):

@@ -57,7 +57,8 @@ def kinds(fitted):
 def test_a_worker_killed_between_rounds(
     data, persist_at, problem, undisturbed, descent, same_bits, kill, on_round, kind, small_blocks
 ):
-    killed, heard = [], []
+    killed = []
+    heard = []
 
     def listen(event):
         if isinstance(event, RoundEnded):

@@ -330,10 +330,8 @@ def test_what_cannot_run_on_a_worker_is_refused_with_a_remedy(problem):
 def test_random_generators_advance_as_in_the_client(data):
     def draw(driver):
         np.random.seed(0)  # noqa: NPY002 - as in many notebooks
-        model, own = (
-            LogisticRegression(runtime=dml.Runtime(driver=driver)),
-            np.random.RandomState(1),
-        )
+        model = LogisticRegression(runtime=dml.Runtime(driver=driver))
+        own = np.random.RandomState(1)
         searches = [
             RandomizedSearchCV(model, {"C": range(1, 999)}, n_iter=1, cv=2, random_state=state)
             for state in (None, own)

@@ -21,7 +21,8 @@ def rows():
 @pytest.mark.slow
 def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
     X = da.from_array(rows, chunks=(1_000, 8))
-    there, here = KMeans(10).fit(X), KMeans(10, runtime=local).fit(X)
+    there = KMeans(10).fit(X)
+    here = KMeans(10, runtime=local).fit(X)
     assert same_bits(there.cluster_centers_, here.cluster_centers_)
     assert there.inertia_ == here.inertia_
     assert same_bits(there.labels_.compute(), here.labels_.compute())

@@ -53,9 +53,11 @@ def stores(tmp_path_factory) -> dict[str, list[Path]]:
     folder = tmp_path_factory.mktemp("owned")
     found = {}
     for target, y in TARGETS.items():
-        first, found[target] = 0, []
+        first = 0
+        found[target] = []
         for owner, width in zip(OWNERS, WIDTHS, strict=True):
-            rows, store = ROWS[owner], folder / target / f"{owner}.zarr"
+            rows = ROWS[owner]
+            store = folder / target / f"{owner}.zarr"
             columns = X[rows, first : first + width]
             names = [f"{owner} {j}" for j in range(width)]
             y_here = y[rows] if owner == "shop" else None

@@ -27,7 +27,9 @@ from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
 OWNERS = ("bank", "shop", "clinic")
 WIDTHS = {"bank": 3, "shop": 2, "clinic": 40}
 FIRST = {"bank": 0, "shop": 3, "clinic": 5}
-N, P, N_ROWS = 3_000, 45, 1_000
+N = 3_000
+P = 45
+N_ROWS = 1_000
 RNG = np.random.default_rng(12)
 X = RNG.normal(size=(N, P))
 SCORES = X @ RNG.normal(size=P) * 0.2
@@ -115,7 +117,8 @@ def named(model):
 @pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.sampled_in_ci(2)
 def test_owners_workers_alone_predict_and_score(client, models, target):
-    model, dataset = models[target], owned(target)
+    model = models[target]
+    dataset = owned(target)
     for method in ("predict", "predict_proba", "decision_function"):
         if hasattr(model, method):
             found = getattr(model, method)(dataset)
@@ -152,12 +155,14 @@ def fetched(client):
 
 @pytest.mark.slow
 def test_no_row_leaves_its_owner(client, models, observers, received):
-    model, dataset = models["two"], owned("two")
+    model = models["two"]
+    dataset = owned("two")
     look, count, look_away = observers
     before = fetched(client)
     client.run(look)
     received.clear()
-    predicted, score = model.predict(dataset), float(model.score(dataset))
+    predicted = model.predict(dataset)
+    score = float(model.score(dataset))
     client.run(look_away)
     here = received.copy()
     assert 0.5 < score < 1.0
@@ -209,7 +214,8 @@ class Done(SchedulerPlugin):
 
 @pytest.mark.slow
 def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, models):
-    model, dataset = models["three"], owned("three")
+    model = models["three"]
+    dataset = owned("three")
     done = Done()
     owned_cluster.scheduler.add_plugin(done, name="done")
     try:
@@ -243,7 +249,8 @@ def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
     client, owned_cluster, models, until
 ):
     """All workers of an owner are gone meanwhile, and the new one has another address."""
-    model, dataset = models["two"], owned("two")
+    model = models["two"]
+    dataset = owned("two")
     predicted = model.predict(dataset)
     wait(predicted)
     nanny = owned_cluster.workers["w"]
@@ -257,7 +264,8 @@ def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
 
 @pytest.mark.slow
 def test_an_owner_without_workers_is_named_before_anything_runs(client, models, monkeypatch):
-    model, dataset = models["two"], owned("two")
+    model = models["two"]
+    dataset = owned("two")
     monkeypatch.setattr(
         "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
         lambda self, owner: [] if owner == "clinic" else list(self.threads),
@@ -295,7 +303,8 @@ def test_without_a_client_all_is_lazy(models, homes):
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_a_runtime_of_this_process_predicts_here(models):
-    dataset, model = owned("two"), models["two"].set_params(runtime=dml.Runtime(client="local"))
+    dataset = owned("two")
+    model = models["two"].set_params(runtime=dml.Runtime(client="local"))
     tasks = model.predict(dataset).__dask_graph__().to_dict().values()
     assert not any(isinstance(task, Future) for task in tasks)
     tasks = model.set_params(runtime=None).predict(dataset).__dask_graph__().to_dict().values()

@@ -50,7 +50,8 @@ def fit(model, runtime, *data):
 def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_bits, grid, name):
     model, target = MODELS[name]
     X = in_parts(problem.X, GRIDS[grid])
-    y, weight = problem.lazy(getattr(problem, target)), problem.lazy(problem.weight)
+    y = problem.lazy(getattr(problem, target))
+    weight = problem.lazy(problem.weight)
     same_bits(fit(model, None, X, y, weight), fit(model, local, X, y, weight))
 
 
@@ -94,8 +95,10 @@ def test_persisted_parts_stay_where_they_are(client, problem, local, same_bits):
 @pytest.mark.slow
 def test_a_round_sends_scores_and_residuals_and_slices_and_little_else(client, local):
     rng = np.random.default_rng(0)
-    n, p = 20_000, 12
-    X, y = rng.normal(size=(n, p)) + 1.0, rng.integers(0, 2, n)
+    n = 20_000
+    p = 12
+    X = rng.normal(size=(n, p)) + 1.0
+    y = rng.integers(0, 2, n)
     parts = in_parts(X, (n, p // 2))
     model = LogisticRegression(solver="lbfgs").fit(parts, in_parts(y, n))
     needed = 2 * 8 * n + 2 * 8 * (p + 1)
@@ -109,13 +112,15 @@ def test_a_round_sends_scores_and_residuals_and_slices_and_little_else(client, l
 @pytest.mark.slow
 def test_rows_that_are_together_send_no_scores(client):
     rng = np.random.default_rng(0)
-    X, y = rng.normal(size=(4_000, 6)), rng.integers(0, 2, 4_000)
+    X = rng.normal(size=(4_000, 6))
+    y = rng.integers(0, 2, 4_000)
     model = LogisticRegression(solver="lbfgs").fit(in_parts(X, (1_000, 3)), in_parts(y, 1_000))
     assert model.history_["bytes"].max() < 8 * 1_000
 
 
 def test_auto_brings_narrow_columns_together_and_says_why(client, problem, local, same_bits):
-    X, y = in_parts(problem.X, (1_000, 3)), problem.lazy(problem.two)
+    X = in_parts(problem.X, (1_000, 3))
+    y = problem.lazy(problem.two)
     fitted = LogisticRegression().fit(X, y)
     whole = LogisticRegression(runtime=local).fit(problem.X, problem.two)
     np.testing.assert_allclose(fitted.coef_, whole.coef_, rtol=1e-8)
@@ -126,7 +131,8 @@ def test_auto_brings_narrow_columns_together_and_says_why(client, problem, local
 @pytest.mark.slow
 def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.locality._ROUNDS", 0)
-    X, y = in_parts(problem.X, (500, 3)).persist(), problem.lazy(problem.number, 500).persist()
+    X = in_parts(problem.X, (500, 3)).persist()
+    y = problem.lazy(problem.number, 500).persist()
     wait([X, y])
     fitted = Lasso(alpha=0.1, tol=1e-12).fit(X, y)
     assert fitted.history_.attrs["solver"] == "proximal-lbfgs"
@@ -153,7 +159,8 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
 @pytest.mark.parametrize("solver", [pytest.param("lbfgs", marks=pytest.mark.slow), "block-newton"])
 @pytest.mark.sampled_in_ci(1)
 def test_a_lost_worker_changes_no_bit(client, problem, local, same_bits, on_round, solver):
-    X, y = in_parts(problem.X, (250, 2)), problem.lazy(problem.two, 250)
+    X = in_parts(problem.X, (250, 2))
+    y = problem.lazy(problem.two, 250)
     model = LogisticRegression(solver=solver, tol=1e-10)
     killing = on_round(2, lambda: kill(client, workers_of(client)[:1]))
     fitted = type(model)(**model.get_params() | {"callbacks": [killing]}).fit(X, y)

@@ -51,7 +51,8 @@ def test_peers_and_groups_reach_the_optimum(client, check):
 @pytest.mark.slow
 def test_a_peer_that_is_killed_is_replaced(client, check):
     def kill_at_20th_block():
-        numbers, evaluate = count(), block_gradients.BlockEvaluation
+        numbers = count()
+        evaluate = block_gradients.BlockEvaluation
 
         def evaluate_or_die(*arguments):
             if next(numbers) == 20:

@@ -82,7 +82,8 @@ class Watch:
 
 def test_balanced_data_stays_where_it_is(client, persisted, scheduler_tasks, patient):
     X, _ = persisted
-    before, tasks = who_has(client, X), scheduler_tasks()
+    before = who_has(client, X)
+    tasks = scheduler_tasks()
     watch = Watch(client)
     LogisticRegression(callbacks=[watch], runtime=patient).fit(*persisted)
     for during in watch.tasks:
@@ -139,7 +140,8 @@ def test_skewed_data_is_spread(client, skewed, local, same_bits, problem):
 
 
 def test_work_is_done_where_blocks_were_placed(client, problem):
-    X, y = problem.lazy(problem.X, rows=40), problem.lazy(problem.two, rows=40)
+    X = problem.lazy(problem.X, rows=40)
+    y = problem.lazy(problem.two, rows=40)
     executor = ClusterExecutor(client, dask_source(X, y, None, None))
     try:
         survey = executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
@@ -205,7 +207,8 @@ def test_large_theta_goes_to_the_workers_once(client, local, same_bits, monkeypa
 
 @pytest.mark.slow
 def test_data_of_the_user_outlives_an_exception(client, persisted, scheduler_tasks, on_round):
-    before, tasks = who_has(client, persisted[0]), scheduler_tasks()
+    before = who_has(client, persisted[0])
+    tasks = scheduler_tasks()
 
     def fail():
         raise ZeroDivisionError("in a callback")
@@ -226,7 +229,8 @@ def test_nothing_is_left_after_bad_data(client, problem, scheduler_tasks, kind, 
         X, y = request.getfixturevalue("skewed")
         y = y * 0
     else:
-        X, y = problem.X, problem.two * 0
+        X = problem.X
+        y = problem.two * 0
     tasks = scheduler_tasks()
     with pytest.raises(dml.errors.DataError) as raised:
         LogisticRegression().fit(X, y)
@@ -272,8 +276,10 @@ def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     """Its worker is suspect: the other one makes the chunk again, once."""
     executor = ClusterExecutor(client, dask_source(*few, None))
     executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
-    blocks, placed = executor.blocks, executor.blocks.placed
-    suspect, other = placed[8], placed[0]
+    blocks = executor.blocks
+    placed = executor.blocks.placed
+    suspect = placed[8]
+    other = placed[0]
     assert suspect != other
     again = blocks.recompute([8, 9], other, [suspect])
     assert again == set(range(8, 16))

@@ -161,7 +161,8 @@ def test_a_cluster_comes_back_to_its_size_however_often_it_loses_workers(descent
         LocalCluster(n_workers=2, threads_per_worker=1, dashboard_address=":0") as cluster,
         Client(cluster),
     ):
-        X, y = problem.lazy(problem.X), problem.lazy(problem.two)
+        X = problem.lazy(problem.X)
+        y = problem.lazy(problem.two)
         fitted = descent(callbacks=[kill]).fit(X, y)
     assert n_kills == 2
     here = descent(runtime=dml.Runtime(client="local")).fit(X, y)

@@ -61,7 +61,9 @@ def start_fit(*arguments):
 def test_killed_clients_and_workers_cause_no_second_answer_or_charge(
     client, files, tmp_path, n_kills
 ):
-    ledger, rng, answers = tmp_path / "ledger", np.random.default_rng(n_kills), []
+    ledger = tmp_path / "ledger"
+    rng = np.random.default_rng(n_kills)
+    answers = []
     # The process runs on between its line and the signal, so the moments differ in every run.
     for n_events in np.sort(rng.integers(1, 25, n_kills)):
         with start_fit(files, ledger, client.scheduler.address) as process:
@@ -69,7 +71,8 @@ def test_killed_clients_and_workers_cause_no_second_answer_or_charge(
                 assert process.stdout.readline() == "event\n"
                 if number == n_events // 2 and rng.random() < 0.5:
                     kill(client, workers_of(client)[:1])
-        before, answers = answers, read_ledger(ledger, ANSWERS)
+        before = answers
+        answers = read_ledger(ledger, ANSWERS)
         assert answers[: len(before)] == before
     with start_fit(files, ledger, client.scheduler.address) as process:
         coef = process.communicate()[0].split()[-1]

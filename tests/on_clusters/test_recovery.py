@@ -87,7 +87,8 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
 def test_partitions_of_a_persisted_frame_are_made_again(client, problem, descent, same_bits, stop):
     table = pd.DataFrame(problem.X, columns=[*"abcdef"]).assign(y=problem.three)
     frame = dd.from_pandas(table, npartitions=8).persist()
-    X, y = frame[[*"abcdef"]], frame["y"]
+    X = frame[[*"abcdef"]]
+    y = frame["y"]
     undisturbed = descent().fit(X, y)
     same_bits(descent(callbacks=[stop]).fit(X, y), undisturbed)
     client.cancel(futures_of(frame))  # Dask's frames refer to themselves
@@ -138,7 +139,8 @@ def test_a_straggler_is_duplicated_and_not_waited_for(
 ):
     """The first task that reads block 0 hangs until the fit has ended."""
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
-    taken, go_on = ClusterEvent("taken", client), ClusterEvent("go-on", client)
+    taken = ClusterEvent("taken", client)
+    go_on = ClusterEvent("go-on", client)
 
     def stuck(block, block_info=None):
         if block_info[0]["chunk-location"][0] == 0:
@@ -180,7 +182,8 @@ def test_scattered_data_that_is_held_twice_survives(
     client, problem, descent, local, same_bits, on_round
 ):
     X, y = scattered(client, problem)
-    killed, held = [], []
+    killed = []
+    held = []
 
     def kill_holder():
         # Dask now drops replicas that it thinks needless. Workers do so before these tasks.

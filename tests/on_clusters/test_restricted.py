@@ -45,9 +45,11 @@ def test_a_fit_keeps_to_the_workers_it_may_use_also_when_one_is_lost(
     mixed, problem, descent, on_round, local, same_bits, annotations, is_lazy
 ):
     cluster, client = mixed
-    X, y = problem.X, problem.two
+    X = problem.X
+    y = problem.two
     if is_lazy:
-        X, y = problem.lazy(X), problem.lazy(y)
+        X = problem.lazy(X)
+        y = problem.lazy(y)
     losing = on_round(2, lambda: client.sync(cluster.workers["gym-0"].close))
     before = {address: info["name"] for address, info in workers(client).items()}
     with get_task_stream(client) as tasks, dask.annotate(**annotations):

@@ -30,7 +30,8 @@ from dask_dml.preprocessing import StandardScaler
 @pytest.mark.slow
 def test_a_search_has_the_same_bits_while_workers_are_killed(client):
     rows = np.random.default_rng(0).normal(size=(20_000, 5))
-    X, y = da.from_array(rows, chunks=(2_000, 5)), (rows.sum(axis=1) > 0.3).astype(int)
+    X = da.from_array(rows, chunks=(2_000, 5))
+    y = (rows.sum(axis=1) > 0.3).astype(int)
     grid = {"logisticregression__C": [1e-4, 1e-2, 1.0]}
 
     def fit(client):
@@ -111,7 +112,8 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     X = da.from_array(rows, chunks=(500, 5)).map_blocks(read, meta=np.empty((0, 0)))
     X = dd.from_dask_array(X, [*"abcde"]) if as_frame else X
     y = X.sum(axis=1) > 0.3
-    model, seen = LogisticRegression(), []
+    model = LogisticRegression()
+    seen = []
     search = GridSearchCV(model, {"C": [1e-4, 1.0]}, cv=2, scoring=score)
     expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
     monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)

@@ -21,7 +21,8 @@ def small():
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("given", ["numpy", "persisted", "lazy"])
 def test_a_small_problem_is_fetched_and_has_the_same_bits(client, problem, small, given):
-    X, y = problem.X, problem.two
+    X = problem.X
+    y = problem.two
     weight = problem.weight
     if given != "numpy":
         X, y, weight = (problem.lazy(values) for values in (X, y, weight))
@@ -56,7 +57,8 @@ def test_a_small_problem_goes_to_the_workers_that_its_caller_has_chosen(client, 
 
 
 def test_the_limit_for_small_data_may_have_a_unit_and_errors_name_the_setting(client, problem):
-    model, data = LogisticRegression(), (problem.X, problem.two)
+    model = LogisticRegression()
+    data = (problem.X, problem.two)
     with dask.config.set({"dml.small-bytes": "1 MB"}):
         assert model.fit(*data).history_.attrs["where"].startswith("in this process")
     for wrong in ("8,000,000", float("inf")):

@@ -29,7 +29,8 @@ def streamed(monkeypatch):
 @pytest.mark.usefixtures("streamed", "small_blocks")
 @pytest.mark.parametrize("kind", ["lazy", "store"])
 def test_the_same_bits_as_from_memory(client, problem, local, same_bits, tmp_path, kind):
-    y, weight = problem.three, problem.weight
+    y = problem.three
+    weight = problem.weight
     expected = LogisticRegression(class_weight="balanced", runtime=local)
     expected.fit(problem.X, y, weight)
     model = LogisticRegression(class_weight="balanced")
@@ -65,7 +66,8 @@ def reads(client):
 @pytest.mark.usefixtures("streamed", "split", "no_disk")
 @pytest.mark.usefixtures("unaudited")
 def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads, local, same_bits):
-    X, y = problem.lazy(problem.X, 250), problem.lazy(problem.number, 250)
+    X = problem.lazy(problem.X, 250)
+    y = problem.lazy(problem.number, 250)
     fitted = Ridge().fit(reads.of(X), y)
     assert reads.counts() == dict.fromkeys(range(4), int(fitted.n_passes_))
     same_bits(fitted, Ridge(runtime=local).fit(X, y))
@@ -87,7 +89,8 @@ def half_stays(client, problem, monkeypatch):
 def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
     client, problem, local, same_bits, reads
 ):
-    X, y = reads.of(problem.lazy(problem.X)), problem.lazy(problem.two)
+    X = reads.of(problem.lazy(problem.X))
+    y = problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(X, y)
     times = Counter(reads.counts().values())
     assert times == {1: 4, int(fitted.n_passes_): 4}
@@ -98,7 +101,8 @@ def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
 @pytest.mark.usefixtures("half_stays", "split", "no_disk")
 @pytest.mark.usefixtures("unaudited")
 def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local, same_bits, reads):
-    X, y = problem.lazy(problem.X), problem.lazy(problem.two)
+    X = problem.lazy(problem.X)
+    y = problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(reads.of(X), y)
     assert Counter(reads.counts().values()) == {1: 4, int(fitted.n_passes_): 4}
     same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(X, y))
@@ -108,7 +112,8 @@ def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local,
 def test_what_a_suspect_keeps_is_read_by_others(client, problem):
     source = dask_source(problem.lazy(problem.X), problem.lazy(problem.two), None, None)
     executor = ClusterExecutor(client, source)
-    blocks, placed = executor.blocks, executor.blocks.placed
+    blocks = executor.blocks
+    placed = executor.blocks.placed
     suspect, other = fetch_workers(client)
     its = [block for block, worker in placed.items() if worker == suspect]
     assert blocks.get_blocking_worker(its, [suspect]) == suspect
@@ -139,7 +144,8 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
 
     X = problem.lazy(problem.X).map_blocks(tracked, dtype=float, meta=np.empty((0, 0)))
     Ridge().fit(X, problem.lazy(problem.number))
-    alive, most = Counter(), Counter()
+    alive = Counter()
+    most = Counter()
     for pid, change in queue.get(batch=True):
         alive[pid] += change
         most[pid] = max(most[pid], alive[pid])
@@ -155,7 +161,8 @@ def test_blocks_stay_up_to_a_share_of_the_memory(client, monkeypatch, size, stay
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", share)
     workers = fetch_workers(client).values()
     rows = int(size * share * sum(worker["memory_limit"] for worker in workers) / 8)
-    X, y = da.zeros((rows, 1), chunks=rows // 4 + 1), da.zeros(rows, chunks=rows // 4 + 1)
+    X = da.zeros((rows, 1), chunks=rows // 4 + 1)
+    y = da.zeros(rows, chunks=rows // 4 + 1)
     executor = ClusterExecutor(client, dask_source(X, y, None, None))
     executor.close()
     assert executor.is_resident is stays

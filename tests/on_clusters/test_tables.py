@@ -39,7 +39,8 @@ def test_one_warning_counts_what_all_workers_cannot_read(client):
     table = pd.DataFrame({"x": np.random.default_rng(0).normal(size=N)})
     fitted = TableVectorizer().fit(table)
     late = table.astype("str")
-    late.iloc[::90, 0], late.iloc[5, 0] = "high", "n/v"
+    late.iloc[::90, 0] = "high"
+    late.iloc[5, 0] = "n/v"
     lazy = fitted.transform(dd.from_pandas(late, npartitions=6))
     with pytest.warns(UserWarning, match="cannot be read") as caught:
         lazy.compute()

@@ -73,8 +73,11 @@ def test_stochastic_steps_need_no_driver(client, problem, local, plan):
 
 @pytest.mark.exhaustive
 def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client, monkeypatch):
-    n_rows, n_columns = 2_000, 70_000
-    rng, hosts, handle = np.random.default_rng(0), [], Rendezvous.handle
+    n_rows = 2_000
+    n_columns = 70_000
+    rng = np.random.default_rng(0)
+    hosts = []
+    handle = Rendezvous.handle
     signs = rng.choice([-1.0, 1.0], n_rows)
     columns = np.column_stack([np.zeros(n_rows, int), np.full(n_rows, n_columns - 1)])
     indptr = np.arange(0, 2 * n_rows + 1, 2)
@@ -160,8 +163,10 @@ def test_workers_that_are_threads_of_one_process_can_train(data, local, no_colle
 @pytest.mark.exhaustive
 def test_machines_without_a_route_to_each_other_can_train(data, local, tmp_path, monkeypatch):
     """Both reach the scheduler and the broker, which is killed and started again on the way."""
-    brokers, restarts = [], []
-    start, handle = LocalBroker.start, Rendezvous.handle
+    brokers = []
+    restarts = []
+    start = LocalBroker.start
+    handle = Rendezvous.handle
 
     def start_and_keep(broker):
         brokers.append(broker)

@@ -24,7 +24,8 @@ def rows():
 def learn(rows):
     """Return what each kind of model learns."""
     found = Incremental(SGDClassifier(random_state=0), random_state=0).fit(*rows)
-    gaussian, multinomial = GaussianNB().fit(*rows), MultinomialNB().fit(*rows)
+    gaussian = GaussianNB().fit(*rows)
+    multinomial = MultinomialNB().fit(*rows)
     return found.coef_, found.t_, gaussian.theta_, gaussian.var_, multinomial.feature_log_prob_
 
 

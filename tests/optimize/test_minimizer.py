@@ -160,7 +160,8 @@ def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_pa
 @pytest.mark.filterwarnings("ignore:.*the blocks differ")
 @pytest.mark.sampled(3)
 def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chunks, shuffle):
-    y, ones = np.repeat([0.0, 1.0], [3_000, 1_000]), da.ones((4_000, 1), chunks=(chunks, 1))
+    y = np.repeat([0.0, 1.0], [3_000, 1_000])
+    ones = da.ones((4_000, 1), chunks=(chunks, 1))
     model = Minimizer(squared, [0.0], solver="sgd", shuffle=shuffle).fit(ones, y)
     assert model.theta_ == pytest.approx(0.25, abs=0.03)
 

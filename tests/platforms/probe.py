@@ -99,7 +99,8 @@ def main(folder):
     folder.mkdir(exist_ok=True)
     n_failed = 0
     for step, tolerance in TOLERANCES.items():
-        result, file = step(folder), folder / f"{step.__name__}.npy"
+        result = step(folder)
+        file = folder / f"{step.__name__}.npy"
         if not file.exists():
             np.save(file, result)
         difference = np.abs(result - np.load(file)).max()

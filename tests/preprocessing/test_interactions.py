@@ -46,7 +46,8 @@ def model(trips, late):
 
 
 def test_they_predict_what_single_slopes_cannot(trips, late, model):
-    X, half = trips[0], N // 2
+    X = trips[0]
+    half = N // 2
     losses = []
     for options in ({}, {"splines": True}, {"interactions": True}):
         own = make_pipeline(TableVectorizer(**options), LogisticRegression())

@@ -61,7 +61,8 @@ def test_frames_and_arrays_are_transformed_as_by_scikit_learn(name, arguments, t
 
 
 def test_sparse_splines_reach_models_as_they_are():
-    lazy, y = dd.from_pandas(NUMBERS, npartitions=3), make_visits()["amount"]
+    lazy = dd.from_pandas(NUMBERS, npartitions=3)
+    y = make_visits()["amount"]
     model = make_pipeline(SplineTransformer(9, sparse_output=True), LinearRegression())
     dense = make_pipeline(SplineTransformer(9), LinearRegression()).fit(lazy, y)
     assert model.fit(lazy, y).score(NUMBERS, y) == pytest.approx(dense.score(NUMBERS, y))
@@ -139,7 +140,8 @@ def test_the_other_one_passes_them_too(estimator, check):
 def test_empty_partitions_and_constant_columns_are_fine(name):
     rows = pd.DataFrame({"x": [0.0, 1.0, 2.0, 2.0, 2.0, 2.0], "y": [0, 1] * 3})
     frame = dd.from_pandas(rows, npartitions=3)
-    few, constant = frame[frame["x"] > 0], frame[frame["x"] > 1]
+    few = frame[frame["x"] > 0]
+    constant = frame[frame["x"] > 1]
     for given in few, constant[constant["y"] > 0]:
         found = getattr(preprocessing, name)().fit_transform(given[["x"]], given["y"]).compute()
         assert len(found) == len(given)

@@ -459,7 +459,8 @@ def test_polars_frames_give_the_same_model(orders, model):
 
 @pytest.mark.slow
 def test_scikit_learns_estimators_and_searches_take_it(orders):
-    X, y = orders[0].iloc[:600], orders[1].iloc[:600]
+    X = orders[0].iloc[:600]
+    y = orders[1].iloc[:600]
     trees = make_pipeline(TableVectorizer(), HistGradientBoostingClassifier(max_iter=5)).fit(X, y)
     assert trees.score(X, y) > 0.6
     own = make_pipeline(TableVectorizer(), LogisticRegression())

@@ -164,7 +164,8 @@ def test_a_scaler_learns_from_the_cross_fitted_rows_without_reading_them(kind):
 
 
 def test_given_categories_and_a_target_in_memory():
-    X, y = LEVELS[["items"]], VISITS["amount"].to_numpy()
+    X = LEVELS[["items"]]
+    y = VISITS["amount"].to_numpy()
     steps = make_pipeline(TargetEncoder(categories=[[1, 2]]), StandardScaler())
     scaled = steps.fit_transform(dd.from_pandas(X, npartitions=3), y).compute()
     theirs = sklearn.preprocessing.TargetEncoder(categories=[[1, 2]]).fit(X, y)

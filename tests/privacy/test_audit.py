@@ -48,7 +48,8 @@ def record_fit(ledger, target, unit):
 
 class Audit:
     def __init__(self, ledger, target, unit, noise=seeded_noise):
-        self.ledger, self.unit = ledger, unit
+        self.ledger = ledger
+        self.unit = unit
         with noise():
             self.schema, self.asked = record_fit(ledger, target, unit)
 
@@ -62,7 +63,8 @@ class Audit:
 
     def measure(self, strangers, convert=lambda frame: frame):
         """Return the most that a stranger moves each kind of answer, relative to the bound."""
-        before, most = self.replay(PATIENTS), {}
+        before = self.replay(PATIENTS)
+        most = {}
         for rows in strangers:
             # The stranger changes the dtypes too, and the position of every other row.
             stranger = pd.DataFrame(rows, dtype=object).assign(patient=-1)

@@ -53,7 +53,8 @@ def test_new_fits_get_new_noise_and_compose_by_zcdp_until_the_budget_ends(ledger
     first, second = (privacy.LogisticRegression(random_state=0).fit(table, "died") for _ in "12")
     assert first.intercept_ != second.intercept_
     # The conversion of Canonne, Kamath & Steinke (2020), by brute force.
-    alpha, rho = np.linspace(1.01, 100, 100_000), 2 * first.privacy_.rho
+    alpha = np.linspace(1.01, 100, 100_000)
+    rho = 2 * first.privacy_.rho
     bounds = alpha * rho + np.log1p(-1 / alpha) - np.log(1e-6 * alpha) / (alpha - 1)
     assert table.spent_epsilon == pytest.approx(bounds.min(), rel=1e-6)
     reads.clear()
@@ -255,8 +256,10 @@ def test_a_column_without_a_range_is_refused(ledger, entry):
 
 
 def test_wrong_calls_name_the_remedy_and_spend_nothing(ledger):
-    table, model = open_table(PATIENTS, ledger), privacy.LogisticRegression()
-    scaler, numbers = dml.preprocessing.StandardScaler(), PATIENTS[["age"]]
+    table = open_table(PATIENTS, ledger)
+    model = privacy.LogisticRegression()
+    scaler = dml.preprocessing.StandardScaler()
+    numbers = PATIENTS[["age"]]
     scaled = dml.preprocessing.TableVectorizer().fit_transform(dd.from_pandas(numbers, 2))
     on_worker = privacy.LogisticRegression(runtime=dml.Runtime(driver="worker"))
     for remedy, call in [

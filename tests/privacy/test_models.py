@@ -19,7 +19,8 @@ from dask_dml import privacy
 from dask_dml._cli import main
 from dask_dml.errors import DataError, StoreFormatError
 
-TRAIN, TEST = make_patients(20_000), make_patients(5000, seed=1)
+TRAIN = make_patients(20_000)
+TEST = make_patients(5000, seed=1)
 KINDS = {"died": privacy.LogisticRegression, "days": privacy.LinearRegression}
 ODD_ROWS = pd.DataFrame(
     {
@@ -49,7 +50,8 @@ def true_features(frame):
 
 def assert_nearly_optimal(model):
     """Compare with scikit-learn, which is given the true features and no noise."""
-    X, X_test = true_features(TRAIN), true_features(TEST)
+    X = true_features(TRAIN)
+    X_test = true_features(TEST)
     if isinstance(model, privacy.LinearRegression):
         best = LinearRegression().fit(X, TRAIN["days"]).score(X_test, TEST["days"])
         assert model.score(TEST, "days") > best - 0.02

@@ -41,14 +41,19 @@ def score_all(model):
 
 def test_the_objective_is_the_documented_one_and_the_users_minimise_it(model):
     values = TABLE.pivot_table("value", "user", "item", "sum" if model.implicit else "mean")
-    is_seen, values = values.notna().to_numpy(), values.fillna(0.0).to_numpy()
-    items, penalties = model.item_factors_, np.full(3, model.regularization_)
+    is_seen = values.notna().to_numpy()
+    values = values.fillna(0.0).to_numpy()
+    items = model.item_factors_
+    penalties = np.full(3, model.regularization_)
     if model.implicit:
-        weights, targets = np.where(is_seen, 5.0 * values, 1.0), is_seen * 1.0
+        weights = np.where(is_seen, 5.0 * values, 1.0)
+        targets = is_seen * 1.0
     else:
         assert model.mean_ == pytest.approx(values[is_seen].mean())
-        weights, targets = is_seen * 1.0, values - model.mean_ - model.item_biases_
-        items, penalties = np.column_stack([items, np.ones(len(items))]), np.append(penalties, 5.0)
+        weights = is_seen * 1.0
+        targets = values - model.mean_ - model.item_biases_
+        items = np.column_stack([items, np.ones(len(items))])
+        penalties = np.append(penalties, 5.0)
     lowest = (
         model.regularization_ * (model.item_factors_**2).sum() + 5 * (model.item_biases_**2).sum()
     )
@@ -282,10 +287,8 @@ def test_ranking_metrics_do_not_warn_of_users_who_only_have_no_hits(wrap):
 
 @pytest.mark.slow
 def test_ratings_are_cross_validated_and_reported(tmp_path):
-    frame, model = (
-        dd.from_pandas(TABLE, 2),
-        ALS(value="value", implicit=False, n_factors=3, max_iter=3),
-    )
+    frame = dd.from_pandas(TABLE, 2)
+    model = ALS(value="value", implicit=False, n_factors=3, max_iter=3)
     scores = cross_val_score(model, frame, frame["value"], scoring="r2", cv=2, error_score="raise")
     assert scores.min() > 0.5
     model.fit(TABLE).report(tmp_path / "report.html")

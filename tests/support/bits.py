@@ -11,7 +11,8 @@ def same_bits(a, b):
         return len(a) == len(b) and all(map(same_bits, a, b))
     if hasattr(a, "__dataclass_fields__"):
         return all(same_bits(getattr(a, name), getattr(b, name)) for name in a.__dataclass_fields__)
-    x, y = np.asarray(a), np.asarray(b)
+    x = np.asarray(a)
+    y = np.asarray(b)
     return x.dtype == y.dtype and x.tobytes() == y.tobytes()
 
 

@@ -62,7 +62,8 @@ class OneQuery(core.RunParameters, core.Estimator):
 
 def weibull(theta, X, y):
     """The negative log-likelihood of right-censored times; y holds the time and the event."""
-    (time, event), shape = y.T, np.exp(theta[-1])
+    time, event = y.T
+    shape = np.exp(theta[-1])
     z = shape * (np.log(time) - X @ theta[:-1])
     hazard = np.exp(z)
     gradient = np.append(shape * X.T @ (event - hazard), (z * (hazard - event) - event).sum())

@@ -137,7 +137,8 @@ def open_postgresql(socket_folder, table):
         cursor = database.execute(query)
         return pd.DataFrame(cursor.fetchall(), columns=[each.name for each in cursor.description])
 
-    table, text = _number_rows(table), io.StringIO()
+    table = _number_rows(table)
+    text = io.StringIO()
     columns = ", ".join(f"{quote(name)} {get_type(dtype)}" for name, dtype in table.dtypes.items())
     table.to_csv(text, index=False, header=False, na_rep=r"\N")
     with psycopg.connect(host=socket_folder, user="postgres") as database:

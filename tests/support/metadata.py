@@ -39,7 +39,9 @@ class StandInMetadata:
 
     def announce(self, deadline_s, *, kind="Preempt", machine=MACHINE):
         """Announce that a machine will be switched off; only Azure tells the event's kind."""
-        self._deadline_s, self._kind, self._machine = deadline_s, kind, machine
+        self._deadline_s = deadline_s
+        self._kind = kind
+        self._machine = machine
 
     def withdraw(self):
         """Withdraw all announcements."""

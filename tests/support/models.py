@@ -62,7 +62,8 @@ def elastic_net(model, y, z, s):
 
 
 def log_loss(model, y, z, s):
-    C, ratio = get_c(model), getattr(model, "l1_ratio", 0.0)
+    C = get_c(model)
+    ratio = getattr(model, "l1_ratio", 0.0)
     scores = np.column_stack([0.0 * z, z]) if z.ndim == 1 else z
     losses = s @ -log_softmax(scores, axis=1)[np.arange(len(y)), y]
     if np.isinf(C):
@@ -84,13 +85,15 @@ def tweedie(y, z, p=1.5):
 
 
 def huber(model, y, z, s):
-    u, e = np.abs(y - z) / model.scale_, model.epsilon
+    u = np.abs(y - z) / model.scale_
+    e = model.epsilon
     losses = model.scale_ * (1.0 + np.where(u <= e, u**2, 2.0 * e * u - e**2))
     return s @ losses + model.alpha * np.sum(model.coef_**2)
 
 
 def pinball(model, y, z, s):
-    left, q = y - z, model.quantile
+    left = y - z
+    q = model.quantile
     mean = s @ np.maximum(q * left, (q - 1.0) * left) / s.sum()
     return mean + model.alpha * np.abs(model.coef_).sum()
 

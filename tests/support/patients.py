@@ -28,7 +28,8 @@ SCHEMA = {
 def make_patients(n_rows, seed=0):
     """Age acts on both targets by a bent line, the dose is skewed, and some values are missing."""
     rng = np.random.default_rng(seed)
-    age, dose = rng.uniform(18, 95, n_rows), rng.exponential(4, n_rows)
+    age = rng.uniform(18, 95, n_rows)
+    dose = rng.exponential(4, n_rows)
     ward = rng.choice(["A", "B", "C"], n_rows)
     risk = np.abs(age - 50) / 8 - 0.2 * dose + (ward == "B") - 2
     return pd.DataFrame(

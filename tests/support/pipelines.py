@@ -70,7 +70,8 @@ def make_table(n_rows, is_new=False):
         table.loc[7::50, "extreme"] = -np.inf
     else:
         table["extreme"] = rng.normal(size=n_rows)
-    hours, shops = table["ordered"].dt.hour.fillna(0), table["shop"].str[1:].astype(int)
+    hours = table["ordered"].dt.hour.fillna(0)
+    shops = table["shop"].str[1:].astype(int)
     score = table[HOSTILE] * (table["stars"] - 2) + np.sin(shops) + np.sin(hours / 4)
     score += 2 * (table["city"].isin(CITIES[:3]) & table["is_gift"]) + table["single"].isna()
     score += (
@@ -124,7 +125,8 @@ _BINARY = ("boosting", "pca-svm")
 
 def fit_pipeline(name, n_rows):
     table, score = make_table(n_rows)
-    model, y = clone(make_pipeline(*PIPELINES[name])), np.exp(score / 4)
+    model = clone(make_pipeline(*PIPELINES[name]))
+    y = np.exp(score / 4)
     if is_classifier(model):
         labels = np.array(["it's low", "mid", 'hi"gh'])[np.digitize(score, [1.0, 3.0])]
         y = score > 2.0 if name in _BINARY else labels

@@ -40,7 +40,8 @@ from dask_dml.linear_model import LogisticRegression
 N_PROCESSES = 12
 MEMORY_LIMIT = 150_000_000
 # Seconds between two checks of the memory, and number of checks between two heartbeats.
-CHECK_S, HEARTBEAT_CHECKS = 0.1, 5
+CHECK_S = 0.1
+HEARTBEAT_CHECKS = 5
 # A strong penalty, because the rows of one worker are alike.
 PENALTY_C = 0.01
 THRESHOLDS = (0.5, 0.7, 0.8, FaultPolicy.loss_probability, 0.95)
@@ -121,7 +122,8 @@ def record(seconds: float) -> pd.DataFrame:
         time.sleep(CHECK_S)
         n_checks += 1
         for worker, (process, gauge) in list(living.items()):
-            time_s, memory = time.monotonic(), process.memory_info().rss
+            time_s = time.monotonic()
+            memory = process.memory_info().rss
             if (n_checks + worker) % HEARTBEAT_CHECKS == 0:
                 rows.append((worker, time_s, *gauge.read(time_s, memory, MEMORY_LIMIT)))
             if memory >= KILLED_FRACTION * MEMORY_LIMIT:
@@ -140,7 +142,8 @@ def record(seconds: float) -> pd.DataFrame:
 def fit(rows: pd.DataFrame) -> Predictor:
     """Fit a predictor of the loss of a worker within `HORIZON_S`."""
     inputs = expand(rows[list(FEATURES)].to_numpy())
-    mean, deviation = inputs.mean(axis=0), inputs.std(axis=0)
+    mean = inputs.mean(axis=0)
+    deviation = inputs.std(axis=0)
     model = LogisticRegression(C=PENALTY_C).fit(
         (inputs - mean) / deviation, rows["left_s"].to_numpy() <= HORIZON_S
     )
@@ -153,7 +156,10 @@ def evaluate(
 ) -> dict[str, Any]:
     """Count the workers that a fit would drain, after two high probabilities in a row."""
     is_high = pd.Series(probabilities(rows[list(FEATURES)].to_numpy()) >= threshold, rows.index)
-    n_lost, n_false, leads_s, hours = 0, 0, [], 0.0
+    n_lost = 0
+    n_false = 0
+    leads_s = []
+    hours = 0.0
     for _, life in rows.assign(is_high=is_high).groupby("worker"):
         hours += float(np.ptp(life["time_s"])) / 3600.0
         n_lost += bool(life["left_s"].iloc[0] < math.inf)

@@ -100,7 +100,8 @@ def predict(name: str, model) -> np.ndarray:
 def regenerate() -> None:
     """Replace the archive with models that are fitted and saved by the present code."""
     with TemporaryDirectory() as directory, zipfile.ZipFile(ARCHIVE, "w") as archive:
-        folder, expected = Path(directory), {}
+        folder = Path(directory)
+        expected = {}
         for name in MODELS:
             expected[name] = predict(name, fit_and_save(name, folder)).tolist()
             for file in sorted(filter(Path.is_file, (folder / name).rglob("*"))):

@@ -16,7 +16,9 @@ import dask_dml as dml
 from dask_dml.linear_model import SGDClassifier, SGDRegressor
 from dask_dml.optimize import Minimizer
 
-N_ROWS, N_FEATURES, N_CLASSES = 8_000, 10, 20
+N_ROWS = 8_000
+N_FEATURES = 10
+N_CLASSES = 20
 ORDERS = ("shuffled", "by target", "by feature", "drifting", "fading weights")
 CHUNKS = {
     "one": (N_ROWS,),

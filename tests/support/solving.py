@@ -22,7 +22,8 @@ SQUARES = L2Penalty(1.0)
 
 def draw_target(rng, loss, scores):
     """Targets of a model with these scores, shape (n, K); every class has a row."""
-    n, n_classes = len(scores), max(loss.n_outputs, 2)
+    n = len(scores)
+    n_classes = max(loss.n_outputs, 2)
     if isinstance(loss, SquaredLoss):
         return scores[:, 0] + rng.normal(size=n)
     if isinstance(loss, PoissonLoss):
@@ -42,7 +43,9 @@ class Case:
         kind = TargetKind.CLASSES if is_class else TargetKind.NUMBERS
         labels = target.astype(np.int64) if is_class else target
         survey = summarise_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
-        self.X, self.target, self.weight = X, target.astype(np.float64), weight
+        self.X = X
+        self.target = target.astype(np.float64)
+        self.weight = weight
         self.problem = Problem(loss, penalty, multiplier, survey, intercept)
         self.asked = []
 

@@ -18,7 +18,8 @@ from filelock import FileLock
 from dask_dml._matrix.kernels import jit
 
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
-MAX_CPU_S, MAX_WALL_S = 15.0, 45.0
+MAX_CPU_S = 15.0
+MAX_WALL_S = 45.0
 # CI runs a quarter of the slow cases of a test, but at least this many, to end within an hour.
 MIN_CI_CASES = 4
 
@@ -27,11 +28,13 @@ class Compilations:
     """Wraps the compilation of kernels, and adds up the time that it takes."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._compile = folder, jit._compile
+        self._folder = folder
+        self._compile = jit._compile
         self.cpu_s = self.wall_s = 0.0
 
     def __call__(self, function, *args, **kwargs):
-        cpu_s, wall_s = time.thread_time(), time.perf_counter()
+        cpu_s = time.thread_time()
+        wall_s = time.perf_counter()
         # A process that needs a kernel which another is compiling waits, and then loads it.
         with FileLock(self._folder / f"{function.__module__}.{function.__name__}.lock"):
             kernel = self._compile(function, *args, **kwargs)
@@ -78,7 +81,8 @@ def pytest_collection_modifyitems(items):
 
 def _list_unsampled(items, sampling: str, excluded: str) -> list:
     """List the cases that the mark ``sampling`` leaves out, among those not marked ``excluded``."""
-    cases, unsampled = defaultdict(list), []
+    cases = defaultdict(list)
+    unsampled = []
     for item in items:
         if (mark := item.get_closest_marker(sampling)) and not item.get_closest_marker(excluded):
             cases[item.nodeid.partition("[")[0], mark.args[0]].append(item)

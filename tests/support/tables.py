@@ -43,7 +43,8 @@ def assert_same_fit(found, expected):
     """Check that both estimators have the same fitted attributes, to rounding."""
     names = [name for name in vars(expected) if name.endswith("_") and not name.startswith("_")]
     for name in names:
-        mine, theirs = getattr(found, name), getattr(expected, name)
+        mine = getattr(found, name)
+        theirs = getattr(expected, name)
         if isinstance(theirs, list):
             for a, b in zip(mine, theirs, strict=True):
                 assert a.dtype == b.dtype

@@ -33,8 +33,11 @@ class Tunnel:
     """Relays connections. ``n_bytes`` counts the traffic in both directions."""
 
     def __init__(self, connect, delay_s=0.0):
-        self.n_bytes, self.is_cut = 0, False
-        self._connect, self._delay_s, self._writers = connect, delay_s, set()
+        self.n_bytes = 0
+        self.is_cut = False
+        self._connect = connect
+        self._delay_s = delay_s
+        self._writers = set()
 
     async def relay(self, reader, writer):
         with suppress(OSError):
@@ -47,7 +50,8 @@ class Tunnel:
 
     async def _carry(self, reader, writer):
         self._writers.add(writer)
-        loop, due_s = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        due_s = 0.0
 
         def deliver(action, *arguments):
             nonlocal due_s

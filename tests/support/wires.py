@@ -26,7 +26,9 @@ class MemoryNetwork:
         self, seed: int = 0, delay_s: float = 0.0, loss: float = 0.0, duplicates: float = 0.0
     ) -> None:
         self.random = random.Random(seed)
-        self.delay_s, self.loss, self.duplicates = delay_s, loss, duplicates
+        self.delay_s = delay_s
+        self.loss = loss
+        self.duplicates = duplicates
         self.handlers: dict[str, Handler] = {}
 
     def open(self, handler: Handler) -> MemoryWire:
@@ -49,7 +51,8 @@ class MemoryWire:
     """A `Transport` of a `MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork, address: str) -> None:
-        self.address, self._network = address, network
+        self.address = address
+        self._network = network
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
         answers: Future[Message] = Future()

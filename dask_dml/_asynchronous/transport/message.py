@@ -106,7 +106,8 @@ class MessageAuthenticator:
 
     def __init__(self, key: bytes) -> None:
         self._key = key
-        self._sender, self._numbers = secrets.token_bytes(8), itertools.count()
+        self._sender = secrets.token_bytes(8)
+        self._numbers = itertools.count()
         # For each sender, the highest sequence number received so far and a bitmask that records
         # which of the preceding numbers have been received.
         self._seen: dict[bytes, tuple[int, int]] = {}
@@ -125,7 +126,8 @@ class MessageAuthenticator:
 
         The sequence number of a valid message is recorded, so that a replay is rejected.
         """
-        digest, data = signed[:_DIGEST_BYTES], signed[_DIGEST_BYTES:]
+        digest = signed[:_DIGEST_BYTES]
+        data = signed[_DIGEST_BYTES:]
         if not hmac.compare_digest(digest, self._digest(to.encode() + data)):
             return "damaged, or of another run"
         sender, number = _SEQUENCE_HEADER.unpack_from(data)

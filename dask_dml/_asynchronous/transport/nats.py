@@ -62,7 +62,8 @@ class MQTransport(Transport):
             ) from error
         self.address = f"dml.{secrets.token_hex(16)}"
         self.dropped: Counter[str] = Counter()
-        self._handler, self._authenticator = handler, MessageAuthenticator(key)
+        self._handler = handler
+        self._authenticator = MessageAuthenticator(key)
         self._calls = itertools.count()
         # The futures of unanswered requests, keyed by the subject on which the reply will arrive.
         self._pending_replies: dict[str, Future[Message | None]] = {}

@@ -59,7 +59,8 @@ class TCPClient:
     """
 
     def __init__(self, key: bytes, tls: ssl.SSLContext | None = None) -> None:
-        self._authenticator, self._client_tls = MessageAuthenticator(key), tls
+        self._authenticator = MessageAuthenticator(key)
+        self._client_tls = tls
         self._lock = threading.Lock()
         self._is_closed = False
         self._open: set[socket.socket] = set()
@@ -69,7 +70,8 @@ class TCPClient:
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
         """Send a message and return the reply; see `Transport.call`."""
-        pieces, connection = encode_in_pieces(message), None
+        pieces = encode_in_pieces(message)
+        connection = None
         with self._lock:
             if self._idle[to]:
                 connection = self._idle[to].pop()
@@ -158,7 +160,8 @@ class TCPTransport(TCPClient, Transport):
         client_tls: ssl.SSLContext | None = None,
     ) -> None:
         super().__init__(key, client_tls)
-        self._handler, self._server_tls = handler, server_tls
+        self._handler = handler
+        self._server_tls = server_tls
         self._listener = open_port(host)
         self._open.add(self._listener)
         self.address = f"{host}|{self._listener.getsockname()[1]}"

@@ -50,7 +50,8 @@ class Features:
         rows = unwrap_array(result, "X")
         if not isinstance(rows, EncodedRows):
             return cls(result, unchanged, result._meta)
-        table, converter = rows.encoding, rows.encoding.converter
+        table = rows.encoding
+        converter = rows.encoding.converter
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
         if is_dask_frame(result):  # `set_output` asked for a DataFrame, so blocks must be dense
             converter = compose_converters(converter, as_dense)
@@ -67,7 +68,8 @@ class Features:
         """Return the features multiplied by ``weight``, or unchanged if it is None."""
         if weight is None:
             return self
-        weigh, surrogate = partial(_weigh, weight), self.surrogate
+        weigh = partial(_weigh, weight)
+        surrogate = self.surrogate
         if isinstance(surrogate, SurrogateSample):
             columns = [*range(surrogate.shape[1])]
             surrogate = surrogate.derive(
@@ -142,7 +144,8 @@ def join_features(
     """
     import dask.dataframe as dd
 
-    frames, metas = [each.frame for each in branches], [each.meta for each in branches]
+    frames = [each.frame for each in branches]
+    metas = [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
         # Target encoding assigns cross-validation folds by partition, so its partitions are
         # fixed. We fix those of the other transformers too, so that all outputs still line up.
@@ -209,7 +212,8 @@ def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
 def _apply_branches(
     columns: Sequence[Any], converters: Sequence[Any], joined: pd.DataFrame
 ) -> list[Any]:
-    blocks, start = [], 0
+    blocks = []
+    start = 0
     branch_attrs = joined.attrs.get("branches") or [{}] * len(converters)
     for names, converter, attrs in zip(columns, converters, branch_attrs, strict=True):
         part = joined.iloc[:, start : start + len(names)].set_axis(names, axis=1)

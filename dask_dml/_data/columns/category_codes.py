@@ -91,7 +91,8 @@ def get_table_meta(X: Any) -> Any:
     if not categories:
         return X
     sizes = tuple(map(len, categories.values()))
-    numbers, codes = np.empty((0, X.n_columns - sum(sizes))), np.empty((0, len(sizes)), np.int32)
+    numbers = np.empty((0, X.n_columns - sum(sizes)))
+    codes = np.empty((0, len(sizes)), np.int32)
     return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, [*categories])
 
 
@@ -126,7 +127,8 @@ class FrameCategories:
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
             X = pd.DataFrame(X)
-        meta, columns = X._meta if is_dask_frame(X) else X, []
+        meta = X._meta if is_dask_frame(X) else X
+        columns = []
         for column, name in enumerate(meta.columns):
             kind = type_of(meta.iloc[:, column])
             if is_category is not None and is_category[column]:
@@ -259,7 +261,8 @@ class FrameCategories:
         encoded = copy(dataset)
         dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
         encode = sent_once_if_large(partial(self._encode_block, names, dtypes))
-        chunks, meta = (X.chunks[0], (len(names),)), np.empty((0, 0))
+        chunks = (X.chunks[0], (len(names),))
+        meta = np.empty((0, 0))
         vars(encoded).update(
             X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
             feature_names=names,

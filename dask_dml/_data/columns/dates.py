@@ -27,7 +27,9 @@ MONTH_DAYS = YEAR_DAYS / 12
 # Leap years shift a date by up to this much, relative to a year of average length.
 LEAP_SHIFT_DAYS = 0.75
 # Names of the numeric (not one-hot) calendar features.
-DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
+DAYS = "days"
+DAY_OF_MONTH = "day of month"
+TREND = "trend"
 STEADY_TREND = "steady trend"
 # How many days the training data must span before the effect of each date part is applied to dates
 # outside that span. The day of the month needs two months, since within a single month its effect
@@ -53,7 +55,8 @@ def as_days(times: Times) -> Days:
 
 def time_parts(times: Times) -> dict[str, NDArray[np.int64]]:
     """Return the year, month (1-12), weekday (0 is Monday), hour and day of the month (1-31)."""
-    days, months = times.astype("M8[D]"), times.astype("M8[M]")
+    days = times.astype("M8[D]")
+    months = times.astype("M8[M]")
     return {
         "year": times.astype("M8[Y]").astype(np.int64) + 1970,
         "month": months.astype(np.int64) % 12 + 1,

@@ -62,13 +62,15 @@ RowMask: TypeAlias = NDArray[np.bool_]
 # values slow down Newton's method. Such a column also gets an unclipped log-transformed feature,
 # which preserves the extreme values.
 CLIP_STDS = 5.0
-MISSING, OTHER = "missing", "other"
+MISSING = "missing"
+OTHER = "other"
 # Name of the temporary column that holds each training row's group for cross fitting.
 GROUP_COLUMN = "\0group"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
 # Mean and standard deviation of the day of the month.
-MEAN_DAY, DAY_DEVIATION = 15.7, 8.8
+MEAN_DAY = 15.7
+DAY_DEVIATION = 8.8
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
@@ -410,7 +412,8 @@ class TimeEncoder:
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         times = self.read(values)
-        missing, days = np.isnat(times), dates.as_days(times)
+        missing = np.isnat(times)
+        days = dates.as_days(times)
         parts = dates.time_parts(np.where(missing, np.datetime64(0, "us"), times))
         if self.is_plain:
             for j, part in enumerate(self.parts):
@@ -546,7 +549,8 @@ class Pair:
     @cached_property
     def names(self) -> Sequence[str]:
         """Names of the one-hot features."""
-        first, second = self.first.names, self.second.names
+        first = self.first.names
+        second = self.second.names
         indices = (divmod(cell, len(second) + 1) for cell in self.cells)
         return [f"{first[i]} & {second[j]}" for i, j in indices]
 
@@ -632,7 +636,8 @@ class TableEncoder:
         self.check_columns(names)
         columns: Mapping[str, Any]
         if isinstance(table, Mapping):
-            columns, n_rows = table, len(next(iter(table.values())))
+            columns = table
+            n_rows = len(next(iter(table.values())))
         else:
             n_rows = len(table)
             if n_rows <= FEW_ROWS:
@@ -648,7 +653,8 @@ class TableEncoder:
         row_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in names else None
         j = k = 0
         for encoder in self.encoders:
-            after_j, after_k = j + len(encoder.numbers), k + len(encoder.groups)
+            after_j = j + len(encoder.numbers)
+            after_k = k + len(encoder.groups)
             values = columns[encoder.column]
             outputs = numbers[:, j:after_j], codes[:, k:after_k]
             if isinstance(encoder, HighCardinalityEncoder):
@@ -660,7 +666,8 @@ class TableEncoder:
             if isinstance(encoder, TimeEncoder) and (interval := encoder.interval):
                 start = self.times[interval.start].read(columns[interval.start])
                 numbers[:, after_j - 1] = interval(start, encoder.read(values))
-            j, k = after_j, after_k
+            j = after_j
+            k = after_k
         for group, pair in enumerate(self.pairs, start=k):
             codes[:, group] = pair.encode(codes)
         return NamedBlock(
@@ -710,7 +717,8 @@ class FrameEncoder(TableEncoder):
         import pandas as pd
         from pandas.api.internals import create_dataframe_from_blocks
 
-        block, n_numbers = self.encode_block(table, inspect), self.n_numbers
+        block = self.encode_block(table, inspect)
+        n_numbers = self.n_numbers
         index = pd.RangeIndex(len(block)) if isinstance(table, Mapping) else table.index
         # The ordinary constructors of pandas would take a millisecond, even for a single row.
         blocks: list[Any] = [(block.numbers.T, np.arange(n_numbers))] if n_numbers else []

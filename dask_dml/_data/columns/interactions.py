@@ -22,11 +22,13 @@ from dask_dml._utils.typing import Array
 
 # At most `_MAX_PAIRS` interactions are selected. Only the `_MAX_COLUMNS` categorical or binned
 # columns with the largest main effects are considered.
-_MAX_PAIRS, _MAX_COLUMNS = 20, 40
+_MAX_PAIRS = 20
+_MAX_COLUMNS = 40
 # Before two columns are crossed, their categories are reduced. Ordered categories are merged into 3
 # or 8 bins, whichever reduces the loss more. A column with unordered categories keeps only its
 # `_MAX_CATEGORIES` most frequent ones.
-_BIN_COUNTS, _MAX_CATEGORIES = (3, 8), 50
+_BIN_COUNTS = (3, 8)
+_MAX_CATEGORIES = 50
 # A numeric target with more distinct values than this is treated as continuous. Otherwise the
 # target's values are class labels, and only the `_MAX_CLASSES` most frequent classes are used.
 _MAX_CLASSES = 10
@@ -64,12 +66,14 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
             candidates.append((_compute_gain(cells, math.prod(shape), halves, fits), i, j, k))
     # A pair is kept only if it reduces the loss by more than the best candidate would by chance,
     # which is about log(n_candidates).
-    min_gain, selected = math.log(max(len(candidates), 1)), dict[tuple[int, int], Pair]()
+    min_gain = math.log(max(len(candidates), 1))
+    selected = dict[tuple[int, int], Pair]()
     for gain, i, j, k in sorted(candidates, reverse=True):
         if gain <= min_gain or len(selected) == _MAX_PAIRS:
             break
         if (i, j) not in selected:
-            first, second = sides[i][k], sides[j][k]
+            first = sides[i][k]
+            second = sides[j][k]
             counts = np.zeros((len(first.names) + 1, len(second.names) + 1), int)
             np.add.at(counts, (coarse[i][k], coarse[j][k]), 1)
             counts[-1] = counts[:, -1] = 0
@@ -117,7 +121,8 @@ def _merge_categories(
 
     Returns the names of the new categories, and a list that maps each old code to its new code.
     """
-    n_ordered, coarse_codes = len(lowest), np.zeros(1, int)
+    n_ordered = len(lowest)
+    coarse_codes = np.zeros(1, int)
     if n_ordered > n_bins:
         coarse_codes = assign_to_bins(counts[:n_ordered], n_bins)
     if np.any(coarse_codes):
@@ -157,7 +162,8 @@ def _fit_main_effects(
     effects = np.zeros(len(codes))
     for step in range(_ROUNDS * len(codes) + 1):
         means = expit(scores) if is_class else scores
-        residuals, hessians = y - means, means * (1.0 - means) if is_class else np.ones(len(y))
+        residuals = y - means
+        hessians = means * (1.0 - means) if is_class else np.ones(len(y))
         if step < _ROUNDS * len(codes):
             column = codes[step % len(codes)]
             sums = np.bincount(column, residuals)
@@ -179,7 +185,8 @@ def _compute_gain(
     For each row, ``cells`` holds its combination of categories and ``halves`` holds its fold (0 or
     1). One effect per combination is fitted on each fold and evaluated on the other fold.
     """
-    at, gain = cells + n_cells * halves, 0.0
+    at = cells + n_cells * halves
+    gain = 0.0
     for residuals, hessians, _ in fits:
         sums, weights = (
             np.bincount(at, terms, 2 * n_cells).reshape(2, -1) for terms in (residuals, hessians)

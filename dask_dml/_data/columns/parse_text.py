@@ -29,7 +29,8 @@ MISSING_MARKS = frozenset((
     "", "#N/A", "#N/A N/A", "#NA", "-NaN", "-nan", "<NA>", "N/A", "NA", "NULL", "NaN", "None",
     "n/a", "nan", "null", "?", "-", "--", ".",
 ))  # fmt: skip
-TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
+TRUE = ["true", "True", "TRUE"]
+FALSE = ["false", "False", "FALSE"]
 BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
 # Units that may appear before or after a number. A value that contains any other letters, such as
 # the seat "12A", is treated as an identifier and not as a number.
@@ -39,7 +40,8 @@ UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR
 _MAX_PATTERNS = 1_000
 # Text longer than `MAX_TEXT_BYTES` is never parsed as a number or a datetime. It is replaced by the
 # placeholder `_LONG` before its pattern is computed.
-MAX_TEXT_BYTES, _LONG = 40, "\N{HORIZONTAL ELLIPSIS}"
+MAX_TEXT_BYTES = 40
+_LONG = "\N{HORIZONTAL ELLIPSIS}"
 # Lookup table that maps the byte of every digit to "9", and leaves all other bytes unchanged.
 _PATTERN_OF = np.arange(256, dtype=np.uint8)
 _PATTERN_OF[ord("0") : ord("9")] = ord("9")
@@ -235,7 +237,8 @@ def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
         pattern_counts[pattern] += count
         examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
     date_patterns = [*filter(_any_time_pattern().match, pattern_counts)]
-    times, ends = Counter[str](), {}
+    times = Counter[str]()
+    ends = {}
     for form, regex in _time_patterns().items():
         if any(map(regex.fullmatch, date_patterns)):
             read = read_times(text, form)
@@ -525,15 +528,18 @@ def _keep_leading_zeros(
     For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
     original bytes of all strings, and ``starts`` holds the offset of each string.
     """
-    at, ends = starts[:-1], starts[1:]
+    at = starts[:-1]
+    ends = starts[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
         has_next = at + 1 < ends
-        at, ends = at[has_next], ends[has_next]
+        at = at[has_next]
+        ends = ends[has_next]
         first = characters[at]
         zeros = at[first == ord("0")]
         patterns[zeros[_AFTER_ZERO[patterns[zeros + 1]]]] = ord("0")
         is_before = _PATTERN_OF[first] != ord("9")
-        at, ends = at[is_before] + 1, ends[is_before]
+        at = at[is_before] + 1
+        ends = ends[is_before]
 
 
 def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:

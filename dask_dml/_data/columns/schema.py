@@ -65,7 +65,8 @@ if TYPE_CHECKING:
 # with a probability above `_UNLIKELY`. The probability is computed from the frequencies of missing
 # values and rare categories in the training data. Frequencies below `_RAREST` are raised to
 # `_RAREST`, so a batch of fewer than five rows is never reported.
-_UNLIKELY, _RAREST = 1e-3, 0.25
+_UNLIKELY = 1e-3
+_RAREST = 0.25
 # Each partition reports at most this many distinct invalid values per column.
 _MAX_VALUES = 1_000
 _FIRST_ROWS = 1_000
@@ -105,9 +106,11 @@ def learn_schema(
     ``notations`` holds the decimal separator or date format that each column had in the training
     files. It is copied to every encoder that still has the default format.
     """
-    adapted, schema = [], {}
+    adapted = []
+    schema = {}
     for choice in choices:
-        name, encoder = choice.column, choice.encoder
+        name = choice.column
+        encoder = choice.encoder
         notation = notations.get(name, Notation())
         if isinstance(encoder, NumberEncoder) and encoder.form == ANY_FORM:
             encoder = replace(encoder, form=NumberFormat(notation.decimal))
@@ -206,16 +209,16 @@ class BatchCheck:
         ``parts`` holds a pair (number of rows, findings) for each partition.
         """
         n_rows = sum(n for n, _ in parts)
-        messages, is_error = dict(self.misread), bool(self.misread)
+        messages = dict(self.misread)
+        is_error = bool(self.misread)
         for name in dict.fromkeys(name for _, findings in parts for name in findings):
             column_findings = [
                 _Finding(*findings[name]) for _, findings in parts if name in findings
             ]
-            schema, unread = self.schema[name], _describe_unread(column_findings, n_rows)
-            hint, unusable = (
-                max(each.hint for each in column_findings),
-                _describe_unusable(column_findings, n_rows, schema),
-            )
+            schema = self.schema[name]
+            unread = _describe_unread(column_findings, n_rows)
+            hint = max(each.hint for each in column_findings)
+            unusable = _describe_unusable(column_findings, n_rows, schema)
             is_error |= bool(hint or unusable or (unread and not schema.has_unread))
             caveat = max(each.caveat for each in column_findings)
             problems = [messages.get(name), hint, unread or unusable, caveat]
@@ -259,7 +262,8 @@ def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
 
 
 def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
-    n_odd, expected = sum(each.n_odd for each in findings), findings[0].expected
+    n_odd = sum(each.n_odd for each in findings)
+    expected = findings[0].expected
     if not (n_odd and expected):
         return ""
     example, n_values = _most_frequent(findings)
@@ -376,9 +380,11 @@ def reconcile(
     Returns the corrected table and a copy of ``check``. The copy's ``misread`` field has a message
     for each column whose decimal separator is in doubt.
     """
-    corrected, misread = {}, {}
+    corrected = {}
+    misread = {}
     for each in encoder.encoders:
-        name, notation = each.column, notations.get(each.column, Notation())
+        name = each.column
+        notation = notations.get(each.column, Notation())
         if notation == Notation() or name not in table.columns:
             continue
         dtype = table[name].dtype
@@ -520,7 +526,8 @@ def _encode_partition(
     collected: PartitionFindings | None = None,
 ) -> Any:
     release_arrow_memory()
-    position, findings = part.attrs.get(_NUMBER), dict[str, Any]()
+    position = part.attrs.get(_NUMBER)
+    findings = dict[str, Any]()
     if check is None or collected is None or position is None:
         rows = encoder.encode(part, None)
     else:

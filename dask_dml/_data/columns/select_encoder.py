@@ -44,7 +44,9 @@ _SECOND = 1 / 86_400  # in days
 # With ``splines=True``, a numeric column is split into at most `_MAX_BINS` bins, and a datetime
 # column into at most `_MAX_PERIODS` time intervals. There are fewer if a bin or interval would
 # otherwise hold less than ``_BIN_ROWS_FACTOR * min_frequency`` rows on average.
-_MAX_BINS, _MAX_PERIODS, _BIN_ROWS_FACTOR = 10, 32, 10
+_MAX_BINS = 10
+_MAX_PERIODS = 32
+_BIN_ROWS_FACTOR = 10
 # Two datetime columns count as related, like order and delivery dates, if their Spearman
 # correlation exceeds this. One of them is then encoded as its difference from the other.
 _MIN_CORRELATION = 0.5
@@ -290,7 +292,8 @@ def _choose_time(
     unread: str,
     options: EncoderOptions,
 ) -> EncoderChoice:
-    days, is_plain = times.days, options.for_trees
+    days = times.days
+    is_plain = options.for_trees
     n_missing = n_rows - days.n_finite
     first = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
@@ -346,13 +349,15 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
         return choices
     starts: dict[str, NDArray[np.float64]] = {}
     for *_, encoder, training in sorted(times):
-        name, days = encoder.column, table.sampled_days(encoder.column, encoder.form)
+        name = encoder.column
+        days = table.sampled_days(encoder.column, encoder.form)
         start = next((each for each in starts if _advance_together(starts[each], days)), None)
         if start is None:
             starts[name] = days
             continue
         lengths = days - starts[start]
-        center, scale = float(np.nanmean(lengths)), float(np.nanstd(lengths))
+        center = float(np.nanmean(lengths))
+        scale = float(np.nanstd(lengths))
         encoder = replace(
             encoder,
             parts=training.choose_cycles(encoder.parts),
@@ -394,7 +399,8 @@ def _choose_number(
     unread: str,
     options: EncoderOptions,
 ) -> EncoderChoice:
-    column, sample = table.columns[name], table.sampled(name, form)
+    column = table.columns[name]
+    sample = table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
     n_missing = table.n_rows - numbers.n_finite
     n_text = n_missing - column.n_missing - column.n_infinite

@@ -34,7 +34,8 @@ from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 # between `_MIN_SAMPLE_ROWS` and `_MAX_SAMPLE_ROWS` rows. With 99 % probability, the rank error of a
 # quantile is below 2 % for the smallest sample, and below 0.5 % for the largest.
 _SAMPLE_VALUES = 2**21
-_MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
+_MIN_SAMPLE_ROWS = 2**12
+_MAX_SAMPLE_ROWS = 2**16
 # At most this many categories are counted in a column whose value counts were requested. One
 # with target sums keeps more, if they fit in an equal share of the budget below.
 MAX_COUNTED_CATEGORIES = 50_000

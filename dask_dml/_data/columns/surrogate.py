@@ -174,7 +174,8 @@ class SurrogateSample(pd.DataFrame):
         columns = []
         start = 0
         for part in parts:
-            sample, values = part.sampled_rows.to_numpy(dtype), part.counted.to_numpy(dtype)
+            sample = part.sampled_rows.to_numpy(dtype)
+            values = part.counted.to_numpy(dtype)
             if (
                 part.n_sampled > n_sampled
             ):  # shrink it to evenly spaced quantiles, which keep its distribution and range
@@ -198,8 +199,10 @@ class SurrogateSample(pd.DataFrame):
         surrogate = SurrogateSample(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
         surrogate.counts = self.selected_counts.take(columns, axis=1).set_axis(names, axis=1)
         surrogate.is_counted = self.selected_is_counted.take(columns).set_axis(names)
-        surrogate.n_sampled, surrogate.n_rows = self.n_sampled, self.n_rows
-        surrogate.is_whole, surrogate.was_counted = self.is_whole, self.was_counted
+        surrogate.n_sampled = self.n_sampled
+        surrogate.n_rows = self.n_rows
+        surrogate.is_whole = self.is_whole
+        surrogate.was_counted = self.was_counted
         sources = zip(names, self.columns[columns], strict=True)
         surrogate.targets = {name: self.targets[source] for name, source in sources if self.targets}
         return surrogate
@@ -211,7 +214,8 @@ class SurrogateSample(pd.DataFrame):
         therefore reads the full data instead.
         """
         surrogate = self.copy(deep=False)
-        surrogate.is_counted, surrogate.was_counted = self.is_counted & False, False
+        surrogate.is_counted = self.is_counted & False
+        surrogate.was_counted = False
         return surrogate
 
     @property
@@ -263,7 +267,8 @@ class SurrogateSample(pd.DataFrame):
         """Return the number of non-missing values, the mean and the variance of each column."""
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
-        counts, values = self.selected_counts.to_numpy() * is_known, np.where(is_known, values, 0.0)
+        counts = self.selected_counts.to_numpy() * is_known
+        values = np.where(is_known, values, 0.0)
         columns = np.indices(values.shape)[1].ravel()
         pooled = Moments(counts.ravel(), values.ravel()).pool(columns, values.shape[1])
         # An all-missing column gets NaN, as in scikit-learn.

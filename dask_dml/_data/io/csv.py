@@ -41,7 +41,8 @@ _FALLBACK_ENCODING = "cp1252"
 # Large files are split into parts of about this many bytes. Parsing one takes five times as much.
 PART_BYTES = 24 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
-_HEAD_BYTES, _HEAD_ROWS = 2**20, 100
+_HEAD_BYTES = 2**20
+_HEAD_ROWS = 100
 _SEPARATORS = (",", ";", "\t", "|")
 # Patterns for the first bytes of a file, which identify encodings that are not ASCII-compatible.
 # The utf-16-le and utf-16-be patterns are for files without a byte order mark. They assume that the
@@ -111,7 +112,8 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
         raise IngestError(f"{file.url} cannot be read: it is empty. Leave it out of the source")
     separators = [options.sep] if options.sep else [*_SEPARATORS]
     if marked := _SEP_LINE.match(text):
-        start, text = start + len(marked[0]), text[marked.end() :]
+        start = start + len(marked[0])
+        text = text[marked.end() :]
         separators = separators if options.sep else [marked[1]]
     is_cut = len(content) == _HEAD_BYTES
     candidates = {sep: _first_rows(text, sep, is_cut) for sep in separators}
@@ -211,7 +213,8 @@ def scan_file(
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
-    is_ascii, can_fall_back = True, options.encoding is None and whole.encoding == "utf-8"
+    is_ascii = True
+    can_fall_back = options.encoding is None and whole.encoding == "utf-8"
     with whole.file.open("infer") as stream:
         for part, content in _cut(whole, stream):
             part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
@@ -237,7 +240,9 @@ def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
     if not whole.is_seekable:
         yield whole, _read_content(whole, stream)
         return
-    start, size, n_bytes = whole.start, PART_BYTES, stream.seek(0, 2)
+    start = whole.start
+    size = PART_BYTES
+    n_bytes = stream.seek(0, 2)
     while True:
         # Find the end of the part's last line first, so that a single read suffices. Appending the
         # rest of that line afterwards would copy the whole buffer, which is slower than parsing it.
@@ -251,7 +256,8 @@ def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
             yield replace(whole, start=start, end=start + len(content)), content
         if end == n_bytes:
             return
-        start, size = start + len(content), PART_BYTES if content else 2 * size
+        start = start + len(content)
+        size = PART_BYTES if content else 2 * size
 
 
 def _next_line_start(stream: Any, offset: int) -> int:
@@ -350,7 +356,8 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
 
     Arrow converts the columns whose type has ``is_plain`` set. The others are read as strings.
     """
-    pa, parser = arrow(), arrow("csv")
+    pa = arrow()
+    parser = arrow("csv")
     arrow_types = {"b": pa.bool_(), "i": pa.int64(), "f": pa.float64(), "M": pa.timestamp("us")}
     as_types = {
         name: arrow_types[column.kind] if column.is_plain else pa.string()

@@ -61,7 +61,8 @@ _MAY_HOLD_ROWS = re.compile(
     re.IGNORECASE,
 )
 # Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
-_FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
+_FLOAT_DIGITS = 15
+_INTEGER_DIGITS = 18
 # If a column stays text although at least this fraction of its values are numbers or dates, the
 # user is warned.
 _MOSTLY = 0.5
@@ -334,8 +335,10 @@ def choose_types(
     unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
     for each column that stays text although it looks like numbers or timestamps.
     """
-    missing, categorical = options.missing, options.categorical
-    marks, decimals = MISSING_MARKS | missing, options.decimals
+    missing = options.missing
+    categorical = options.categorical
+    marks = MISSING_MARKS | missing
+    decimals = options.decimals
     forms = {
         name: parse_text.infer_number_format(each, decimals=decimals)
         for name, each in columns.items()
@@ -434,7 +437,8 @@ def _explain_text(summary: TextSummary) -> str:
     number = parse_text.infer_number_format(summary, _MOSTLY)
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
         form, n_read = summary.times.most_common(1)[0]
-        kind, is_read = "dates", ~np.isnat(parse_text.read_times(column, form))
+        kind = "dates"
+        is_read = ~np.isnat(parse_text.read_times(column, form))
         is_other_form = [parse_text.read_time(text, ISO) is not None for text in examples]
         unclear = (
             f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
@@ -442,10 +446,8 @@ def _explain_text(summary: TextSummary) -> str:
         )
     elif number is not None and not number.unit:
         number = NumberFormat(number.decimal or ".")
-        kind, is_read = (
-            "numbers",
-            ~np.isnan(parse_text.read_numbers(column, number, is_strict=True)),
-        )
+        kind = "numbers"
+        is_read = ~np.isnan(parse_text.read_numbers(column, number, is_strict=True))
         is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
         # If all values parse, or none do, the column is text only because the user specified a
         # different decimal mark. That needs no warning.
@@ -485,7 +487,8 @@ def blank_missing(text: Any, missing: frozenset[str]) -> Any:
 
 def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any]:
     """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
-    pa, compute = arrow(), arrow("compute")
+    pa = arrow()
+    compute = arrow("compute")
     dtype = pd.api.types.pandas_dtype(wanted.dtype)
     if wanted == VERBATIM:
         column = compute.if_else(compute.equal(column, ""), None, column)

@@ -234,7 +234,8 @@ def _ingest_svmlight(
             contents.append(stream.read())
             load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
     parts = load_svmlight_files([*map(BytesIO, contents)], dtype=np.dtype(dtype or "float64"))
-    X, y = scipy.sparse.vstack(parts[0::2], format="csr"), np.concatenate(parts[1::2])
+    X = scipy.sparse.vstack(parts[0::2], format="csr")
+    y = np.concatenate(parts[1::2])
     if 0 in X.shape:
         raise IngestError(f"{describe_files(files)} has no rows")
     return write_dataset(store, X, y, **write_options)
@@ -350,7 +351,8 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
 
     Raises IngestError if the arguments name an unknown column or contradict each other.
     """
-    one_hot, categorical = given["one_hot"], given["categorical"]
+    one_hot = given["one_hot"]
+    categorical = given["categorical"]
     lists = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
     for argument, value in lists.items():
         if isinstance(value, str):
@@ -441,7 +443,8 @@ def _first_non_numeric(column: ColumnSummary) -> str:
 
 def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, label: str) -> None:
     """Raise an error for missing values that cannot be kept or dropped, and log dropped rows."""
-    n_rows, n_complete = summary.n_rows, sum(summary.complete)
+    n_rows = summary.n_rows
+    n_complete = sum(summary.complete)
     if n_rows == 0:
         raise IngestError(f"{label} has no rows")
     counts = {name: each.n_missing for name, each in summary.columns.items() if each.n_missing}
@@ -485,7 +488,8 @@ def _choose_encoder(
             continue
         given = roles.categorical[name]
         if given is not None:
-            values, observed = list(given), names
+            values = list(given)
+            observed = names
             names = [*map(category_name, given)]
             if unseen := [each for each in observed if each not in {*names}]:
                 raise IngestError(

@@ -223,7 +223,8 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
     given = {name: wanted for name, wanted in given.items() if wanted is not None}
     text = ColumnType("str", options.missing)
     form = NumberFormat(options.decimals[0])
-    marks, is_plain = options.missing | MISSING_MARKS, form.decimal == "."
+    marks = options.missing | MISSING_MARKS
+    is_plain = form.decimal == "."
     notation = Notation("" if is_plain else form.decimal)
     types = {
         name: text
@@ -353,7 +354,8 @@ def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
     """Read a Parquet file's footer, and return a list of partitions and the file's schema."""
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
-        schema, metadata = reader.schema_arrow, reader.metadata
+        schema = reader.schema_arrow
+        metadata = reader.metadata
     groups = [metadata.row_group(i) for i in range(metadata.num_row_groups)]
     with_nulls = {
         column.path_in_schema.partition(".")[0]
@@ -385,7 +387,9 @@ def _read_parquet(
 
     ``of_folders`` has the types of the columns that come from Hive partition directories.
     """
-    pa, types, index = arrow(), arrow("types"), schema.index
+    pa = arrow()
+    types = arrow("types")
+    index = schema.index
     names = [name for name in columns if name not in of_folders]
     names += [index] if isinstance(index, str) else []
     file = part.file

@@ -284,7 +284,8 @@ def read_rows(
     form: Any = partial(frame_block, dtype=dtype) if is_frame(X) else dense_block
     meta: Any = np.empty((0, 0), dtype)
     if issparse(blocks._meta):
-        form, meta = partial(as_csr, dtype=dtype), empty_csr(blocks.shape[1], dtype)
+        form = partial(as_csr, dtype=dtype)
+        meta = empty_csr(blocks.shape[1], dtype)
     elif integer_type is not None:
         dtype = integer_type
         form = partial(integer_block, dtype=dtype)
@@ -311,12 +312,15 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
         dtype = block_dtype(X.dtype, argument)
     _check_shape(X, argument)
     n_rows, n_columns = X.shape
-    value_nbytes, meta = float(dtype.itemsize), np.empty((0, 0), dtype)
+    value_nbytes = float(dtype.itemsize)
+    meta = np.empty((0, 0), dtype)
     if issparse(X):
-        X, meta = as_csr(X, dtype), empty_csr(n_columns, dtype)
+        X = as_csr(X, dtype)
+        meta = empty_csr(n_columns, dtype)
         value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / max(n_rows * n_columns, 1)
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks, layout)
-    cut, rows = (grid.row_chunks, grid.column_chunks), Sliced(X, dtype)
+    cut = (grid.row_chunks, grid.column_chunks)
+    rows = Sliced(X, dtype)
     return cast(da.Array, da.from_array(rows, cut, name=False, asarray=False, meta=meta))
 
 
@@ -543,7 +547,8 @@ def _plan_features(
     rows: InputRows, chunks: Any, layout: Layout
 ) -> tuple[Features, BlockGrid, float]:
     """Return the storage format of the features, their block grid and the mean bytes per value."""
-    (n_rows, n_columns), dtype = rows.X.shape, rows.X.dtype
+    n_rows, n_columns = rows.X.shape
+    dtype = rows.X.dtype
     if n_columns == 0:
         return NoFeatures(dtype), make_grid(n_rows, 0, 0.0, chunks, layout), 0.0
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
@@ -590,7 +595,8 @@ def _cut_rows(
     if isinstance(features, CategoricalFeatures):
         # Dask cannot concatenate `CategoricalBlock`s, so rechunk the numbers and codes separately.
         for name, width in (("numbers", features.n_numbers), ("codes", len(features.sizes))):
-            chunks, meta = (rows.X.chunks[0], (width,)), np.empty((0, 0))
+            chunks = (rows.X.chunks[0], (width,))
+            meta = np.empty((0, 0))
             arrays[name] = rows.X.map_blocks(attrgetter(name), chunks=chunks, meta=meta)
     else:
         arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
@@ -629,7 +635,8 @@ def _plan_row_block(
     own = {name: arrays[name] for name in features.names}
     write = call(features.write)
     X = [write(own, grid, (i, j), block, drawn) for j, block in enumerate(blocks)]
-    integers, values = None, {}
+    integers = None
+    values = {}
     if target is not None:
         values["y"] = call(target.encode)(columns["y"])
         integers = call(_distinct_integers)(values["y"]) if target.is_integer else None

@@ -212,7 +212,8 @@ def join_stores(
 
 def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
     """Return each party's ids. Raises DataError if a party has none, or if their types differ."""
-    ids, kinds = {}, {}
+    ids = {}
+    kinds = {}
     for name, dataset in datasets.items():
         if dataset.ids is None:
             raise DataError(
@@ -430,7 +431,8 @@ class JoinedRows(JoinedDataset):
         ``X`` holds dense features that were computed from this dataset, such as by a transformer.
         """
         marked = TransformedRows.wrap(X, placement)
-        row_chunks, n_columns = self.grid.row_chunks, X.shape[1]
+        row_chunks = self.grid.row_chunks
+        n_columns = X.shape[1]
         marked.joined = replace(
             self,
             X=X,
@@ -510,7 +512,8 @@ def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
 
 
 def _check_columns(first: Party, other: Party) -> None:
-    names, others = first.dataset.feature_names, other.dataset.feature_names
+    names = first.dataset.feature_names
+    others = other.dataset.feature_names
     for has, lacks in ((first, other), (other, first)):
         available = set(lacks.dataset.feature_names)
         missing = [name for name in has.dataset.feature_names if name not in available]

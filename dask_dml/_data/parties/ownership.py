@@ -107,7 +107,8 @@ def join_slices(
                 f"{by_party[owner][0]} and {url} both hold the slice of "
                 f"{ownership.describe(owner)}: give each slice once"
             )
-        (start, stop), width = ownership.columns[owner], part["coef"].shape[-1]
+        start, stop = ownership.columns[owner]
+        width = part["coef"].shape[-1]
         if width != stop - start:
             raise StoreFormatError(
                 f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "

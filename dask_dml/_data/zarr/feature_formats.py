@@ -185,7 +185,8 @@ class SparseFeatures(Features):
         self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
     ) -> Csr:
         i = block_id[0]
-        actual, expected = (*block.shape, block.nnz), (grid.row_chunks[i], grid.n_columns)
+        actual = (*block.shape, block.nnz)
+        expected = (grid.row_chunks[i], grid.n_columns)
         if actual != (*expected, self.values[i]):
             raise DataError(
                 f"block {i} of X has shape {block.shape} and {block.nnz} values, expected "
@@ -206,7 +207,8 @@ class SparseFeatures(Features):
         n_values = int(indptr[-1])
         if n_values < len(data):
             # We copy because a view would keep the padding alive in memory.
-            data, indices = data[:n_values].copy(), indices[:n_values].copy()
+            data = data[:n_values].copy()
+            indices = indices[:n_values].copy()
         return self.join([data, indices, indptr], shape[1])
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:

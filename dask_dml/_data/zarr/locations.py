@@ -92,7 +92,8 @@ class RetryingAccess:
         All requests share one deadline: ``wait_s`` after the store first stopped responding.
         Raises StoreError if the deadline passes, or if the store returns a permanent error.
         """
-        pause_s, started_s = _FIRST_PAUSE_S, time.monotonic()
+        pause_s = _FIRST_PAUSE_S
+        started_s = time.monotonic()
         while True:
             try:
                 result = await call()
@@ -249,7 +250,8 @@ class RemoteStore(Store):
 
     def __init__(self, store: Store, access: RetryingAccess, root: str = "") -> None:
         super().__init__()
-        self.whole, self.access = store, access
+        self.whole = store
+        self.access = access
         self._root = f"{root.strip('/')}/".lstrip("/")
 
     def at(self, name: str) -> RemoteStore:

@@ -258,7 +258,8 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
         done = {(i,) for i in set.intersection(*written)}
         plan(copy, (target.grid.n_rows,), chunks, row_bytes, done)
     for name in names:
-        old, new = source.arrays[name], target.arrays[name]
+        old = source.arrays[name]
+        new = target.arrays[name]
         itemsize = _ID_BYTES if old.dtype.kind == "T" else old.dtype.itemsize
         copy = partial(_copy_window, old, new)
         plan(copy, old.shape, (old.chunks, new.chunks), itemsize, written_chunks(new))

@@ -116,7 +116,8 @@ def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
 
 def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
     """Open and validate all arrays that a manifest lists, without reading any of their data."""
-    version, arrays = manifest.get("version"), {}
+    version = manifest.get("version")
+    arrays = {}
     for name, checksum in manifest["arrays"].items():
         is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
         if not is_inside or not (version is None or is_version(version)):
@@ -295,7 +296,9 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
         problem = "is missing"
         remedy = "Open the store again if it was overwritten since it was opened. Otherwise restore"
     except (LookupError, ValueError, TypeError, RuntimeError, MemoryError) as error:
-        cause, problem, remedy = error, f"is corrupt ({error})", "Restore"
+        cause = error
+        problem = f"is corrupt ({error})"
+        remedy = "Restore"
     else:
         # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
         region = chunk_region(array.shape, array.chunks, block_id)
@@ -310,12 +313,14 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
 
 def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
-    content, stored_crc = encoded[:-4], int.from_bytes(encoded[-4:], "little")
+    content = encoded[:-4]
+    stored_crc = int.from_bytes(encoded[-4:], "little")
     # Before version 1.9, google_crc32c does not accept a memoryview.
     crc = google_crc32c.value(np.frombuffer(content, np.uint8))
     if crc != stored_crc:
         raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
-    is_compressed, nbytes = len(array.compressors) > 1, len(content)
+    is_compressed = len(array.compressors) > 1
+    nbytes = len(content)
     if is_compressed:
         # The Blosc header holds the uncompressed size and the compressed size.
         nbytes, n_encoded = (int.from_bytes(content[i : i + 4], "little") for i in (4, 12))
@@ -445,7 +450,8 @@ def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
     async def read() -> set[str]:
         return {key async for key in array.store.list_prefix(f"{array.path}/c/")}
 
-    keys, encode = sync(read()), array.metadata.encode_chunk_key
+    keys = sync(read())
+    encode = array.metadata.encode_chunk_key
     return {at for at in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(at)}" in keys}
 
 

@@ -315,7 +315,8 @@ class FailureDetector:
             or (not health.process and silence_s < self.policy.unreachable_s)
         ):
             return []
-        n_failed, n_indirect = health.n_failed, health.n_failed_indirect
+        n_failed = health.n_failed
+        n_indirect = health.n_failed_indirect
         if n_failed >= 2 or (n_failed and n_indirect >= health.n_indirect):
             evidence = f"{n_failed} direct probes failed, and {n_indirect} through other workers"
         elif silence_s >= health.detector.silence_s(_DEVIATIONS):

@@ -372,9 +372,11 @@ class FaultMonitor(SchedulerPlugin):
         is_lost = not (is_expected or watched.is_closing)
         if is_lost:
             after_notice = ", after a preemption notice" if watched.has_notice else ""
-            kind, evidence = "worker-lost", _explain_loss(stimulus_id) + after_notice
+            kind = "worker-lost"
+            evidence = _explain_loss(stimulus_id) + after_notice
         elif not is_expected:
-            kind, evidence = "worker-left", "it reported that it was closing"
+            kind = "worker-left"
+            evidence = "it reported that it was closing"
         else:
             kind, evidence = watched.reason
         is_unexplained = is_lost and not watched.has_notice
@@ -423,7 +425,8 @@ class FaultMonitor(SchedulerPlugin):
             if (watched := self._workers.get(kwargs["worker"])) is not None:
                 watched.known_kinds.add(kind_of(key))
         elif finish == "processing" and (attempt := attempt_of(key)) is not None:
-            task, (_, number) = self._scheduler.tasks[key], attempt
+            task = self._scheduler.tasks[key]
+            _, number = attempt
             allowed = int(self._scheduler.allowed_failures)
             task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
 
@@ -637,7 +640,8 @@ class FaultMonitor(SchedulerPlugin):
     async def _evict(self, worker: str, evidence: str) -> None:
         """Remove a dead worker from the cluster, and have its nanny start a new one."""
         scheduler = self._scheduler
-        ws, watched = scheduler.workers.get(worker), self._workers.get(worker)
+        ws = scheduler.workers.get(worker)
+        watched = self._workers.get(worker)
         if ws is None or watched is None:
             return
         watched.reason = ("worker-evicted", evidence)
@@ -661,7 +665,8 @@ class FaultMonitor(SchedulerPlugin):
         Unless the machine is being preempted, the nanny then starts a new worker on it.
         """
         scheduler = self._scheduler
-        ws, watched = scheduler.workers.get(worker), self._workers.get(worker)
+        ws = scheduler.workers.get(worker)
+        watched = self._workers.get(worker)
         if ws is None or watched is None:
             return
         if ws in self._graphs.trial_workers and not watched.has_notice:
@@ -674,7 +679,8 @@ class FaultMonitor(SchedulerPlugin):
         )
         self.publish("worker-draining", worker, evidence, consequence)
         stream = scheduler.stream_comms.get(worker)
-        previous_reason, watched.reason = watched.reason, ("worker-left", f"drained: {evidence}")
+        previous_reason = watched.reason
+        watched.reason = ("worker-left", f"drained: {evidence}")
         has_notice = watched.has_notice
         retired = await scheduler.retire_workers(
             workers=[worker], close_workers=has_notice, remove=True

@@ -38,7 +38,8 @@ _POLL_S = 0.05
 _MAX_CONCURRENT_INSTALLS = 32
 # The Dask event topic on which workers report JIT compilation, and the name of the logger whose
 # messages are forwarded to that topic.
-COMPILING, COMPILING_LOGGER = "dml-compiling", "dask_dml._matrix.kernels.jit"
+COMPILING = "dml-compiling"
+COMPILING_LOGGER = "dask_dml._matrix.kernels.jit"
 # The topic on which workers and nannies tell the fault monitor that a background loop has failed.
 FAILURES_TOPIC = "dml-plugin-failures"
 _PROCESS_STATES = {
@@ -146,9 +147,11 @@ class Helpers:
         )  # fmt: skip
 
     async def _remove(self, server: str) -> None:
-        op, plugin = "plugin_remove", self._nanny_helper.name
+        op = "plugin_remove"
+        plugin = self._nanny_helper.name
         if server in self._scheduler.workers:
-            op, plugin = "plugin-remove", self._worker_helper.name
+            op = "plugin-remove"
+            plugin = self._worker_helper.name
         reply = await self.ask(server, op, _INSTALL_S, name=plugin)
         if isinstance(reply, BaseException):
             logger.info("%s could not remove plugin %s: %r", server, plugin, reply)
@@ -185,15 +188,18 @@ class NannyHelper(NannyPlugin):
 
         If the process has used CPU time since the last check, the duration is reset to zero.
         """
-        before, since_s = None, 0.0
+        before = None
+        since_s = 0.0
         # The nanny sets up its plugins again for each new worker process. If that replaces this
         # instance with another one, the loop ends.
         while self._nanny.plugins.get(self.name) is self:
             await asyncio.sleep(_INSPECT_S)
-            pid, now_s = self._nanny.pid, time.monotonic()
+            pid = self._nanny.pid
+            now_s = time.monotonic()
             state, cpu_s = inspect_process(pid)
             if state != "stopped" or (pid, cpu_s) != before:
-                before, since_s = (pid, cpu_s), now_s
+                before = (pid, cpu_s)
+                since_s = now_s
                 continue
             try:
                 await self._nanny.scheduler.dml_stopped(

@@ -123,7 +123,8 @@ class DescentProgress:
             self.eta /= _ADAPTIVE_FACTOR
             self.n_stalled = 0
             should_stop = False
-        n_iter, obstacle = len(self.objectives), "" if is_finite else OVERFLOW
+        n_iter = len(self.objectives)
+        obstacle = "" if is_finite else OVERFLOW
         self.reason = check_convergence(
             n_iter=n_iter, max_iter=self.max_iter, is_exact=should_stop, obstacle=obstacle
         )

@@ -137,7 +137,8 @@ class CodedRows:
 
     def _pad(self, shift: Array) -> Array:
         """Return the numeric columns' entries of `shift`, zero-padded to whole SIMD vectors."""
-        padded, m = np.zeros(self._layout.n_padded), self.numbers.shape[1]
+        padded = np.zeros(self._layout.n_padded)
+        m = self.numbers.shape[1]
         padded[:m] = shift[:m] if len(shift) else 0.0
         return padded
 
@@ -160,13 +161,15 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
     gram = complete_gram(upper, implied)
     # A constant column is zero after centring, so its computed products are only rounding errors.
     constant = np.flatnonzero(is_constant)
-    gram[constant], gram[:, constant] = 0.0, 0.0
+    gram[constant] = 0.0
+    gram[:, constant] = 0.0
     return gram
 
 
 def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
     """Unpack the flat array of sums into the upper triangle of a (p + 1, p + 1) Gram matrix."""
-    layout, ones = _lay_out(n_numbers, sizes), n_numbers + sum(sizes)
+    layout = _lay_out(n_numbers, sizes)
+    ones = n_numbers + sum(sizes)
     upper = np.zeros((ones + 1, ones + 1))
     numbers = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
     upper[:n_numbers, :n_numbers] = np.triu(numbers[:n_numbers, :n_numbers])
@@ -208,7 +211,8 @@ def _put_scores(
     scores: Array,
 ) -> None:
     n_rows, n_numbers = numbers.shape
-    panels, parts = _make_panels(len(shift), n_numbers), np.zeros(_PANEL_ROWS)
+    panels = _make_panels(len(shift), n_numbers)
+    parts = np.zeros(_PANEL_ROWS)
     weights = np.zeros((len(constant), len(shift)))
     weights[:, :n_numbers] = coef[:n_numbers].T
     weights[:, n_numbers] = constant
@@ -258,7 +262,8 @@ def _add_gradient(
         for k in range(n_outputs):
             for j in range(0, len(shift), LANES):
                 s0 = s1 = s2 = s3 = splat(0.0)
-                n_bundled, start = m // 4 * 4, j * _PANEL_ROWS
+                n_bundled = m // 4 * 4
+                start = j * _PANEL_ROWS
                 for i in range(0, n_bundled, 4):
                     at = start + i * LANES
                     s0 += splat(residuals[first + i, k]) * load(panels, at)
@@ -289,13 +294,18 @@ def _add_gram(
     hessians: Array,
     table: Array,
 ) -> None:
-    order, start, width = layout.order, layout.start, layout.width
+    order = layout.order
+    start = layout.start
+    width = layout.width
     n_rows, n_numbers = numbers.shape
     n_panels = len(shift) // LANES
-    panels, scaled = _make_panels(len(shift), n_numbers), _make_panels(len(shift), n_numbers)
+    panels = _make_panels(len(shift), n_numbers)
+    scaled = _make_panels(len(shift), n_numbers)
     # Unsigned indices avoid numba's check for negative indices, which would be slow in this loop.
-    zero, one = np.uint64(0), np.uint64(1)
-    strips, slots = np.zeros(len(order), np.uint64), np.zeros(len(order), np.uint64)
+    zero = np.uint64(0)
+    one = np.uint64(1)
+    strips = np.zeros(len(order), np.uint64)
+    slots = np.zeros(len(order), np.uint64)
     size = _PANEL_ROWS * LANES
     for first in range(0, n_rows, _PANEL_ROWS):
         m = min(_PANEL_ROWS, n_rows - first)
@@ -343,7 +353,8 @@ def _fill(numbers: Any, first: int, m: int, shift: Array, panels: Array) -> None
     """Copy `m` rows, starting at row `first`, into the buffer `panels`, and subtract `shift`."""
     n_numbers = numbers.shape[1]
     for j in range(0, n_numbers, LANES):
-        off, start = load(shift, j), j * _PANEL_ROWS
+        off = load(shift, j)
+        start = j * _PANEL_ROWS
         # A SIMD load reads eight values, so it may run past the end of a row. `n_safe` counts the
         # rows for which it stays inside the array. The other rows are copied value by value.
         n_safe = min(m, (numbers.size - LANES - j) // n_numbers + 1 - first)

@@ -191,7 +191,8 @@ def _digest_sources(module: str) -> Any:
     Compiled code contains the functions and constants it uses, so a change to any of them must
     invalidate the cache.
     """
-    digest, names = hashlib.sha256(), [module]
+    digest = hashlib.sha256()
+    names = [module]
     for name in names:  # The list grows as we iterate.
         source, imported = _read_module(name)
         digest.update(source)
@@ -205,7 +206,8 @@ def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
 
     Only top-level imports count.
     """
-    source, imported = Path(inspect.getfile(sys.modules[name])).read_bytes(), set[str]()
+    source = Path(inspect.getfile(sys.modules[name])).read_bytes()
+    imported = set[str]()
     for module, names in _IMPORT.findall(source.decode()):
         prefix = f"{module}." if module else ""
         imported.update([module], (prefix + each for each in re.findall(r"[\w.]+", names)))

@@ -65,7 +65,8 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     n_columns = X.shape[1]
     padded = -(-n_columns // LANES) * LANES
     sums = np.zeros((4, padded))
-    sums[MINIMUM], sums[MAXIMUM] = np.inf, -np.inf
+    sums[MINIMUM] = np.inf
+    sums[MAXIMUM] = -np.inf
     fitting = _SUBBLOCK_VALUES // max(padded, 1) // LANES * LANES
     batch_rows = min(max(fitting, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
@@ -91,21 +92,26 @@ def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
         for index in range(stop * n_columns, (2 * stop - start) * n_columns, line):
             prefetch(X, index)
         for j in range(0, n_columns, LANES):
-            sum1, sum2 = splat(0.0), splat(0.0)
-            lower, upper = load(sums, MINIMUM * padded + j), load(sums, MAXIMUM * padded + j)
+            sum1 = splat(0.0)
+            sum2 = splat(0.0)
+            lower = load(sums, MINIMUM * padded + j)
+            upper = load(sums, MAXIMUM * padded + j)
             # Each SIMD load reads eight values. Any values past the last column belong to the next
             # row, and their results are ignored. Near the end of X, such a load would be out of
             # bounds, so the last rows are first copied to `tail`.
             n_safe = min(stop, (X.size - LANES - j) // n_columns + 1)
             for i in range(start, n_safe):
-                x, w = load(X, i * n_columns + j), splat(weight[i] if is_weighted else 1.0)
+                x = load(X, i * n_columns + j)
+                w = splat(weight[i] if is_weighted else 1.0)
                 sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
             for i in range(max(start, n_safe), stop):
                 for k in range(n_columns - j):
                     tail[k] = X[i, j + k]
-                x, w = load(tail, 0), splat(weight[i] if is_weighted else 1.0)
+                x = load(tail, 0)
+                w = splat(weight[i] if is_weighted else 1.0)
                 sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
-            at1, at2 = SUM * padded + j, SUM_SQUARES * padded + j
+            at1 = SUM * padded + j
+            at2 = SUM_SQUARES * padded + j
             store(sums, at1, load(sums, at1) + sum1)
             store(sums, at2, load(sums, at2) + sum2)
             store(sums, MINIMUM * padded + j, lower)

@@ -22,8 +22,11 @@ PANEL_CENTERS = (
     4  # With two or more registers per vector, this many sums keep a CPU's multipliers busy.
 )
 
-_INDEX, _INT, _FLOAT = ir.IntType(64), ir.IntType(32), ir.FloatType()
-_FLOATS, _INTS = ir.VectorType(_FLOAT, TILE_ROWS), ir.VectorType(_INT, TILE_ROWS)
+_INDEX = ir.IntType(64)
+_INT = ir.IntType(32)
+_FLOAT = ir.FloatType()
+_FLOATS = ir.VectorType(_FLOAT, TILE_ROWS)
+_INTS = ir.VectorType(_INT, TILE_ROWS)
 _FUSED = ("contract",)
 
 
@@ -106,7 +109,8 @@ def find_two_lowest_scores(
             first = builder.trunc(builder.mul(panel.index, _INDEX(PANEL_CENTERS)), _INT)
             for c, score in enumerate(scores):
                 new, old, other = map(builder.load, (score, lowest, second))
-                is_lowest, label = builder.fcmp_ordered("<", new, old), builder.add(first, _INT(c))
+                is_lowest = builder.fcmp_ordered("<", new, old)
+                label = builder.add(first, _INT(c))
                 loser = builder.select(is_lowest, old, new)
                 is_second = builder.fcmp_ordered("<", loser, other)
                 builder.store(builder.select(is_second, loser, other), second)

@@ -28,7 +28,8 @@ _BAND = 32
 
 def product(left: Array, right: Array) -> Array:
     """Compute ``left @ right`` for shapes (n, q) and (q, m), summing the q terms in index order."""
-    (n, q), m = left.shape, right.shape[1]
+    n, q = left.shape
+    m = right.shape[1]
     n_panels = -(-m // LANES)
     padded = np.zeros((q, n_panels * LANES))
     padded[:, :m] = right
@@ -45,7 +46,8 @@ def _kernel() -> Any:
 
 def _add_product(left: Array, panels: Array, out: Array) -> None:
     n, q = left.shape
-    n_panels, size = len(panels), q * LANES
+    n_panels = len(panels)
+    size = q * LANES
     n_tiled = n // LANES * LANES
     for i in range(0, n_tiled, LANES):
         for g in range(n_panels):
@@ -65,7 +67,8 @@ def complete_gram(upper: Array, center: Array) -> Array:
     `upper` is the upper triangle of the Gram matrix of p columns followed by a column of ones.
     `center` has shape (p,).
     """
-    cross, total = upper[:-1, -1], upper[-1, -1]
+    cross = upper[:-1, -1]
+    total = upper[-1, -1]
     # Centring a Gram matrix G gives
     #     G - outer(cross, center) - outer(center, cross) + total * outer(center, center).
     # With `half` as defined below, this simplifies to the exactly symmetric form
@@ -82,7 +85,8 @@ def _completing_kernel() -> Any:
 
 
 def _complete(upper: Array, half: Array, center: Array) -> None:
-    n_terms, n_columns = len(upper), len(center)
+    n_terms = len(upper)
+    n_columns = len(center)
     for first in range(0, n_terms, _BAND):
         for start in range(first, n_terms, _BAND):
             for i in range(first, min(first + _BAND, n_terms)):
@@ -151,17 +155,22 @@ def add_outer_products(
     assert rows.flags.carray
     assert (triangle.dtype, triangle.shape) == (rows.dtype, (d, d))
     function, number = _routine(triangle.dtype.itemsize)
-    n, k, one = ctypes.c_int(d), ctypes.c_int(n_rows), number(1.0)
+    n = ctypes.c_int(d)
+    k = ctypes.c_int(n_rows)
+    one = number(1.0)
     # Fortran sees a C-ordered array as its transpose, so its upper triangle is our lower one.
-    a, c = rows.ctypes.data, triangle.ctypes.data
+    a = rows.ctypes.data
+    c = triangle.ctypes.data
     function(b"U", b"N", n, k, one, a, n, one, c, n)
 
 
 @functools.cache
 def _routine(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
     name, number_type = ("ssyrk", ctypes.c_float) if itemsize == 4 else ("dsyrk", ctypes.c_double)
-    count, number = ctypes.POINTER(ctypes.c_int), ctypes.POINTER(number_type)
-    text, matrix = ctypes.c_char_p, ctypes.c_void_p
+    count = ctypes.POINTER(ctypes.c_int)
+    number = ctypes.POINTER(number_type)
+    text = ctypes.c_char_p
+    matrix = ctypes.c_void_p
     # ctypes releases the GIL while it calls a CFUNCTYPE function.
     kind: Any = ctypes.CFUNCTYPE(
         None, text, text, count, count, number, matrix, count, number, matrix, count

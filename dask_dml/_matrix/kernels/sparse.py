@@ -80,7 +80,8 @@ def _put_scores(
     n_rows, n_outputs = scores.shape
     is_shifted = len(shift) > 0
     for i in range(n_rows):
-        first, last = indptr[i], indptr[i + 1]
+        first = indptr[i]
+        last = indptr[i + 1]
         if n_outputs == 1:
             score = 0.0
             for at in range(first, last):
@@ -143,7 +144,8 @@ def _add_gram(
     is_shifted = len(shift) > 0
     for i in range(len(hessians)):
         hessian = hessians[i]
-        first, last = indptr[i], indptr[i + 1]
+        first = indptr[i]
+        last = indptr[i + 1]
         for at in range(first, last):
             a = np.uint64(indices[at])
             x = np.float64(data[at])

@@ -57,7 +57,8 @@ def map_to_bins(
     the known categories, and any other value is treated as missing.
     """
     n_rows = len(values)
-    column, below = np.zeros(n_rows + 3), np.empty(n_rows + 3, np.uint64)
+    column = np.zeros(n_rows + 3)
+    below = np.empty(n_rows + 3, np.uint64)
     for c in range(len(columns)):
         thresholds = bin_thresholds[starts[c] : starts[c + 1]]
         for i in range(n_rows):
@@ -65,14 +66,22 @@ def map_to_bins(
         # This binary search has no branches, and advances four samples together to hide the latency
         # of its loads. Vectorising it would need gather instructions, which are slow on many CPUs.
         for i in range(0, n_rows, 4):
-            x0, x1, x2, x3 = column[i], column[i + 1], column[i + 2], column[i + 3]
+            x0 = column[i]
+            x1 = column[i + 1]
+            x2 = column[i + 2]
+            x3 = column[i + 3]
             b0 = b1 = b2 = b3 = np.uint64(0)  # the leading bits of the number of thresholds below
             step = np.uint64((len(thresholds) + 1) // 2)
             while step > 0:
-                b0, b1 = _descend(thresholds, b0, step, x0), _descend(thresholds, b1, step, x1)
-                b2, b3 = _descend(thresholds, b2, step, x2), _descend(thresholds, b3, step, x3)
+                b0 = _descend(thresholds, b0, step, x0)
+                b1 = _descend(thresholds, b1, step, x1)
+                b2 = _descend(thresholds, b2, step, x2)
+                b3 = _descend(thresholds, b3, step, x3)
                 step >>= np.uint64(1)
-            below[i], below[i + 1], below[i + 2], below[i + 3] = b0, b1, b2, b3
+            below[i] = b0
+            below[i + 1] = b1
+            below[i + 2] = b2
+            below[i + 3] = b3
         for i in range(n_rows):
             is_known = column[i] == column[i]
             if is_category[c]:
@@ -103,11 +112,14 @@ def map_stored_values_to_bins(
 ) -> None:
     """Like `map_to_bins`, for a list of values, each with the index of its narrow feature."""
     for i in range(len(values)):
-        value, c = values[i], features[i]
-        thresholds, below = bin_thresholds[starts[c] : starts[c + 1]], np.uint64(0)
+        value = values[i]
+        c = features[i]
+        thresholds = bin_thresholds[starts[c] : starts[c + 1]]
+        below = np.uint64(0)
         step = np.uint64((len(thresholds) + 1) // 2)
         while step > 0:
-            below, step = _descend(thresholds, below, step, value), step >> np.uint64(1)
+            below = _descend(thresholds, below, step, value)
+            step = step >> np.uint64(1)
         is_known = value == value
         if is_category[c]:
             is_known = below < len(thresholds) and thresholds[below] == value

@@ -32,11 +32,13 @@ from dask_dml._matrix.kernels.simd import prefetch
 from dask_dml.ensemble._kernels.nodes import mix_bits
 from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED
 
-_FLUSH_SAMPLES, _COUNT_BITS = 8191, 13
+_FLUSH_SAMPLES = 8191
+_COUNT_BITS = 13
 # A sample's hessian is quantised to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
 # be used if all hessians are integers. One extra bit is reserved, because stochastic rounding may
 # round up.
-_HESSIAN_BITS, _MAX_HESSIAN_BITS = 11, 15
+_HESSIAN_BITS = 11
+_MAX_HESSIAN_BITS = 15
 # Above this many samples, 32-bit sums would leave less than 8 quantisation steps per sample, and
 # from 2**31 samples on, the counts would overflow.
 _MAX_SAMPLES_FOR_INT32 = 2**27
@@ -117,11 +119,13 @@ class GradientScale(NamedTuple):
 
         ``dtype`` is the integer type of the histograms.
         """
-        largest, total = stats.max_hessian, stats.total_hessian
+        largest = stats.max_hessian
+        total = stats.total_hessian
         sum_bits = np.iinfo(dtype).bits - 1
         is_whole = stats.max_hessian_fraction == 0.0
         is_exact = is_whole and largest < 2**_HESSIAN_BITS and total < 2**sum_bits
-        choices, bits = list[Self](), range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
+        choices = list[Self]()
+        bits = range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
         for n_bits in [max(int(largest).bit_length(), 1)] if is_exact else bits:
             units = largest / (2.0**n_bits - 1.0), total / 2.0 ** (sum_bits - 1)
             hessian = 1.0 if is_exact else _compute_power_of_two(*units)
@@ -147,7 +151,8 @@ def _scale_gradients(hessian_bits: int, sum_bits: int, largest: float, total: fl
     enough after scaling. The bound based on ``total`` lets a few samples have very large gradients.
     Finally, the sum over all samples must fit in the ``sum_bits`` bits of a histogram.
     """
-    row_bits, packed_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
+    row_bits = 30 - hessian_bits
+    packed_bits = 62 - 2 * _COUNT_BITS - hessian_bits
     small_rows = largest / (2.0 ** (packed_bits - _COUNT_BITS) - 1.0)
     small_sum = total / (2.0**packed_bits - 2.0**_COUNT_BITS)
     units = largest / (2.0**row_bits - 1.0), total / 2.0 ** (sum_bits - 1)
@@ -171,19 +176,24 @@ def quantize_gradients(
     the whole dataset. ``first`` is that index for the first sample.
     """
     for t in range(len(memory)):
-        packed, derivatives = memory[t], memory[t].view(np.float32)
-        to_gradient, to_hessian = scales[t].gradient, scales[t].hessian
-        shift, start = scales[t].hessian_bits + 1, mix_bits(seed + np.uint64(t)) + np.uint64(first)
+        packed = memory[t]
+        derivatives = memory[t].view(np.float32)
+        to_gradient = scales[t].gradient
+        to_hessian = scales[t].hessian
+        shift = scales[t].hessian_bits + 1
+        start = mix_bits(seed + np.uint64(t)) + np.uint64(first)
         for i in range(len(packed) // 2):
             draw = mix_bits(start + np.uint64(i))  # Its halves serve as independent random numbers.
-            up, down = np.int64(draw >> np.uint64(32)), np.int64(draw & np.uint64(0xFFFFFFFF))
+            up = np.int64(draw >> np.uint64(32))
+            down = np.int64(draw & np.uint64(0xFFFFFFFF))
             high = np.floor(np.float64(derivatives[2 * i]) * to_gradient + up * _DRAW)
             low = np.floor(np.float64(derivatives[2 * i + 1]) * to_hessian + down * _DRAW)
             packed[i] = (np.int64(high) << shift) + np.int64(low)
 
 
 def _histogram_arguments(dtype: np.dtype[Any]) -> tuple[Any, ...]:
-    blocks, scales = read_only(1, BLOCK_ADDRESSES), read_only(1, GRADIENT_SCALE)
+    blocks = read_only(1, BLOCK_ADDRESSES)
+    scales = read_only(1, GRADIENT_SCALE)
     indices = read_only(1, np.int64)
     return blocks, types.int64, indices, scales, read_only(2, np.int64), writable(3, dtype)
 
@@ -218,7 +228,8 @@ def build_packed_histograms(
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
     scratch = np.zeros(starts[n_columns], np.int64)
     for s in range(len(nodes)):
-        node, tree = nodes[s, 0], nodes[s, 1]
+        node = nodes[s, 0]
+        tree = nodes[s, 1]
         histograms[s], n_added, hessian_bits = 0, 0, scales[tree].hessian_bits
         for block in blocks:
             flat = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
@@ -226,13 +237,15 @@ def build_packed_histograms(
             packed = packed[2 * tree * block.n_samples :]
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
-            first, stop = spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]
+            first = spans[node, IN_BAG, 0]
+            stop = spans[node, IN_BAG, 1]
             while first < stop:
                 if n_added == _FLUSH_SAMPLES:
                     _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
                     n_added = 0
                 last = min(first + _FLUSH_SAMPLES - n_added, stop)
-                rows, layout = sample_indices[first:last], (width, n_narrow, n_unrolled)
+                rows = sample_indices[first:last]
+                layout = (width, n_narrow, n_unrolled)
                 _add_samples(flat, layout, packed, hessian_bits, rows, starts, scratch)
                 n_added += last - first
                 first = last
@@ -253,13 +266,15 @@ def _add_samples(
 
     ``starts`` holds the index of each feature's first bin in ``scratch``.
     """
-    last, (width, n_narrow, n_unrolled) = len(rows) - 1, layout
+    last = len(rows) - 1
+    width, n_narrow, n_unrolled = layout
     for k in range(min(len(rows), _PREFETCH_DISTANCE)):
         _prefetch_sample(flat, width, packed, rows[k])
     for k in range(len(rows)):
         _prefetch_sample(flat, width, packed, rows[np.uint64(min(k + _PREFETCH_DISTANCE, last))])
         i = np.uint64(rows[k])
-        value, row = _widen(packed[i], hessian_bits), i * np.uint64(width)
+        value = _widen(packed[i], hessian_bits)
+        row = i * np.uint64(width)
         for group in range(0, _UNROLLED, 4):
             if group >= n_unrolled:
                 break
@@ -293,7 +308,8 @@ def _widen(packed: int, hessian_bits: int) -> Any:
 
     Each of the three fields gets spare bits, so that many samples can be added without overflow.
     """
-    value, bits = np.int64(packed), hessian_bits + 1
+    value = np.int64(packed)
+    bits = hessian_bits + 1
     hessian = value & ((1 << bits) - 1)
     return ((value >> bits) << (bits + 2 * _COUNT_BITS)) + (hessian << _COUNT_BITS) + 1
 
@@ -309,15 +325,15 @@ def _unpack(
     """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
     shift = hessian_bits + 1 + 2 * _COUNT_BITS
     mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
-    sum_gradients, sum_hessians, counts = (
-        histogram[GRADIENTS],
-        histogram[HESSIANS],
-        histogram[COUNTS],
-    )
+    sum_gradients = histogram[GRADIENTS]
+    sum_hessians = histogram[HESSIANS]
+    counts = histogram[COUNTS]
     for c in range(len(starts) - 1):
-        start, offset = np.uint64(starts[c]), np.uint64(offsets[c])
+        start = np.uint64(starts[c])
+        offset = np.uint64(offsets[c])
         for b in range(np.uint64(offsets[c + 1]) - offset):
-            value, scratch[start + b] = scratch[start + b], 0
+            value = scratch[start + b]
+            scratch[start + b] = 0
             sum_gradients[offset + b] += value >> shift
             sum_hessians[offset + b] += (value >> _COUNT_BITS) & mask
             counts[offset + b] += value & _FLUSH_SAMPLES
@@ -343,10 +359,13 @@ def build_histograms(
     n_columns = len(offsets) - 1
     width = 2 * n_columns - n_narrow
     for s in range(len(nodes)):
-        node, tree = nodes[s, 0], nodes[s, 1]
+        node = nodes[s, 0]
+        tree = nodes[s, 1]
         histograms[s], scale, total_g, total_h, total_n = 0, scales[tree], 0, 0, 0
-        gradients, hessians = histograms[s, GRADIENTS], histograms[s, HESSIANS]
-        counts, shift = histograms[s, COUNTS], scale.hessian_bits + 1
+        gradients = histograms[s, GRADIENTS]
+        hessians = histograms[s, HESSIANS]
+        counts = histograms[s, COUNTS]
+        shift = scale.hessian_bits + 1
         for block in blocks:
             address = block.contributions + 8 * tree * block.n_samples
             packed = carray(as_pointer(address), UNBOUNDED, np.int32)
@@ -359,11 +378,14 @@ def build_histograms(
             for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
                 i = np.int64(sample_indices[k])
                 if scale.hessian_bits:
-                    g, h = np.int64(packed[i]) >> shift, np.int64(packed[i]) & ((1 << shift) - 1)
+                    g = np.int64(packed[i]) >> shift
+                    h = np.int64(packed[i]) & ((1 << shift) - 1)
                 else:
                     g = np.int64(np.float64(floats[2 * i]) * scale.gradient)
                     h = np.int64(np.float64(floats[2 * i + 1]) * scale.hessian)
-                total_g, total_h, total_n = total_g + g, total_h + h, total_n + 1
+                total_g = total_g + g
+                total_h = total_h + h
+                total_n = total_n + 1
                 if block.row_starts:
                     for j in range(row_starts[i], row_starts[i + 1]):
                         gradients[stored[j]] += g
@@ -381,9 +403,13 @@ def build_histograms(
                     counts[b] += 1
                     at += _ONE
         for c in range(n_columns):
-            g, h, n = total_g, total_h, total_n
+            g = total_g
+            h = total_h
+            n = total_n
             for j in range(np.uint64(offsets[c]), np.uint64(offsets[c + 1])):
-                g, h, n = g - gradients[j], h - hessians[j], n - counts[j]
+                g = g - gradients[j]
+                h = h - hessians[j]
+                n = n - counts[j]
             gradients[offsets[c] + zero_bins[c]] += g
             hessians[offsets[c] + zero_bins[c]] += h
             counts[offsets[c] + zero_bins[c]] += n

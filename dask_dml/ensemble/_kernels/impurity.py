@@ -101,20 +101,31 @@ def find_purest_splits(
     ``first_child`` is the first of 2 m free rows. A node that has to draw more features and be
     examined again keeps its flag ``can_split``, and all other nodes lose it.
     """
-    nodes, values, bitsets, offsets = table.nodes, table.values, table.bitsets, features.offsets
-    (class_bits, count_bits), max_bins = cell_format, 64 * bitsets.shape[1]
-    bin_shift, class_mask = class_bits + count_bits, (1 << class_bits) - 1
+    nodes = table.nodes
+    values = table.values
+    bitsets = table.bitsets
+    offsets = features.offsets
+    class_bits, count_bits = cell_format
+    max_bins = 64 * bitsets.shape[1]
+    bin_shift = class_bits + count_bits
+    class_mask = (1 << class_bits) - 1
     # The cells of a feature's i-th occupied bin start at `groups[i]`. A candidate split sends the
     # first few of these bins to the left, in the sequence given by `order`.
-    groups, order = np.empty(max_bins + 2, np.int64), np.empty(max_bins + 1, np.int64)
-    best_cells, keys = np.empty((max_bins + 1, 2), np.int64), np.empty(max_bins + 1)
-    class_totals, class_left = (
-        np.zeros(class_mask + 1, np.int64),
-        np.zeros(class_mask + 1, np.int64),
-    )
+    groups = np.empty(max_bins + 2, np.int64)
+    order = np.empty(max_bins + 1, np.int64)
+    best_cells = np.empty((max_bins + 1, 2), np.int64)
+    keys = np.empty(max_bins + 1)
+    class_totals = np.zeros(class_mask + 1, np.int64)
+    class_left = np.zeros(class_mask + 1, np.int64)
     for s, node_id in enumerate(examined):
-        node, at, stop = nodes[node_id], starts[s], starts[s + 1]
-        node.can_split, n_samples, weight, target, impurity = False, 0, 0, 0, 0.0
+        node = nodes[node_id]
+        at = starts[s]
+        stop = starts[s + 1]
+        node.can_split = False
+        n_samples = 0
+        weight = 0
+        target = 0
+        impurity = 0.0
         if at == stop:  # The tree's bootstrap sample is empty.
             continue
         # Every sample is in exactly one cell of the first feature, so those cells give the totals.
@@ -134,18 +145,28 @@ def find_purest_splits(
             is_mixed = _set_value(nodes, values, node_id, totals, class_totals, settings)
             if not is_mixed or n_samples < settings.min_samples_split:
                 continue
-        best_gain, best_rank, n_best, n_best_left, has_varied = 0.0, np.uint64(0), 0, 0, False
+        best_gain = 0.0
+        best_rank = np.uint64(0)
+        n_best = 0
+        n_best_left = 0
+        has_varied = False
         while at < stop:
             c = _get_feature(feature_of_bin, cells[at, KEY_AND_COUNT] >> bin_shift)
-            n_groups, previous, end = 0, -1, offsets[c + 1]
+            n_groups = 0
+            previous = -1
+            end = offsets[c + 1]
             # Bins that a faulty worker has sent out of order must not overflow `groups`.
             while at < stop and previous <= cells[at, KEY_AND_COUNT] >> bin_shift < end:
                 b = cells[at, KEY_AND_COUNT] >> bin_shift
-                groups[n_groups], n_groups, previous, at = at, n_groups + (b != previous), b, at + 1
+                groups[n_groups] = at
+                n_groups = n_groups + (b != previous)
+                previous = b
+                at = at + 1
             groups[n_groups] = at
             if n_groups < 2:
                 continue
-            has_varied, is_category = True, features.is_category[c] > 0
+            has_varied = True
+            is_category = features.is_category[c] > 0
             has_missing = cells[groups[0], KEY_AND_COUNT] >> bin_shift == offsets[c]
             n_orders = 2 if has_missing and n_groups > 2 else 1
             if is_category:
@@ -161,7 +182,8 @@ def find_purest_splits(
                     mean = (class_totals[label] if class_bits else target) / weight
                     prior = _CATEGORY_SMOOTHING * weight / n_samples
                     for i in range(n_groups):
-                        own_weight, own_target = 0, 0
+                        own_weight = 0
+                        own_target = 0
                         for k in range(groups[i], groups[i + 1]):
                             own_weight += cells[k, WEIGHT]
                             if not class_bits:
@@ -187,8 +209,11 @@ def find_purest_splits(
                 # Ties are frequent in small nodes. Breaking them at random decorrelates the trees.
                 rank = mix_bits(node.path + np.uint64(3 + 2 * c + variant))
                 if gain > best_gain or (gain == best_gain > 0.0 and rank > best_rank):
-                    best_gain, best_rank, node.column = gain, rank, c
-                    n_best, n_best_left = n_groups, n_left
+                    best_gain = gain
+                    best_rank = rank
+                    node.column = c
+                    n_best = n_groups
+                    n_best_left = n_left
                     for i in range(n_groups):
                         best_cells[i, 0], best_cells[i, 1] = groups[order[i]], groups[order[i] + 1]
         if not has_varied and node.n_features < len(offsets) - 1:
@@ -196,8 +221,13 @@ def find_purest_splits(
             node.n_features = min(_REDRAW_FACTOR * node.n_features, len(offsets) - 1)
         if best_gain == 0.0 or best_gain < settings.min_gain:
             continue
-        node.gain, node.children, class_left[:] = best_gain, first_child + 2 * s, 0
-        n_samples, weight, target, c = 0, 0, 0, node.column
+        node.gain = best_gain
+        node.children = first_child + 2 * s
+        class_left[:] = 0
+        n_samples = 0
+        weight = 0
+        target = 0
+        c = node.column
         for i in range(n_best_left):
             for k in range(best_cells[i, 0], best_cells[i, 1]):
                 n_samples += cells[k, KEY_AND_COUNT] & ((1 << count_bits) - 1)
@@ -209,7 +239,8 @@ def find_purest_splits(
         for child in range(node.children, node.children + 2):
             sums = _Totals(n_samples, weight, class_left[1] if class_bits else target, 0.0)
             nodes[child].can_split = _set_value(nodes, values, child, sums, class_left, settings)
-            n_samples, weight = totals.n_samples - n_samples, totals.weight - weight
+            n_samples = totals.n_samples - n_samples
+            weight = totals.weight - weight
             target = totals.target - target
             for label in range(settings.n_classes):
                 class_left[label] = class_totals[label] - class_left[label]
@@ -223,7 +254,8 @@ def find_purest_splits(
                     flip_bit(bitset, order[i])
             continue
         # The threshold goes in the middle of any empty bins, where new samples may fall.
-        below, above = order[n_best_left - 1], order[n_best_left]
+        below = order[n_best_left - 1]
+        above = order[n_best_left]
         last = (below + above - 1) // 2 if above > 0 else offsets[c + 1] - offsets[c] - 1
         is_missing_left = order[0] == 0 or (is_left_larger and order[n_best - 1] != 0)
         send_left_up_to(bitset, last if below > 0 else 0, is_missing_left)
@@ -260,21 +292,31 @@ def _scan(
 
     The gain is the decrease in the impurity times the node's weight, or 0 if no split is allowed.
     """
-    (class_bits, count_bits), is_logarithmic = cell_format, settings.is_logarithmic
-    class_mask, count_mask = (1 << class_bits) - 1, (1 << count_bits) - 1
+    class_bits, count_bits = cell_format
+    is_logarithmic = settings.is_logarithmic
+    class_mask = (1 << class_bits) - 1
+    count_mask = (1 << count_bits) - 1
     for label in range(settings.n_classes):
         class_left[label] = 0
-    n_left, weight, target, left_terms, right_terms = 0, 0, 0, 0.0, totals.impurity
-    best_gain, best, W = -1.0, 0, np.float64(totals.weight)
+    n_left = 0
+    weight = 0
+    target = 0
+    left_terms = 0.0
+    right_terms = totals.impurity
+    best_gain = -1.0
+    best = 0
+    W = np.float64(totals.weight)
     for i in range(n_groups - 1):
         group = np.uint64(order[i])
         for k in range(np.uint64(groups[group]), np.uint64(groups[group + np.uint64(1)])):
-            n_left, weight = n_left + (cells[k, 0] & count_mask), weight + cells[k, WEIGHT]
+            n_left = n_left + (cells[k, 0] & count_mask)
+            weight = weight + cells[k, WEIGHT]
             if not class_bits:
                 target += cells[k, TARGET]
                 continue
             own = np.uint64((cells[k, KEY_AND_COUNT] >> count_bits) & class_mask)
-            before, whole = class_left[own], class_totals[own]
+            before = class_left[own]
+            whole = class_totals[own]
             after = class_left[own] = before + cells[k, WEIGHT]
             left_terms += _term(after, is_logarithmic) - _term(before, is_logarithmic)
             right_terms += _term(whole - after, is_logarithmic) - _term(
@@ -282,11 +324,13 @@ def _scan(
             )
         if min(n_left, totals.n_samples - n_left) < settings.min_samples_leaf:
             continue
-        w_left, w_right = np.float64(weight), np.float64(totals.weight - weight)
+        w_left = np.float64(weight)
+        w_right = np.float64(totals.weight - weight)
         if min(w_left, w_right) * settings.weight_unit < settings.min_weight_leaf:
             continue
         target = class_left[1] if class_bits else target
-        t_left, t_right = np.float64(target), np.float64(totals.target - target)
+        t_left = np.float64(target)
+        t_right = np.float64(totals.target - target)
         # This is the difference of the children's means, times both of their weights.
         difference = t_right * w_left - t_left * w_right
         if monotonic_cst * difference < 0.0:
@@ -307,7 +351,8 @@ def _scan(
             if is_logarithmic:
                 gain = _compute_poisson_gain(t_left, w_left, t_right, w_right, settings)
         if gain > best_gain:
-            best_gain, best = gain, i + 1
+            best_gain = gain
+            best = i + 1
     unit = settings.weight_unit / (0.6931471805599453 if is_logarithmic and class_bits else 1.0)
     if not (class_bits or is_logarithmic):
         unit = settings.target_unit * (settings.target_unit / settings.weight_unit)
@@ -319,10 +364,8 @@ def _compute_poisson_gain(
     t_left: float, w_left: float, t_right: float, w_right: float, settings: ImpuritySettings
 ) -> float:
     """Return the decrease in half the Poisson deviance, or -1 if a child's mean would be zero."""
-    left, right = (
-        _compute_mean(t_left, w_left, settings),
-        _compute_mean(t_right, w_right, settings),
-    )
+    left = _compute_mean(t_left, w_left, settings)
+    right = _compute_mean(t_right, w_right, settings)
     if min(left, right) <= 0.0:
         return -1.0
     mean = _compute_mean(t_left + t_right, w_left + w_right, settings)
@@ -344,7 +387,8 @@ def _set_value(
     settings: ImpuritySettings,
 ) -> bool:
     """Set a node's size, and its mean or class frequencies. Return False if it has one class."""
-    nodes[node_id].n_samples, is_mixed = sums.n_samples, True
+    nodes[node_id].n_samples = sums.n_samples
+    is_mixed = True
     if settings.n_classes == 0:
         values[node_id, 0] = _compute_mean(1.0 * sums.target, 1.0 * sums.weight, settings)
     n_omitted = settings.n_classes - values.shape[1]  # Of two classes, only the second is stored.
@@ -357,12 +401,15 @@ def _set_value(
 @borrowing
 def _rank_class(class_weights: NDArray[np.int64], rank: int) -> int:
     """Return the class that has the largest weight for ``rank=0``, the second for 1, and so on."""
-    chosen, limit = -1, np.iinfo(np.int64).max
+    chosen = -1
+    limit = np.iinfo(np.int64).max
     for _ in range(rank + 1):
-        previous, largest = chosen, -1
+        previous = chosen
+        largest = -1
         for label, weight in enumerate(class_weights):
             if weight > largest and (weight < limit or (weight == limit and label > previous)):
-                chosen, largest = label, weight
+                chosen = label
+                largest = weight
         limit = largest
     return chosen
 
@@ -374,7 +421,9 @@ def _sort_by_keys(order: NDArray[np.int64], keys: Array, n: int) -> None:
     while gap > 1:
         gap = gap // 3 + 1
         for i in range(gap, n):
-            moved, j = order[i], i
+            moved = order[i]
+            j = i
             while j >= gap and keys[order[j - gap]] > keys[moved]:
-                order[j], j = order[j - gap], j - gap
+                order[j] = order[j - gap]
+                j = j - gap
             order[j] = moved

@@ -115,9 +115,12 @@ def bound_children(nodes: NDArray[Any], values: Array, parent: int, monotonic_cs
 
     Each child also gets its own bounds, so that the leaves below it respect the constraint too.
     """
-    left, lower, upper = nodes[parent]["children"], nodes[parent]["lower"], nodes[parent]["upper"]
+    left = nodes[parent]["children"]
+    lower = nodes[parent]["lower"]
+    upper = nodes[parent]["upper"]
     for child in range(left, left + 2):
-        nodes[child]["lower"], nodes[child]["upper"] = lower, upper
+        nodes[child]["lower"] = lower
+        nodes[child]["upper"] = upper
         values[child, 0] = min(max(values[child, 0], lower), upper)
     if monotonic_cst != 0:
         middle = 0.5 * (values[left, 0] + values[left + 1, 0])
@@ -138,16 +141,19 @@ def _select_splits(
     # As long as the limit is not exceeded, all candidates are selected, in whichever order.
     selected[0], at, n_selected = root, 0, int(nodes[root].gain > 0.0)
     while at < n_selected <= max_splits:
-        node, at = nodes[selected[at]], at + 1
+        node = nodes[selected[at]]
+        at = at + 1
         for child in range(node.children, node.children + 2 * node.is_split):
             selected[n_selected] = child
             n_selected += nodes[child].gain > 0.0
     if n_selected <= max_splits:
         return n_selected
-    heap, n_selected = [(-nodes[root].gain, nodes[root].path, root)], 0
+    heap = [(-nodes[root].gain, nodes[root].path, root)]
+    n_selected = 0
     while n_selected < max_splits:
         node_id = selected[n_selected] = heapq.heappop(heap)[2]
-        node, n_selected = nodes[node_id], n_selected + 1
+        node = nodes[node_id]
+        n_selected = n_selected + 1
         for child in range(node.children, node.children + 2 * node.is_split):
             if nodes[child].gain > 0.0:
                 heapq.heappush(heap, (-nodes[child].gain, nodes[child].path, child))
@@ -187,18 +193,25 @@ def split_best_nodes(
     - ``pending``: receives the smaller child of each new split whose children should be examined.
     - ``counts``: the lengths of ``splits`` and ``pending``, which are updated.
     """
-    nodes, values, bitsets = table.nodes, table.values, table.bitsets
-    is_active, new = np.zeros(len(selections), np.uint8), np.empty(len(nodes), np.int64)
+    nodes = table.nodes
+    values = table.values
+    bitsets = table.bitsets
+    is_active = np.zeros(len(selections), np.uint8)
+    new = np.empty(len(nodes), np.int64)
     for node_id in examined:
         is_active[nodes[node_id].tree] = 1
     for root in range(len(selections)):
-        n_pending, is_finished = counts[1], is_active[root] == 0
+        n_pending = counts[1]
+        is_finished = is_active[root] == 0
         while counts[1] == n_pending and not is_finished:
             selections[root] += 1
-            n_selected, n_new, n_likely = _select_splits(nodes, root, limits.max_splits, new), 0, 0
+            n_selected = _select_splits(nodes, root, limits.max_splits, new)
+            n_new = 0
+            n_likely = 0
             for node_id in new[:n_selected]:
                 node = nodes[node_id]
-                node.selection, new[n_new] = selections[root], node_id
+                node.selection = selections[root]
+                new[n_new] = node_id
                 n_new += not node.is_split
                 n_likely += not node.is_split and node.gain >= limits.typical_gain
             is_full = n_selected >= limits.max_splits
@@ -208,15 +221,21 @@ def split_best_nodes(
                 node = nodes[node_id]
                 if can_postpone and node.gain < limits.typical_gain:
                     continue
-                left, number, node.is_split = node.children, counts[0], True
-                splits[number, SPLIT_NODE], splits[number, SPLIT_CHILD] = node_id, left
-                splits[number, SPLIT_COLUMN], counts[0] = node.column, number + 1
+                left = node.children
+                number = counts[0]
+                node.is_split = True
+                splits[number, SPLIT_NODE] = node_id
+                splits[number, SPLIT_CHILD] = left
+                splits[number, SPLIT_COLUMN] = node.column
+                counts[0] = number + 1
                 for word in range(bitsets.shape[1]):
                     split_bitsets[number, word] = bitsets[node_id, word]
                 bound_children(nodes, values, node_id, monotonic_cst[node.column])
                 for side in range(2):
                     below = nodes[left + side]
-                    below.tree, below.parent, below.depth = root, node_id, node.depth + 1
+                    below.tree = root
+                    below.parent = node_id
+                    below.depth = node.depth + 1
                     below.path = mix_bits(node.path + np.uint64(1 + side))
                     below.can_split &= below.depth < limits.max_depth
                     below.can_split &= below.n_samples >= limits.min_samples_split
@@ -249,21 +268,35 @@ def flatten_trees(
     node's index in the table, and its entries in ``columns``, ``children`` and ``rules``.
     ``counts`` receives the numbers of nodes and of words.
     """
-    nodes, bitsets, n_flat, n_used = table.nodes, table.bitsets, 0, 0
+    nodes = table.nodes
+    bitsets = table.bitsets
+    n_flat = 0
+    n_used = 0
     for tree in range(len(roots)):
-        at, dummy = n_flat, n_used
-        roots[tree], flat[0, at], n_flat = at, tree, n_flat + 1
+        at = n_flat
+        dummy = n_used
+        roots[tree] = at
+        flat[0, at] = tree
+        n_flat = n_flat + 1
         for _ in range(n_words[0]):
-            words[n_used], n_used = ALL_BITS, n_used + 1
+            words[n_used] = ALL_BITS
+            n_used = n_used + 1
         while at < n_flat:
             node_id = flat[0, at]
             node = nodes[node_id]
-            flat[1, at], flat[2, at], flat[3, at] = 0, at, dummy
+            flat[1, at] = 0
+            flat[2, at] = at
+            flat[3, at] = dummy
             if node.is_split and node.selection == selections[tree]:
-                flat[1, at], flat[2, at], flat[3, at] = node.column, n_flat, n_used
-                flat[0, n_flat], flat[0, n_flat + 1] = node.children, node.children + 1
+                flat[1, at] = node.column
+                flat[2, at] = n_flat
+                flat[3, at] = n_used
+                flat[0, n_flat] = node.children
+                flat[0, n_flat + 1] = node.children + 1
                 n_flat += 2
                 for word in range(n_words[node.column]):
-                    words[n_used], n_used = bitsets[node_id, word], n_used + 1
+                    words[n_used] = bitsets[node_id, word]
+                    n_used = n_used + 1
             at += 1
-    counts[0], counts[1] = n_flat, n_used
+    counts[0] = n_flat
+    counts[1] = n_used

@@ -64,11 +64,16 @@ def init_sample_indices(
     """
     n_trees, n_rows = sample_indices.shape
     for t in range(n_trees):
-        drawn, rows, left, right = is_drawn[t % len(is_drawn)], sample_indices[t], 0, n_rows - 1
+        drawn = is_drawn[t % len(is_drawn)]
+        rows = sample_indices[t]
+        left = 0
+        right = n_rows - 1
         for i in range(n_rows):
             rows[np.uint64(left)] = rows[np.uint64(right)] = i
-            left, right = left + drawn[i], right - 1 + drawn[i]
-        spans[t, IN_BAG, 0], spans[t, OUT_OF_BAG, 1] = t * n_rows, (t + 1) * n_rows
+            left = left + drawn[i]
+            right = right - 1 + drawn[i]
+        spans[t, IN_BAG, 0] = t * n_rows
+        spans[t, OUT_OF_BAG, 1] = (t + 1) * n_rows
         spans[t, IN_BAG, 1] = spans[t, OUT_OF_BAG, 0] = t * n_rows + left
 
 
@@ -106,10 +111,13 @@ def partition_samples(
         stored = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
         column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
         column_rows = carray(as_pointer(block.column_rows), UNBOUNDED, np.int32)
-        row_bytes, column_bytes = np.uint64(block.row_stride), np.uint64(block.column_stride)
+        row_bytes = np.uint64(block.row_stride)
+        column_bytes = np.uint64(block.column_stride)
         for i in range(n_done[number], len(splits)):
-            node, child = splits[i, SPLIT_NODE], splits[i, SPLIT_CHILD]
-            column, bitset = splits[i, SPLIT_COLUMN], bitsets[i]
+            node = splits[i, SPLIT_NODE]
+            child = splits[i, SPLIT_CHILD]
+            column = splits[i, SPLIT_COLUMN]
+            bitset = bitsets[i]
             is_wide = column >= n_narrow
             byte_index = 2 * column - n_narrow if is_wide else column
             bins = stored[byte_index * block.column_stride :]
@@ -121,7 +129,8 @@ def partition_samples(
                 for k in range(column_starts[column], column_starts[column + 1]):
                     bins[column_rows[k]] = stored[k]
             for group in range(2):
-                start, stop = spans[node, group, 0], spans[node, group, 1]
+                start = spans[node, group, 0]
+                stop = spans[node, group, 1]
                 rows = sample_indices[start:stop]
                 # Passing the constant `_ZERO` for one-byte features lets the compiler remove the
                 # check for a high byte from the inner loop of `_partition`.
@@ -129,7 +138,8 @@ def partition_samples(
                     n_left = _partition(rows, bins, row_bytes, column_bytes, bitset, scratch)
                 else:
                     n_left = _partition(rows, bins, row_bytes, _ZERO, bitset, scratch)
-                spans[child, group, 0], spans[child + 1, group, 1] = start, stop
+                spans[child, group, 0] = start
+                spans[child + 1, group, 1] = stop
                 spans[child, group, 1] = spans[child + 1, group, 0] = start + n_left
 
 
@@ -147,7 +157,8 @@ def _partition(
     For a feature with two-byte bins, ``high_offset`` is the distance in bytes from the low byte of
     a bin to its high byte. For a feature with one-byte bins, it is 0.
     """
-    left, right = _ZERO, _ZERO
+    left = _ZERO
+    right = _ZERO
     for k in range(len(rows)):
         row = rows[k]
         at = np.uint64(row) * row_bytes
@@ -187,7 +198,8 @@ def add_leaf_values(
     """
     for leaf in range(len(spans)):
         for v in range(values.shape[1]):
-            value, output = values[leaf, v], np.uint64(outputs[leaf] + v)
+            value = values[leaf, v]
+            output = np.uint64(outputs[leaf] + v)
             for group in range(spans.shape[1] if value != 0.0 else 0):
                 for k in range(spans[leaf, group, 0], spans[leaf, group, 1]):
                     raw_predictions[output, np.uint64(sample_indices[np.uint64(k)])] += value

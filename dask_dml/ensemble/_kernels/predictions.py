@@ -26,7 +26,8 @@ from dask_dml.ensemble._kernels.bins import get_bin
 MAX_SLOTS = 256
 # The SIMD code handles `_BATCH_SIZE` samples at a time. A batch of fewer than `_MIN_BATCH_SIZE`
 # samples uses ordinary tree traversal instead.
-_BATCH_SIZE, _MIN_BATCH_SIZE = 1024, 16
+_BATCH_SIZE = 1024
+_MIN_BATCH_SIZE = 16
 
 
 class TreeArrays(NamedTuple):
@@ -91,18 +92,28 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -
     Splits are translated in node order, up to ``MAX_SLOTS - 1`` of them per tree. The bins that go
     left at a node are given by ``bitsets[bitset_starts[node] : bitset_ends[node]]``.
     """
-    columns, children = trees.columns, trees.children
-    bitset_starts, bitsets = trees.bitset_starts, trees.bitsets
-    moves, starts, nodes = out.moves, out.starts, out.nodes
-    slots, n_moves = np.zeros(len(children), np.int64), 0
+    columns = trees.columns
+    children = trees.children
+    bitset_starts = trees.bitset_starts
+    bitsets = trees.bitsets
+    moves = out.moves
+    starts = out.starts
+    nodes = out.nodes
+    slots = np.zeros(len(children), np.int64)
+    n_moves = 0
     for t in range(len(trees.roots)):
-        node, end, n_slots = trees.roots[t], trees.ends[t], 1
+        node = trees.roots[t]
+        end = trees.ends[t]
+        n_slots = 1
         nodes[t, 0] = node
         while node < end and n_slots < MAX_SLOTS:
-            left, slot = children[node], slots[node]
+            left = children[node]
+            slot = slots[node]
             if left != node:
-                slots[left], slots[left + 1] = n_slots, slot
-                nodes[t, n_slots], nodes[t, slot] = left, left + 1
+                slots[left] = n_slots
+                slots[left + 1] = slot
+                nodes[t, n_slots] = left
+                nodes[t, slot] = left + 1
                 previous_left = False
                 for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
                     word = bitsets[bitset_starts[node] + (b >> 6)]
@@ -111,8 +122,12 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -
                         moves[n_moves - 1].extent += 1
                     elif goes_left:
                         move = moves[n_moves]
-                        move.column, move.old_slot, move.new_slot = columns[node], slot, n_slots
-                        move.low, move.extent, move.high = b & 255, 0, b >> 8
+                        move.column = columns[node]
+                        move.old_slot = slot
+                        move.new_slot = n_slots
+                        move.low = b & 255
+                        move.extent = 0
+                        move.high = b >> 8
                         n_moves += 1
                     previous_left = goes_left
                 n_slots += 1
@@ -135,11 +150,17 @@ def add_predictions(
     raw_predictions: Array,
 ) -> None:
     """Add each sample's leaf value in every tree to ``raw_predictions``, shape (K, n)."""
-    columns, children, values = trees.columns, trees.children, trees.values
-    bitset_starts, bitsets = trees.bitset_starts, trees.bitsets
-    moves, starts, nodes = translated.moves, translated.starts, translated.nodes
+    columns = trees.columns
+    children = trees.children
+    values = trees.values
+    bitset_starts = trees.bitset_starts
+    bitsets = trees.bitsets
+    moves = translated.moves
+    starts = translated.starts
+    nodes = translated.nodes
     n_rows, width = bins.shape
-    block, slots = np.zeros((width, _BATCH_SIZE), np.uint8), np.empty(_BATCH_SIZE, np.uint8)
+    block = np.zeros((width, _BATCH_SIZE), np.uint8)
+    slots = np.empty(_BATCH_SIZE, np.uint8)
     for first in range(0, n_rows, _BATCH_SIZE):
         n = min(_BATCH_SIZE, n_rows - first)
         for i in range(n):
@@ -150,9 +171,12 @@ def add_predictions(
             for m in range(starts[t], starts[t + 1] if n >= _MIN_BATCH_SIZE else starts[t]):
                 move = moves[m]
                 # An unsigned index avoids numba's wraparound check for negative indices.
-                column, old = np.uint64(move.column), np.uint8(move.old_slot)
-                low, extent = np.uint8(move.low), np.uint8(move.extent)
-                new, high = np.uint8(move.new_slot), np.uint8(move.high)
+                column = np.uint64(move.column)
+                old = np.uint8(move.old_slot)
+                low = np.uint8(move.low)
+                extent = np.uint8(move.extent)
+                new = np.uint8(move.new_slot)
+                high = np.uint8(move.high)
                 # In uint8, `bin - low` wraps around to a large value if the bin is below `low`. A
                 # single comparison with `extent` therefore checks both ends of the range.
                 if column < np.uint64(n_narrow):
@@ -165,7 +189,8 @@ def add_predictions(
                         is_moved = (slots[i] == old) & (np.uint8(block[byte, i] - low) <= extent)
                         is_moved &= block[byte + np.uint64(1), i] == high
                         slots[i] = new if is_moved else slots[i]
-            root, output = trees.roots[t], trees.outputs[t]
+            root = trees.roots[t]
+            output = trees.outputs[t]
             for i in range(n):
                 node = nodes[t, slots[i]] if n >= _MIN_BATCH_SIZE else root
                 while children[node] != node:

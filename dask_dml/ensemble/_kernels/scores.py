@@ -50,8 +50,12 @@ def store_gradients(
     - ``memory`` (trees, 2 n): receives the results; see `quantize_gradients` for the layout.
     - ``stats``: updated with the maxima and totals of the results.
     """
-    gradient, hessian, coupling = derivatives.gradient, derivatives.hessian, derivatives.coupling
-    n_samples, floats, drawn = gradient.shape[1], memory.view(np.float32), is_drawn[start:]
+    gradient = derivatives.gradient
+    hessian = derivatives.hessian
+    coupling = derivatives.coupling
+    n_samples = gradient.shape[1]
+    floats = memory.view(np.float32)
+    drawn = is_drawn[start:]
     for t in range(len(memory)):
         out = floats[t, 2 * start :]
         # The statistics are collected in a separate loop, so that this one can be vectorised.
@@ -62,15 +66,23 @@ def store_gradients(
             h = hessian[t, i]
             if len(coupling) > 0:
                 h -= coupling[t, i] * coupling[t, i]
-            out[2 * i], out[2 * i + 1] = w * gradient[t, i], w * h
-        max_g, max_h, total_g, total_h, part_h, signed_g = 0.0, 0.0, 0.0, 0.0, 0.0, 0.0
+            out[2 * i] = w * gradient[t, i]
+            out[2 * i + 1] = w * h
+        max_g = 0.0
+        max_h = 0.0
+        total_g = 0.0
+        total_h = 0.0
+        part_h = 0.0
+        signed_g = 0.0
         for i in range(n_samples):
-            size_g, size_h = np.float64(abs(out[2 * i])), np.float64(out[2 * i + 1])
+            size_g = np.float64(abs(out[2 * i]))
+            size_h = np.float64(out[2 * i + 1])
             part = size_h - np.floor(size_h)
             max_g = size_g if size_g > max_g else max_g
             max_h = size_h if size_h > max_h else max_h
             part_h = part if part > part_h else part_h
-            total_g, total_h = total_g + size_g, total_h + size_h
+            total_g = total_g + size_g
+            total_h = total_h + size_h
             signed_g += np.float64(out[2 * i])
         stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
         stats.max_hessian[t] = max(stats.max_hessian[t], max_h)
@@ -90,13 +102,18 @@ def add_losses(
     weight_sums: Array,
 ) -> None:
     """Accumulate weighted losses and weights separately for training and validation samples."""
-    total, weights, val_total, val_weights = 0.0, 0.0, 0.0, 0.0
+    total = 0.0
+    weights = 0.0
+    val_total = 0.0
+    val_weights = 0.0
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
         if is_validation[np.uint64(start + i)]:
-            val_total, val_weights = val_total + w * loss[i], val_weights + w
+            val_total = val_total + w * loss[i]
+            val_weights = val_weights + w
         else:
-            total, weights = total + w * loss[i], weights + w
+            total = total + w * loss[i]
+            weights = weights + w
     loss_sums[TRAINING] += total
     loss_sums[VALIDATION] += val_total
     weight_sums[TRAINING] += weights

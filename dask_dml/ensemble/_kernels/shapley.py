@@ -47,11 +47,17 @@ _FEATURE_PATHS = record(
 @lazy_jit(TREE_ARRAYS, read_only(1), _FEATURE_PATHS)
 def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) -> None:
     """Fill ``paths`` for all nodes. ``weights`` is the number of training samples per node."""
-    columns, children = trees.columns, trees.children
-    above, fractions, counts = paths.above, paths.fractions, paths.counts
+    columns = trees.columns
+    children = trees.children
+    above = paths.above
+    fractions = paths.fractions
+    counts = paths.counts
     parents = np.empty(len(columns), np.int64)
     for t, root in enumerate(trees.roots):
-        above[root], fractions[root], counts[root], parents[root] = root, 1.0, 0, root
+        above[root] = root
+        fractions[root] = 1.0
+        counts[root] = 0
+        parents[root] = root
         for node in range(root, trees.ends[t]):
             if children[node] == node:
                 continue
@@ -59,7 +65,8 @@ def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) 
             while last != root and columns[parents[last]] != columns[node]:
                 last = parents[last]
             for child in range(children[node], children[node] + 2):
-                parents[child], above[child] = node, last
+                parents[child] = node
+                above[child] = last
                 fractions[child] = fractions[last] * weights[child] / weights[node]
                 counts[child] = counts[node] + (1 if last == root else 0)
 
@@ -83,19 +90,24 @@ def _fill_factors(
     - `_CONTRIBUTION` is applied on the way up, to the sum over the leaves below the node. The
       result is added to the feature's SHAP value.
     """
-    children, values = trees.children, trees.values
-    above, fractions, (abscissas, weights) = paths.above, paths.fractions, points
+    children = trees.children
+    values = trees.values
+    above = paths.above
+    fractions = paths.fractions
+    abscissas, weights = points
     for node in range(first, end):
-        fraction, before = fractions[node], fractions[above[node]]
+        fraction = fractions[node]
+        before = fractions[above[node]]
         value = values[node, 0] if children[node] == node else 1.0
         for q in range(LANES):
-            at, weight, out = abscissas[q], weights[q], factors[node - first]
+            at = abscissas[q]
+            weight = weights[q]
+            out = factors[node - first]
             stayed = before + at * (1.0 - before)
-            stays, known = fraction + at * (1.0 - fraction), (1.0 - before) / stayed
-            out[_LEFT_EARLIER, _PRODUCT, q], out[_LEFT_EARLIER, _CONTRIBUTION, q] = (
-                value * fraction / before,
-                0.0,
-            )
+            stays = fraction + at * (1.0 - fraction)
+            known = (1.0 - before) / stayed
+            out[_LEFT_EARLIER, _PRODUCT, q] = value * fraction / before
+            out[_LEFT_EARLIER, _CONTRIBUTION, q] = 0.0
             out[_LEAVES, _PRODUCT, q] = value * fraction * (1.0 - at) / stayed
             out[_LEAVES, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - at) - known)
             out[_STAYS, _PRODUCT, q] = value * stays / stayed
@@ -123,28 +135,34 @@ def add_shap_values(
     ``points`` has shape (2, 8) and holds the abscissas and weights of the eight points.
     ``shap_values`` has shape (n, p, K).
     """
-    columns, children, above = trees.columns, trees.children, paths.above
-    bitset_starts, bitsets, max_nodes = trees.bitset_starts, trees.bitsets, 0
+    columns = trees.columns
+    children = trees.children
+    above = paths.above
+    bitset_starts = trees.bitset_starts
+    bitsets = trees.bitsets
+    max_nodes = 0
     for t, root in enumerate(trees.roots):
         max_nodes = max(max_nodes, trees.ends[t] - root)
     factors = np.empty((max_nodes, 3, 2, LANES))
     # In the downward pass, `sums[node]` is the product over the features on the path to the node.
     # The upward pass replaces that product with the sum over the leaves below the node.
     sums = np.ones((max_nodes, LANES))
-    cases, splits = np.full(max_nodes, _STAYS), np.empty(max_nodes, _SPLIT)
-    parts, is_used = (
-        np.zeros((shap_values.shape[1], LANES)),
-        np.empty(shap_values.shape[1], np.bool_),
-    )
+    cases = np.full(max_nodes, _STAYS)
+    splits = np.empty(max_nodes, _SPLIT)
+    parts = np.zeros((shap_values.shape[1], LANES))
+    is_used = np.empty(shap_values.shape[1], np.bool_)
     for t, root in enumerate(trees.roots):
-        end, output, n_splits = trees.ends[t], trees.outputs[t], 0
+        end = trees.ends[t]
+        output = trees.outputs[t]
+        n_splits = 0
         _fill_factors(root, end, trees, paths, points, factors)
         is_used[:] = False
         for node in range(root, end):
             left = children[node]
             if left != node:
                 split = splits[n_splits]
-                split.node, split.left = node - root, left - root
+                split.node = node - root
+                split.left = left - root
                 split.column, split.above = columns[node], above[left] - root
                 is_used[columns[node]] = True
                 n_splits += 1
@@ -152,20 +170,28 @@ def add_shap_values(
         for i in range(len(shap_values)):
             store(sums, 0, splat(1.0))
             for s in range(n_splits):
-                node, left, column = splits[s].node, splits[s].left, splits[s].column
+                node = splits[s].node
+                left = splits[s].left
+                column = splits[s].column
                 b = get_bin(bins, i, column, n_narrow)
                 word = bitsets[bitset_starts[root + node] + (b >> 6)]
                 goes_left = np.int64(word >> np.uint64(b & 63)) & 1
                 stayed = cases[splits[s].above] >> 1
-                one, other = stayed * (1 + goes_left), stayed * (2 - goes_left)
-                cases[left], cases[left + 1] = one, other
-                before, at = load(sums, node * LANES), (6 * left + 2 * one) * LANES
+                one = stayed * (1 + goes_left)
+                other = stayed * (2 - goes_left)
+                cases[left] = one
+                cases[left + 1] = other
+                before = load(sums, node * LANES)
+                at = (6 * left + 2 * one) * LANES
                 store(sums, left * LANES, before * load(factors, at))
                 at = (6 * (left + 1) + 2 * other) * LANES
                 store(sums, (left + 1) * LANES, before * load(factors, at))
             for s in range(n_splits - 1, -1, -1):
-                node, left, column = splits[s].node, splits[s].left, splits[s].column
-                one, other = load(sums, left * LANES), load(sums, (left + 1) * LANES)
+                node = splits[s].node
+                left = splits[s].left
+                column = splits[s].column
+                one = load(sums, left * LANES)
+                other = load(sums, (left + 1) * LANES)
                 store(sums, node * LANES, one + other)
                 one *= load(factors, (6 * left + 2 * cases[left] + 1) * LANES)
                 other *= load(factors, (6 * (left + 1) + 2 * cases[left + 1] + 1) * LANES)

@@ -58,7 +58,8 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
     whole dataset. ``first`` is that index for the first sample.
     """
     for i in range(len(rates)):
-        rate, row = rates[i], mix_bits(np.uint64(first + i))
+        rate = rates[i]
+        row = mix_bits(np.uint64(first + i))
         never = exp(-min(rate, _MAX_EXACT_RATE))
         for t in range(len(draws)):
             bits = mix_bits(row + seed + np.uint64(t))
@@ -69,9 +70,12 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
                 normal = (total - 2.0) * np.sqrt(3.0)
                 draws[t, i] = min(rate + np.sqrt(rate) * normal + 0.5, _MAX_DRAWS)
                 continue
-            left, probability, n = np.int64(bits >> np.uint64(24)) * 2.0**-40, never, 0
+            left = np.int64(bits >> np.uint64(24)) * 2.0**-40
+            probability = never
+            n = 0
             while left >= probability > 0.0 and rate > 0.0:
-                left, n = left - probability, n + 1
+                left = left - probability
+                n = n + 1
                 probability *= rate / n
             draws[t, i] = n
 
@@ -110,22 +114,33 @@ def build_sparse_histograms(
     - ``scratch``: room for four integers for each sample of all blocks, shape (4, n).
     """
     class_bits, count_bits = cell_format
-    n_columns, max_bins, n_cells = len(offsets) - 1, 0, 0
+    n_columns = len(offsets) - 1
+    max_bins = 0
+    n_cells = 0
     for c in range(n_columns):
         max_bins = max(max_bins, offsets[c + 1] - offsets[c])
     # One feature's cells are accumulated in `sums`, and `is_occupied` is a bitset over them.
     sums = np.zeros(((max_bins << class_bits) + 64, 3), np.int64)
     is_occupied = np.zeros(len(sums) >> 6, np.uint64)
-    is_drawn, drawn = np.zeros((n_columns >> 6) + 1, np.uint64), np.empty(n_columns, np.int64)
+    is_drawn = np.zeros((n_columns >> 6) + 1, np.uint64)
+    drawn = np.empty(n_columns, np.int64)
     # A node's samples are copied together, block after block, since every feature reads them.
-    rows, weights, targets, positions = scratch[0], scratch[1], scratch[2], scratch[3]
-    bounds, firsts = np.zeros(len(blocks) + 1, np.int64), np.zeros(len(blocks) + 1, np.int64)
+    rows = scratch[0]
+    weights = scratch[1]
+    targets = scratch[2]
+    positions = scratch[3]
+    bounds = np.zeros(len(blocks) + 1, np.int64)
+    firsts = np.zeros(len(blocks) + 1, np.int64)
     for number, block in enumerate(blocks):
         firsts[number + 1] = firsts[number] + block.n_samples
     sparse_totals = np.zeros((1 << class_bits, 3), np.int64)
     for s in range(len(nodes)):
-        node, tree, n_rows, starts[s] = nodes[s, NODE_INDEX], nodes[s, NODE_TREE], 0, n_cells
-        sparse_totals[:], has_sparse = 0, False
+        node = nodes[s, NODE_INDEX]
+        tree = nodes[s, NODE_TREE]
+        n_rows = 0
+        starts[s] = n_cells
+        sparse_totals[:] = 0
+        has_sparse = False
         for number, block in enumerate(blocks):
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
@@ -136,7 +151,8 @@ def build_sparse_histograms(
                 rows[n_rows], weights[n_rows] = i, draws[tree, i] * own[i, 0]
                 targets[n_rows] = own[i, 1] if class_bits else draws[tree, i] * own[i, 1]
                 if block.row_starts:
-                    positions[firsts[number] + i], has_sparse = n_rows, True
+                    positions[firsts[number] + i] = n_rows
+                    has_sparse = True
                     label = targets[n_rows] if class_bits else 0
                     _add(sparse_totals, np.uint64(label), 1, weights[n_rows], targets[n_rows])
                 n_rows += 1
@@ -156,7 +172,8 @@ def build_sparse_histograms(
                     flip_bit(is_occupied, zero_cell + label)
             for number, block in enumerate(blocks):
                 bins = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
-                first, stop = bounds[number], bounds[number + 1]
+                first = bounds[number]
+                stop = bounds[number + 1]
                 if block.row_starts:
                     column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
                     column_rows = carray(as_pointer(block.column_rows), UNBOUNDED, np.int32)
@@ -172,7 +189,8 @@ def build_sparse_histograms(
                     continue
                 is_wide = c >= n_narrow
                 base = np.uint64((2 * c - n_narrow if is_wide else c) * block.column_stride)
-                row_bytes, high_offset = np.uint64(block.row_stride), np.uint64(block.column_stride)
+                row_bytes = np.uint64(block.row_stride)
+                high_offset = np.uint64(block.column_stride)
                 for position in range(np.uint64(first), np.uint64(stop)):
                     at = base + np.uint64(rows[position]) * row_bytes
                     cell = np.uint64(bins[at])
@@ -185,10 +203,13 @@ def build_sparse_histograms(
                         is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
             first_key = offsets[c] << class_bits
             for w in range(n_words):
-                word, is_occupied[w] = is_occupied[w] if is_marking else ALL_BITS, 0
+                word = is_occupied[w] if is_marking else ALL_BITS
+                is_occupied[w] = 0
                 while word:
-                    index, word = 64 * w + lowest_set_bit(word), word & (word - _ONE)
-                    cell, out = np.uint64(index), np.uint64(n_cells)
+                    index = 64 * w + lowest_set_bit(word)
+                    word = word & (word - _ONE)
+                    cell = np.uint64(index)
+                    out = np.uint64(n_cells)
                     cells[out, KEY_AND_COUNT] = ((first_key + index) << count_bits) + sums[cell, 0]
                     cells[out, WEIGHT] = sums[cell, 1]
                     if not class_bits:
@@ -213,15 +234,18 @@ def _draw_features(
 
     This is Floyd's algorithm. ``is_drawn`` is an empty bitset, and is left empty.
     """
-    seed, n_listed = mix_bits(path ^ np.uint64(n_drawn << 32)), 0
+    seed = mix_bits(path ^ np.uint64(n_drawn << 32))
+    n_listed = 0
     for last in range(len(drawn) - n_drawn, len(drawn)):
         random = mix_bits(seed + np.uint64(last)) >> np.uint64(32)
         c = np.int64((random * np.uint64(last + 1)) >> np.uint64(32))
         flip_bit(is_drawn, last if (is_drawn[c >> 6] >> np.uint64(c & 63)) & _ONE else c)
     for w in range(len(is_drawn)):
-        word, is_drawn[w] = is_drawn[w], 0
+        word = is_drawn[w]
+        is_drawn[w] = 0
         while word:
-            drawn[n_listed], word = 64 * w + lowest_set_bit(word), word & (word - _ONE)
+            drawn[n_listed] = 64 * w + lowest_set_bit(word)
+            word = word & (word - _ONE)
             n_listed += 1
 
 
@@ -244,15 +268,21 @@ def add_sparse_histograms(
     starts: NDArray[np.int64],
 ) -> None:
     """Merge two sets of sparse histograms of the same nodes into ``cells`` and ``starts``."""
-    n_cells, last_key = 0, np.iinfo(np.int64).max
+    n_cells = 0
+    last_key = np.iinfo(np.int64).max
     for s in range(len(starts) - 1):
-        i, j, starts[s] = one_starts[s], other_starts[s], n_cells
+        i = one_starts[s]
+        j = other_starts[s]
+        starts[s] = n_cells
         while i < one_starts[s + 1] or j < other_starts[s + 1]:
             one_key = one[i, 0] >> count_bits if i < one_starts[s + 1] else last_key
             other_key = other[j, 0] >> count_bits if j < other_starts[s + 1] else last_key
-            in_one, in_other = one_key <= other_key, other_key <= one_key
+            in_one = one_key <= other_key
+            in_other = other_key <= one_key
             for k in range(cells.shape[1]):
                 cells[n_cells, k] = (one[i, k] if in_one else 0) + (other[j, k] if in_other else 0)
             cells[n_cells, KEY_AND_COUNT] -= one_key << count_bits if in_one and in_other else 0
-            i, j, n_cells = i + in_one, j + in_other, n_cells + 1
+            i = i + in_one
+            j = j + in_other
+            n_cells = n_cells + 1
     starts[len(starts) - 1] = n_cells

@@ -32,7 +32,9 @@ from dask_dml.ensemble._kernels.nodes import NODE_TABLE, NodeTable, flip_bit, se
 # - At most `_MAX_LEFT_CATEGORIES` categories go left.
 # - Rare categories always go right, and candidate subsets must differ by a number of samples; see
 #   `_limit_categories`.
-_CATEGORY_SMOOTHING, _CATEGORY_L2, _MAX_LEFT_CATEGORIES = 15.0, 25.0, 32
+_CATEGORY_SMOOTHING = 15.0
+_CATEGORY_L2 = 25.0
+_MAX_LEFT_CATEGORIES = 32
 # For a categorical feature with at most this many bins, including the bin for missing values, the
 # gain is computed without `_CATEGORY_L2`, and every subset in the sorted order is a candidate.
 _FEW_BINS = 5
@@ -147,53 +149,66 @@ def find_best_splits(
     - ``is_allowed`` (2 m, p): the features that each node and its sibling may split on. If it has
       no rows, all features are allowed.
     """
-    nodes, values, bitsets = table.nodes, table.values, table.bitsets
-    offsets, is_category, max_bins = features.offsets, features.is_category, 64 * bitsets.shape[1]
-    l1, l2 = settings.l1_regularization, settings.l2_regularization
+    nodes = table.nodes
+    values = table.values
+    bitsets = table.bitsets
+    offsets = features.offsets
+    is_category = features.is_category
+    max_bins = 64 * bitsets.shape[1]
+    l1 = settings.l1_regularization
+    l2 = settings.l2_regularization
     # These arrays hold the cumulative sums of gradients, hessians and sample counts over a
     # feature's bins. They are three separate arrays because taking row views of a single array
     # inside the loop would be slow: each view costs as much as fifty additions.
-    g_below, h_below, n_below = (
-        np.empty(max_bins, pool.dtype),
-        np.empty(max_bins, pool.dtype),
-        np.empty(max_bins, pool.dtype),
-    )
+    g_below = np.empty(max_bins, pool.dtype)
+    h_below = np.empty(max_bins, pool.dtype)
+    n_below = np.empty(max_bins, pool.dtype)
     bin_gains = np.empty(max_bins)
     for s in range(2 * len(built)):
-        node_id, is_root = built[s // 2] ^ (s % 2), built[s // 2] < len(scales)
+        node_id = built[s // 2] ^ (s % 2)
+        is_root = built[s // 2] < len(scales)
         node = nodes[node_id]
         if not node.can_split or (is_root and s % 2):
             continue
         slot = node.pool_slot = nodes[node.parent].pool_slot if s % 2 else first_slot + s // 2
-        stored, new = pool[slot].ravel(), histograms[s // 2].ravel()
+        stored = pool[slot].ravel()
+        new = histograms[s // 2].ravel()
         # In numba, this loop is several times faster than the equivalent array expression.
         for b in range(len(stored)):
             stored[b] = stored[b] - new[b] if s % 2 else new[b]
-        gradients, hessians, counts = (
-            pool[slot, GRADIENTS],
-            pool[slot, HESSIANS],
-            pool[slot, COUNTS],
-        )
+        gradients = pool[slot, GRADIENTS]
+        hessians = pool[slot, HESSIANS]
+        counts = pool[slot, COUNTS]
         # Every sample is in exactly one bin of the first feature, so those bins give the totals.
-        g, h, n, scale = 0, 0, 0, scales[node.tree]
+        g = 0
+        h = 0
+        n = 0
+        scale = scales[node.tree]
         for b in range(offsets[1]):
-            g, h, n = g + gradients[b], h + hessians[b], n + counts[b]
-        g_unit, h_unit = 1.0 / scale.gradient, 1.0 / scale.hessian
-        G, H, N = g * g_unit, h * h_unit, float(n)
+            g = g + gradients[b]
+            h = h + hessians[b]
+            n = n + counts[b]
+        g_unit = 1.0 / scale.gradient
+        h_unit = 1.0 / scale.hessian
+        G = g * g_unit
+        H = h * h_unit
+        N = float(n)
         value = _compute_leaf_value(_shrink(G, l1), H, l2, node.lower, node.upper)
         if is_root:
-            node.n_samples, values[node_id, 0] = N, value
-        min_hessian, loss = (
-            max(settings.min_hessian_leaf, scale.min_hessian),
-            _shrink(G, l1) * value,
-        )
+            node.n_samples = N
+            values[node_id, 0] = value
+        min_hessian = max(settings.min_hessian_leaf, scale.min_hessian)
+        loss = _shrink(G, l1) * value
         search = _Search(
             NodeSums(G, H, N), node.lower, node.upper, g_unit, h_unit, min_hessian, loss
         )
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
-        best_gain, left, bitset = max(noise, settings.min_gain), search.sums, bitsets[node_id]
+        best_gain = max(noise, settings.min_gain)
+        left = search.sums
+        bitset = bitsets[node_id]
         for c in range(len(offsets) - 1 if H > 0.0 else 0):
-            start, size = offsets[c], offsets[c + 1] - offsets[c]
+            start = offsets[c]
+            size = offsets[c + 1] - offsets[c]
             if counts[start + features.zero_bins[c]] > N - settings.min_samples_leaf:
                 continue  # In sparse data, this rules out most features.
             if len(is_allowed) > 0 and not is_allowed[s, c]:
@@ -204,20 +219,34 @@ def find_best_splits(
                     gradients[own], hessians[own], counts[own], search, settings, best_gain, bitset
                 )
                 if gain > best_gain:
-                    best_gain, left, node.column = gain, sums, c
+                    best_gain = gain
+                    left = sums
+                    node.column = c
                 continue
-            n_missing, monotonic_cst = counts[start], features.monotonic_cst[c]
+            n_missing = counts[start]
+            monotonic_cst = features.monotonic_cst[c]
             # Try sending missing values to the right and, if there are any, also to the left.
             for missing_left in range(2 if n_missing > 0 else 1):
-                g, h, n = 0, 0, 0
+                g = 0
+                h = 0
+                n = 0
                 if missing_left:
-                    g, h, n = gradients[start], hessians[start], n_missing
-                g_below[0], h_below[0], n_below[0] = 0, 0, 0
+                    g = gradients[start]
+                    h = hessians[start]
+                    n = n_missing
+                g_below[0] = 0
+                h_below[0] = 0
+                n_below[0] = 0
                 for b in range(1, size):
                     # Unsigned indices avoid numba's wraparound check for negative indices.
-                    at, below = np.uint64(start + b), np.uint64(b)
-                    g, h, n = g + gradients[at], h + hessians[at], n + counts[at]
-                    g_below[below], h_below[below], n_below[below] = g, h, n
+                    at = np.uint64(start + b)
+                    below = np.uint64(b)
+                    g = g + gradients[at]
+                    h = h + hessians[at]
+                    n = n + counts[at]
+                    g_below[below] = g
+                    h_below[below] = h
+                    n_below[below] = n
                 _compute_gains(
                     g_below, h_below, n_below, size, search, settings, monotonic_cst, bin_gains
                 )
@@ -226,7 +255,8 @@ def find_best_splits(
                 best = 0
                 for b in range(1, size):
                     if bin_gains[b] > best_gain:
-                        best_gain, best = bin_gains[b], b
+                        best_gain = bin_gains[b]
+                        best = b
                 node.column = c
                 left = NodeSums(g_below[best] * g_unit, h_below[best] * h_unit, n_below[best] * 1.0)
                 # If empty bins follow the best bin, put the threshold in the middle of them,
@@ -239,11 +269,13 @@ def find_best_splits(
                 goes_left = missing_left > 0 if n_missing > 0 else 2.0 * left.n_samples > N
                 send_left_up_to(bitset, (best + last) // 2 if last + 1 < size else last, goes_left)
         if left.n_samples < N:
-            node.gain, node.children = best_gain, first_child + 2 * s
+            node.gain = best_gain
+            node.children = first_child + 2 * s
             right = NodeSums(G - left.sum_gradients, H - left.sum_hessians, N - left.n_samples)
             for side, (sum_gradients, sum_hessians, n_samples) in enumerate((left, right)):
                 child = node.children + side
-                nodes[child].n_samples, nodes[child].can_split = n_samples, True
+                nodes[child].n_samples = n_samples
+                nodes[child].can_split = True
                 shrunk = _shrink(sum_gradients, l1)
                 values[child, 0] = _compute_leaf_value(shrunk, sum_hessians, l2, -np.inf, np.inf)
 
@@ -265,12 +297,16 @@ def _compute_gains(
     be too small, or if the split would violate the monotonic constraint.
     """
     (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
-    l1, l2 = settings.l1_regularization, settings.l2_regularization
+    l1 = settings.l1_regularization
+    l2 = settings.l2_regularization
     min_samples = settings.min_samples_leaf
     # Conditional expressions instead of branches let the compiler vectorise this loop.
     for b in range(size):
-        g, h, n = g_below[b] * g_unit, h_below[b] * h_unit, np.float64(n_below[b])
-        g_left, g_right = _shrink(g, l1), _shrink(G - g, l1)
+        g = g_below[b] * g_unit
+        h = h_below[b] * h_unit
+        n = np.float64(n_below[b])
+        g_left = _shrink(g, l1)
+        g_right = _shrink(G - g, l1)
         left = _compute_leaf_value(g_left, h, l2, lower, upper)
         right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
         gain = parent_loss - (g_left * left + g_right * right)
@@ -307,11 +343,14 @@ def _split_categories(
     a candidate has a higher gain than ``best_gain``.
     """
     (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
-    l1, l2 = settings.l1_regularization, settings.l2_regularization
-    min_samples, smoothing = settings.min_samples_leaf, _CATEGORY_SMOOTHING * H / N
+    l1 = settings.l1_regularization
+    l2 = settings.l2_regularization
+    min_samples = settings.min_samples_leaf
+    smoothing = _CATEGORY_SMOOTHING * H / N
     chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
-    n_known, left = 0, search.sums
+    n_known = 0
+    left = search.sums
     min_category, min_step = _limit_categories(N, min_samples)
     for b in range(len(counts)):
         if counts[b] >= min_category:
@@ -324,21 +363,29 @@ def _split_categories(
     else:
         min_step = 0.0
     for side in range(2):
-        g, h, m, tried = 0.0, 0.0, 0.0, 0.0
+        g = 0.0
+        h = 0.0
+        m = 0.0
+        tried = 0.0
         for k in range(min(_MAX_LEFT_CATEGORIES, (n_known + 1) // 2)):
             b = chosen[side, k]
-            g, h, m = g + gradients[b] * g_unit, h + hessians[b] * h_unit, m + counts[b]
+            g = g + gradients[b] * g_unit
+            h = h + hessians[b] * h_unit
+            m = m + counts[b]
             if m < min_samples or h < min_hessian or m - tried < min_step:
                 continue
             if N - m < max(min_samples, min_step) or H - h < min_hessian:
                 break
             tried = m
-            g_left, g_right = _shrink(g, l1), _shrink(G - g, l1)
+            g_left = _shrink(g, l1)
+            g_right = _shrink(G - g, l1)
             on_left = _compute_leaf_value(g_left, h, l2, lower, upper)
             on_right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
             gain = parent_loss - (g_left * on_left + g_right * on_right)
             if gain > best_gain:
-                best_gain, left, bitset[:] = gain, NodeSums(g, h, m), 0
+                best_gain = gain
+                left = NodeSums(g, h, m)
+                bitset[:] = 0
                 for j in range(k + 1):
                     flip_bit(bitset, chosen[side, j])
     return best_gain, left
@@ -369,4 +416,5 @@ def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int6
     while k > 0 and scores[k - 1] > score:
         scores[k], chosen[k] = scores[k - 1], chosen[k - 1]
         k -= 1
-    scores[k], chosen[k] = score, b
+    scores[k] = score
+    chosen[k] = b

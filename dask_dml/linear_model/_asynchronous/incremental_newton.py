@@ -101,12 +101,14 @@ class AsynchronousFit:
         joined_as = registration.number
         answer = yield from link.call("next", {}, {})
         while answer.kind != "finished":
-            values, point = answer.values, np.array(answer.arrays["point"])
+            values = answer.values
+            point = np.array(answer.arrays["point"])
             block = values["block"]
             # If this worker has left and rejoined the fit, it has a new registration number. Its
             # cached quadratic models are then out of date.
             if joined_as != registration.number:
-                models, joined_as = {}, registration.number
+                models = {}
+                joined_as = registration.number
             if block not in models or models[block].number != values["number"]:
                 models[block] = yield from self._new_model(block)
             if models[block].number != values["number"]:
@@ -121,9 +123,11 @@ class AsynchronousFit:
             evaluation = yield from evaluate_block(
                 self.problem, point, start=self.point, block=block, worker=registration.worker
             )
-            loss, gradient = evaluation.value, evaluation.gradient
+            loss = evaluation.value
+            gradient = evaluation.gradient
             if not (np.all(np.isfinite(gradient)) and loss <= max_loss):
-                loss, gradient = np.inf, np.empty(0)
+                loss = np.inf
+                gradient = np.empty(0)
             arrays = models[block].update(point, gradient)
             report = {**values, "number": models[block].number, "loss": loss}
             report["checksum"] = crc32(point.data)
@@ -193,7 +197,8 @@ class AsynchronousState(ServerState):
         return self, self._model
 
     def _take_report(self, message: Message) -> bool:
-        values, age = message.values, self._version - message.values["version"]
+        values = message.values
+        age = self._version - message.values["version"]
         is_next = values["number"] == self._numbers[values["block"]] + 1
         if not (is_next and 0 <= age < len(self._points)):
             return False
@@ -205,8 +210,10 @@ class AsynchronousState(ServerState):
         return True
 
     def _apply(self, message: Message) -> None:
-        values, arrays = message.values, message.arrays
-        block, age = values["block"], self._version - values["version"]
+        values = message.values
+        arrays = message.arrays
+        block = values["block"]
+        age = self._version - values["version"]
         self._losses[block] = values["loss"]
         if "linear" in arrays:
             self._model.add(block, arrays)
@@ -259,7 +266,8 @@ class AsynchronousState(ServerState):
             if self._step < _MIN_STEP_SIZE:
                 # Backtracking does not help. Give up, and let synchronous rounds from the starting
                 # point diagnose the problem.
-                self._start, self._has_converged = self._fit.point, True
+                self._start = self._fit.point
+                self._has_converged = True
             return
         if not was_back:
             self._start = self._points[-1]
@@ -366,12 +374,16 @@ class BlockModel:
 
     def __init__(self, hessian: Array, start: Array, gradient: Array) -> None:
         self.number = 0  # number of gradients that this block has sent to the server
-        self._hessian, self._start = hessian, start
-        self._point, self._gradient = start, gradient
+        self._hessian = hessian
+        self._start = start
+        self._point = start
+        self._gradient = gradient
 
     def restore(self, number: int, point: Array, gradient: Array, corrections: Array) -> None:
         """Rebuild this model from the server's records, such as after its worker was lost."""
-        self.number, self._point, self._gradient = number, point, gradient
+        self.number = number
+        self._point = point
+        self._gradient = gradient
         for added, removed in corrections:
             self._correct(added, removed)
 
@@ -384,16 +396,19 @@ class BlockModel:
         if not len(gradient):
             return {}
         arrays = {"gradient": gradient}
-        moved, change = point - self._point, gradient - self._gradient
+        moved = point - self._point
+        change = gradient - self._gradient
         expected = self._hessian @ moved
-        curvature, expected_curvature = float(moved @ change), float(moved @ expected)
+        curvature = float(moved @ change)
+        expected_curvature = float(moved @ expected)
         size = float(np.linalg.norm(moved) * np.linalg.norm(change))
         # Skip the BFGS update if the step has zero length or the loss has no curvature along it.
         if curvature > 1e-12 * size and expected_curvature > 0.0:
             arrays["added"] = change / curvature**0.5
             arrays["removed"] = expected / expected_curvature**0.5
             self._correct(arrays["added"], arrays["removed"])
-        self._point, self._gradient = point, gradient
+        self._point = point
+        self._gradient = gradient
         return arrays | {"linear": self._hessian @ (point - self._start) - gradient}
 
     def _correct(self, added: Array, removed: Array) -> None:
@@ -414,7 +429,8 @@ class ObjectiveModel:
     """
 
     def __init__(self, hessian: Array, penalty: Array, linear: Array) -> None:
-        self.hessian, self.linear = hessian, linear
+        self.hessian = hessian
+        self.linear = linear
         self._penalty = penalty
         self._total = self._inverse = np.empty(0)
         self._n_corrections = 0
@@ -439,7 +455,8 @@ class ObjectiveModel:
 
     def _invert(self) -> None:
         """Recompute the inverse Hessian and the total linear term, to clear rounding errors."""
-        factor, one = scipy.linalg.cho_factor(self.hessian, lower=True), np.eye(len(self.hessian))
+        factor = scipy.linalg.cho_factor(self.hessian, lower=True)
+        one = np.eye(len(self.hessian))
         # The backup server receives its copy of this matrix in C order. Use C order here too, so
         # that matrix products round identically on both servers.
         self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, one))
@@ -467,7 +484,8 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
     """
     if path is None:
         return None
-    file, argument = Path(path), f"Runtime(journal={str(path)!r})"
+    file = Path(path)
+    argument = f"Runtime(journal={str(path)!r})"
     try:
         try:
             file.stat()  # From Python 3.14, `exists` hides errors such as a name that is too long.
@@ -484,7 +502,8 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
             f"{argument} cannot be used: {error}. Give a path in an existing folder that is "
             "writable"
         ) from error
-    entries, checksum = content[:-4], content[-4:]
+    entries = content[:-4]
+    checksum = content[-4:]
     if not is_journal:
         problem = "is not a journal file, and will not be overwritten: give another path"
     elif len(entries) % 8 or checksum != crc32(entries).to_bytes(4, "little"):

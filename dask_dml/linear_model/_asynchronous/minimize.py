@@ -127,7 +127,8 @@ def _make_trainer(
     sums = rounds.ask(executor, problem.request(Ask(point, 2, fraction)))
     with single_threaded_blas():
         evaluation = problem.evaluation(point, sums)
-    hessian, tol = cast("Array", evaluation.hessian), rounds.run.tol
+    hessian = cast("Array", evaluation.hessian)
+    tol = rounds.run.tol
     gradients_query = StartingGradientsQuery(problem.request(Ask(point, 1)))
     if not np.isfinite(hessian).all():
         # Unlike the sum, this query can name the worker whose values are not finite.
@@ -135,10 +136,8 @@ def _make_trainer(
         return None
     if not plan.has_server:
         hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
-        tol, n_blocks = (
-            _PEER_TOL_FACTOR * tol * abs(evaluation.value),
-            len(executor.source.row_chunks),
-        )
+        tol = _PEER_TOL_FACTOR * tol * abs(evaluation.value)
+        n_blocks = len(executor.source.row_chunks)
         return PeerFit(
             problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
         )

@@ -127,7 +127,8 @@ class Leader:
 
     def train(self) -> Program[Message]:
         """Take steps until all peers have converged, and return the result."""
-        step, n_back = _INITIAL_STEP_SIZE[self._fit.rule], 0
+        step = _INITIAL_STEP_SIZE[self._fit.rule]
+        n_back = 0
         while (point := (yield from self._descend(step / 4.0**n_back))) is None:
             n_back += 1
         objectives = self._exchange.objectives
@@ -136,14 +137,16 @@ class Leader:
 
     def _descend(self, step: float) -> Program[Array | None]:
         """Iterate with a fixed step size; return None if that step size is too large."""
-        least, n_worse = np.inf, 0
+        least = np.inf
+        n_worse = 0
         point, own, tracked = yield from self._start()
         error = self._expected_decrease(tracked[:-1])
         if not np.isfinite(error):
             # No step can help, so let the synchronous solver that runs next diagnose the problem.
             return point
         while n_worse < _PATIENCE and not self._error > _DIVERGENCE_FACTOR * least:
-            first, self._error = point, error
+            first = point
+            self._error = error
             for _ in range(self._window):
                 last = point
                 point, own, tracked = yield from self._advance(point, own, tracked, step)
@@ -152,7 +155,9 @@ class Leader:
                 return (yield from self._consensus(point))
             n_worse += 1
             if self._error < least:
-                least, n_worse, self._exchange.point = self._error, 0, first
+                least = self._error
+                n_worse = 0
+                self._exchange.point = first
         return None
 
     def _expected_decrease(self, direction: Array) -> float:

@@ -92,9 +92,11 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
         margin = y * score
         tail = exp(-abs(margin))
         # One division gives both ``1 / (1 + tail)`` and ``1 / (2 + tail)``, as in `_loss.kernels`.
-        one, two = 1.0 + tail, 2.0 + tail
+        one = 1.0 + tail
+        two = 2.0 + tail
         inverse = 1.0 / (one * two)
-        loss, near = twice_artanh(tail * (one * inverse)), two * inverse
+        loss = twice_artanh(tail * (one * inverse))
+        near = two * inverse
         return (loss, -y * (tail * near)) if margin >= 0.0 else (loss - margin, -y * near)
     if kind == HINGE:
         shortfall = width - y * score
@@ -105,7 +107,8 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
             return width * (2.0 * shortfall - width), -2.0 * y * width
         return shortfall * shortfall, -2.0 * y * shortfall
     residual = score - y
-    size, side = abs(residual), 1.0 if residual > 0.0 else -1.0
+    size = abs(residual)
+    side = 1.0 if residual > 0.0 else -1.0
     if kind == HUBER:
         if size > width:
             return width * (size - 0.5 * width), side * width
@@ -119,12 +122,14 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
 @inlined
 def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -> Any:
     """Return the dot product of the row ``data[first:last]`` and the coefficients ``theta[k]``."""
-    sum_, at = 0.0, first
+    sum_ = 0.0
+    at = first
     if len(indices):
         for at in range(first, last):
             sum_ += np.float64(data[at]) * theta[k, indices[at]]
         return sum_
-    offset, partial_sums = k * theta.shape[1] - first, splat(0.0)
+    offset = k * theta.shape[1] - first
+    partial_sums = splat(0.0)
     while at + LANES <= last:
         partial_sums += load(data, at) * load(theta, offset + at)
         at += LANES
@@ -144,7 +149,8 @@ def _add(
         for at in range(first, last):
             theta[k, indices[at]] += factor * np.float64(data[at])
         return
-    offset, factors = k * theta.shape[1] - first, splat(factor)
+    offset = k * theta.shape[1] - first
+    factors = splat(factor)
     while at + LANES <= last:
         store(theta, offset + at, load(theta, offset + at) + factors * load(data, at))
         at += LANES
@@ -206,19 +212,30 @@ def _run_steps(
     gets each output's total loss, without weights in its first row and with them in its second. See
     `LinearSteps` for the other arguments.
     """
-    data, indices, indptr = rows.data, rows.indices, rows.indptr
-    weight, order, target = rows.weight, rows.order, rows.target
-    theta, n_outputs, n_columns = state[0], state.shape[1], state.shape[2] - 1
-    n_averages, n_l1_tables = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
-    theta_sum, velocity = state[n_averages], state[len(state) - 1]
+    data = rows.data
+    indices = rows.indices
+    indptr = rows.indptr
+    weight = rows.weight
+    order = rows.order
+    target = rows.target
+    theta = state[0]
+    n_outputs = state.shape[1]
+    n_columns = state.shape[2] - 1
+    n_averages = int(rule.average_from > 0.0)
+    n_l1_tables = int(rule.absolute > 0.0)
+    theta_sum = state[n_averages]
+    velocity = state[len(state) - 1]
     l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
-    scale, scale_sum, eta = 1.0, 0.0, rule.eta_factor * rule.eta
+    scale = 1.0
+    scale_sum = 0.0
+    eta = rule.eta_factor * rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
-    is_dense, line = len(indptr) == 0, LINE_BYTES // data.itemsize
+    is_dense = len(indptr) == 0
+    line = LINE_BYTES // data.itemsize
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
         if rule.schedule == OPTIMAL:
@@ -244,7 +261,8 @@ def _run_steps(
                     _penalise(theta, l1_applied, missed, j, scale, scale_sum)
             for k in range(n_outputs):
                 score = scale * _dot(data, indices, first, last, theta, k) + theta[k, n_columns]
-                y, factor = target[at], 1.0
+                y = target[at]
+                factor = 1.0
                 if rule.is_classifier:
                     is_inside = y == (1.0 if n_outputs == 1 else float(k))
                     y = 1.0 if is_inside else -1.0
@@ -268,7 +286,8 @@ def _run_steps(
         scale *= max(0.0, 1.0 - rule.strength * eta)
         if scale < _MIN_SCALE:
             _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)
-            scale, scale_sum = 1.0, 0.0
+            scale = 1.0
+            scale_sum = 0.0
         if rule.momentum > 0.0:
             velocity *= rule.momentum
         for at in range(start, stop):

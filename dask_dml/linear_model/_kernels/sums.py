@@ -121,7 +121,8 @@ def sum_rows(
     is None if that fraction is 0.
     """
     n_outputs, n_terms = theta.shape
-    theta, center = _pad(theta), _pad(center)
+    theta = _pad(theta)
+    center = _pad(center)
     padded = theta.shape[1]
     pairs = np.array(output_pairs(n_outputs, loss.is_coupled), np.int64)
     grams = np.zeros((len(pairs) if gram_fraction else 0, padded, padded))
@@ -153,7 +154,9 @@ def sum_rows(
 
 def score_columns(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
     """Compute ``(X - center) @ theta.T``, shape (n, K)."""
-    scores, theta, center = np.empty((len(X), len(theta))), _pad(theta), _pad(center)
+    scores = np.empty((len(X), len(theta)))
+    theta = _pad(theta)
+    center = _pad(center)
     for rows, piece in dense_pieces(X, _MAX_ROWS):
         _column_kernel(_write_scores, piece.dtype)(piece, center, theta, scores[rows])
     return scores
@@ -202,10 +205,17 @@ def _add_sums(
     plan: _Plan,
     sums: _Sums,
 ) -> None:
-    X, target, weight = rows.X, rows.target, rows.weight
-    n_terms, has_width, is_wide = plan.n_terms, plan.has_width, plan.is_wide
-    max_rows, pairs = plan.max_rows, plan.pairs
-    loss_sum, gradient, grams = sums.loss, sums.gradient, sums.grams
+    X = rows.X
+    target = rows.target
+    weight = rows.weight
+    n_terms = plan.n_terms
+    has_width = plan.has_width
+    is_wide = plan.is_wide
+    max_rows = plan.max_rows
+    pairs = plan.pairs
+    loss_sum = sums.loss
+    gradient = sums.gradient
+    grams = sums.grams
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
@@ -219,7 +229,9 @@ def _add_sums(
         last[n_columns % LANES] = 1.0
         panels[min(n_columns // LANES, len(panels) - 1), :, n_columns % LANES] = 1.0
     part = np.zeros((1, padded))
-    targets, losses, factors = np.zeros(max_rows), np.zeros(max_rows), np.zeros(max_rows)
+    targets = np.zeros(max_rows)
+    losses = np.zeros(max_rows)
+    factors = np.zeros(max_rows)
     scores = np.zeros((n_outputs, max_rows))
     residuals = np.zeros((n_outputs, max_rows))
     curvatures = np.zeros((n_outputs, max_rows))
@@ -313,8 +325,10 @@ def _fill_and_score(
     The rows are processed eight at a time.
     This is one long function because Numba updates array reference counts on every nested call.
     """
-    n_columns, capacity = X.shape[1], panels.shape[1]
-    n_panels, n_outputs = len(panels), len(theta)
+    n_columns = X.shape[1]
+    capacity = panels.shape[1]
+    n_panels = len(panels)
+    n_outputs = len(theta)
     n_of_columns = (n_columns + LANES - 1) // LANES
     n_fast = _n_fast(X, start, m)
     n_ahead = _ROWS_AHEAD * n_columns
@@ -332,8 +346,10 @@ def _fill_and_score(
                 prefetch(X, offset)
                 offset += line
             for g in range(n_of_columns):
-                t, shift = load(theta, g * LANES), load(center, g * LANES)
-                at, put = row + g * LANES, (g * capacity + i) * LANES
+                t = load(theta, g * LANES)
+                shift = load(center, g * LANES)
+                at = row + g * LANES
+                put = (g * capacity + i) * LANES
                 # A SIMD load that passes the last column reads into the next row. Keep this row's
                 # `n_own` values, and replace the rest with padding.
                 n_own = n_columns - g * LANES
@@ -404,7 +420,8 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
     n_left = n_columns - first
     n_fast = _n_fast(X, start, m) if n_left else 0
     if n_fast > 0:
-        shift, padding = load(center, first), load(last, 0)
+        shift = load(center, first)
+        padding = load(last, 0)
         for i in range(n_fast):
             # The SIMD load passes the last column and reads into the next row. Keep this row's
             # `n_left` values, and replace the rest with padding.
@@ -421,7 +438,8 @@ def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
 
     Only m rows from ``start`` are valid. Any row beyond them gets the last valid row's offset.
     """
-    first, last = start + i, start + m - 1
+    first = start + i
+    last = start + m - 1
     return (
         first * n_columns,
         min(first + 1, last) * n_columns,
@@ -438,7 +456,8 @@ def _score_rows(
 
     Only the last ``n_columns % 8`` columns are read from a copy, ``tails``; see `_fill_tails`.
     """
-    n_columns, padded = X.shape[1], theta.shape[1]
+    n_columns = X.shape[1]
+    padded = theta.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
@@ -446,7 +465,8 @@ def _score_rows(
             at = k * padded
             s0 = s1 = s2 = s3 = splat(0.0)
             for j in range(0, n_whole, LANES):
-                t, shift = load(theta, at + j), load(center, j)
+                t = load(theta, at + j)
+                shift = load(center, j)
                 s0 += (load(X, r0 + j) - shift) * t
                 s1 += (load(X, r1 + j) - shift) * t
                 s2 += (load(X, r2 + j) - shift) * t
@@ -469,15 +489,19 @@ def _add_gradient_of_rows(
 
     The entries of `residuals` after the first m must be zero, as rows are processed four at a time.
     """
-    n_columns, padded = X.shape[1], sums.shape[1]
+    n_columns = X.shape[1]
+    padded = sums.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(sums)):
-            f0, f1 = splat(residuals[k, i]), splat(residuals[k, i + 1])
-            f2, f3 = splat(residuals[k, i + 2]), splat(residuals[k, i + 3])
+            f0 = splat(residuals[k, i])
+            f1 = splat(residuals[k, i + 1])
+            f2 = splat(residuals[k, i + 2])
+            f3 = splat(residuals[k, i + 3])
             for j in range(0, n_whole, LANES):
-                shift, at = load(center, j), k * padded + j
+                shift = load(center, j)
+                at = k * padded + j
                 part = load(sums, at) + f0 * (load(X, r0 + j) - shift)
                 part += f1 * (load(X, r1 + j) - shift)
                 part += f2 * (load(X, r2 + j) - shift)
@@ -494,7 +518,8 @@ def _add_gradient_of_rows(
 
 @inlined
 def _add_gradient(panels: Array, residuals: Array, whole: int, gradient: Array) -> None:
-    n_panels, capacity = panels.shape[0], panels.shape[1]
+    n_panels = panels.shape[0]
+    capacity = panels.shape[1]
     n_outputs, width = residuals.shape
     n_tiled = n_outputs // LANES * LANES
     for g in range(n_panels):
@@ -521,21 +546,25 @@ def _add_gram(
 
     The diagonal 8 x 8 tiles are written in full, but their entries below the diagonal are unused.
     """
-    n_panels, capacity = panels.shape[0], panels.shape[1]
+    n_panels = panels.shape[0]
+    capacity = panels.shape[1]
     for g in range(n_panels):
         for i in range(first, first + m):
             at = (g * capacity + i) * LANES
             store(scaled, at, splat(factors[i]) * load(panels, at))
-    size, skipped = capacity * LANES, first * LANES
+    size = capacity * LANES
+    skipped = first * LANES
     for g in range(n_panels):
         for a in range(g + 1):
             to = (a * LANES * n_panels + g) * LANES
-            at, panel = a * size + skipped, g * size + skipped
+            at = a * size + skipped
+            panel = g * size + skipped
             add_tile(scaled, at, 1, LANES, panels, panel, m, gram, to, n_panels)
 
 
 def _write_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
-    no_intercept, tails = np.zeros(LANES), _panels(1, _MAX_ROWS)
+    no_intercept = np.zeros(LANES)
+    tails = _panels(1, _MAX_ROWS)
     part = np.zeros((len(theta), _MAX_ROWS))
     for start in range(0, len(X), _MAX_ROWS):
         m = min(_MAX_ROWS, len(X) - start)
@@ -545,8 +574,10 @@ def _write_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
 
 
 def _sum_columns(X: Any, center: Array, residual: Array, gradient: Array) -> None:
-    no_intercept, tails = np.zeros(LANES), _panels(1, _MAX_ROWS)
-    residuals, part = np.zeros((len(gradient), _MAX_ROWS)), np.zeros_like(gradient)
+    no_intercept = np.zeros(LANES)
+    tails = _panels(1, _MAX_ROWS)
+    residuals = np.zeros((len(gradient), _MAX_ROWS))
+    part = np.zeros_like(gradient)
     for start in range(0, len(X), _MAX_ROWS):
         m = min(_MAX_ROWS, len(X) - start)
         _fill_tails(X, start, m, center, no_intercept, tails)

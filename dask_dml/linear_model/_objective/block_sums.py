@@ -167,7 +167,8 @@ def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBloc
     terms = np.append(columns, np.arange(len(request.center), request.theta.shape[1]))
     if not len(terms):
         return np.zeros((0, 0))
-    theta, center = np.ascontiguousarray(request.theta[:, terms]), request.center[columns]
+    theta = np.ascontiguousarray(request.theta[:, terms])
+    center = request.center[columns]
     subset = replace(request, theta=theta, center=center, columns=None)
     return sum_block(subset, block._replace(X=take_columns(block.X, columns))).with_gram().gram
 
@@ -177,7 +178,8 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     from dask_dml._loss.kernels import make_loss_evaluator
 
     X, target, weight, _ = block
-    rows, (n_rows, n_columns) = implicit_rows(X), X.shape
+    rows = implicit_rows(X)
+    n_rows, n_columns = X.shape
     has_width = request.loss.has_width
     theta = request.theta[:, :-1] if has_width else request.theta
     n_outputs, n_terms = theta.shape
@@ -195,7 +197,9 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     # - `across` holds its off-diagonal Gram entries;
     # - `square` holds its diagonal Gram entry;
     # - `slope` holds its gradient entry.
-    across, square, slope = np.zeros((n_columns + 1, 1)), 0.0, 0.0
+    across = np.zeros((n_columns + 1, 1))
+    square = 0.0
+    slope = 0.0
     for span, part, raw_prediction in score_parts(rows, theta, shift, center):
         terms = evaluate(raw_prediction, target[span], request.order)
         if weight is not None:
@@ -242,7 +246,8 @@ def sum_by_blas(
 
     X, target, weight, _ = block
     n_outputs, n_terms = request.theta.shape
-    loss_sum, gradient = 0.0, np.zeros((n_outputs, n_terms))
+    loss_sum = 0.0
+    gradient = np.zeros((n_outputs, n_terms))
     size = n_outputs * n_terms if request.order == 2 else 0
     gram = np.zeros((size, size), request.gram_dtype)
     # With a single output, each float64 chunk of rows is used only once, so it can be multiplied by
@@ -268,7 +273,8 @@ def sum_by_blas(
                 drawn, factors = draw_by_hessian(
                     generator, request.gram_fraction, terms.hessian, terms.coupling
                 )
-                design, terms = design[drawn], terms.take(drawn).apply_weight(factors)
+                design = design[drawn]
+                terms = terms.take(drawn).apply_weight(factors)
             for k, j, pair_weight in iterate_pairs(terms):
                 scaled = design if is_in_place else scratch[: len(design)]
                 np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")

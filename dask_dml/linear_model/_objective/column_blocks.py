@@ -157,13 +157,16 @@ class LossPhase(Phase):
 
     def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
         target, weight, _ = rows.kept[TARGET]
-        n_rows, factor = len(target), 1.0
+        n_rows = len(target)
+        factor = 1.0
         if self.share < 1.0:
             drawn = sample_rows(n_rows, self.share, SAMPLE_SEED + self.draw)
-            target, factor = target[drawn], n_rows / max(len(drawn), 1)
+            target = target[drawn]
+            factor = n_rows / max(len(drawn), 1)
             weight = None if weight is None else weight[drawn]
         weight = aligned_weight(weight)
-        residual, loss = np.empty((len(target), len(self.intercepts))), 0.0
+        residual = np.empty((len(target), len(self.intercepts)))
+        loss = 0.0
         for span, terms in _iterate_terms(self.loss, raw_prediction, self.intercepts, target, 1):
             if weight is not None:
                 terms = terms.apply_weight(weight[span])
@@ -221,7 +224,8 @@ def _iterate_terms(
     """
     from dask_dml._loss.kernels import make_loss_evaluator
 
-    evaluate, n_rows = make_loss_evaluator(loss), subblock_rows(raw_prediction.shape[1])
+    evaluate = make_loss_evaluator(loss)
+    n_rows = subblock_rows(raw_prediction.shape[1])
     scratch = np.empty((min(n_rows, len(raw_prediction)), raw_prediction.shape[1]))
     constant = intercepts.sum(axis=1)
     for start in range(0, len(raw_prediction), n_rows):
@@ -319,7 +323,8 @@ class GramPhase(Phase):
     def __call__(self, number: int, X: BlockMatrix, hessian: Array, /) -> Array:
         # Arrays received over the network may be unaligned.
         hessian = np.require(hessian, np.float64, ["C", "A"])
-        n_columns, n_outputs = X.shape[1], hessian.shape[1]
+        n_columns = X.shape[1]
+        n_outputs = hessian.shape[1]
         gram = np.zeros((n_outputs, n_columns, n_columns))
         if not isinstance(X, np.ndarray):
             rows = implicit_rows(X)
@@ -331,7 +336,8 @@ class GramPhase(Phase):
                     part.add_gram(shift, np.ascontiguousarray(hessian[span, k]), sums)
                 gram[k] = rows.finish_gram(sums, shift, implied)[:-1, :-1]
             return gram
-        root, start = np.sqrt(hessian), 0
+        root = np.sqrt(hessian)
+        start = 0
         with single_threaded_blas():
             for design in design_blocks(X, n_columns, self.center):
                 for k in range(n_outputs):
@@ -386,7 +392,8 @@ class PreconditionedPhases(StatisticsPhases):
         return replace(plain, multiplier=preconditioner.multiplier, slope=slope, hessian=hessian)
 
     def sums_phase(self, column_block: int) -> Any:
-        preconditioner, columns = _get_preconditioner(self.request), self._columns(column_block)
+        preconditioner = _get_preconditioner(self.request)
+        columns = self._columns(column_block)
         slope = self.request.theta[:, columns] * preconditioner.strength[columns] / self.n_rows
         factor = self.factors[column_block] if self.factors else None
         center = self._center(column_block)

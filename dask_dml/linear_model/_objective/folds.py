@@ -127,7 +127,8 @@ def make_folds(
 
 def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence[BlockFolds]]:
     rows = np.arange(len(source.y))
-    folds, n_folds = np.full(len(rows), -1, dtype=np.intp), 0
+    folds = np.full(len(rows), -1, dtype=np.intp)
+    n_folds = 0
     for training, test in cv.split(source.X, source.y):
         others = np.setdiff1d(rows, rows[test])
         if np.any(folds[test] >= 0) or not np.array_equal(np.sort(rows[training]), others):
@@ -225,7 +226,8 @@ def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.
     """Yield each non-empty fold and its row indices, as a slice if they are contiguous."""
     for k in np.flatnonzero(np.bincount(fold)):
         rows = np.flatnonzero(fold == k)
-        first, last = int(rows[0]), int(rows[-1])
+        first = int(rows[0])
+        last = int(rows[-1])
         is_contiguous = last - first + 1 == len(rows)
         yield int(k), slice(first, last + 1) if is_contiguous else rows
 
@@ -389,7 +391,8 @@ class F1(Metric):
     n_sums = 4
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        predicted, positive = raw_prediction[..., 0] > 0.0, target[:, None] == 1
+        predicted = raw_prediction[..., 0] > 0.0
+        positive = target[:, None] == 1
         values = predicted & positive, predicted, positive
         return tuple(each.astype(np.float64) for each in values)
 
@@ -465,7 +468,8 @@ class AreaUnderCurve(Metric):
     def value(self, sums: Any) -> Array:
         """Compute the areas from `ScoredRows`, shape (n_folds, n_models)."""
         # This import is deferred because it takes as long as importing all the linear models.
-        area, table = getattr(import_module("sklearn.metrics"), self.name), sums.table
+        area = getattr(import_module("sklearn.metrics"), self.name)
+        table = sums.table
         areas = []
         for k in np.unique(table[:, 0]):
             _, is_positive, weight, *raw_prediction = table[table[:, 0] == k].T
@@ -510,10 +514,12 @@ class ValidationRequest(EncodedQuery[Any]):
             for k, rows in fold_rows(fold):
                 if k >= n_folds:
                     continue
-                indices, models = np.arange(len(fold))[rows], self.theta[k].reshape(-1, n_terms)
+                indices = np.arange(len(fold))[rows]
+                models = self.theta[k].reshape(-1, n_terms)
                 for span, flat_prediction in score_blocks(block.X[rows], models, self.center):
                     raw_prediction = flat_prediction.reshape(-1, n_models, n_outputs)
-                    target, weight_k = block.target[indices[span]], weight[indices[span]]
+                    target = block.target[indices[span]]
+                    weight_k = weight[indices[span]]
                     if self.metric is None or isinstance(self.metric, AreaUnderCurve):
                         row_columns = np.full(len(target), k), target, weight_k
                         tables.append(

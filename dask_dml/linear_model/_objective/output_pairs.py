@@ -28,7 +28,8 @@ def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
 
     `weights` holds each sample's weight in that Gram matrix; see `add_pair`.
     """
-    hessian, coupling = terms.hessian, terms.coupling
+    hessian = terms.hessian
+    coupling = terms.coupling
     if hessian is None:
         return
     for k, j in output_pairs(hessian.shape[1], coupling is not None):

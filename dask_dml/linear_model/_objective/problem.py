@@ -85,7 +85,8 @@ class Problem:
         center = np.zeros(n_columns)
         spread = self.summary.feature_moments.sum_of_squares()
         if self.fit_intercept:
-            mean, variance = self.summary.mean, self.summary.variance
+            mean = self.summary.mean
+            variance = self.summary.variance
             # Centring costs time, so it is done in two cases only:
             # - some feature's mean exceeds its standard deviation, so centring improves accuracy;
             # - a minimum-norm solution requires it.
@@ -255,10 +256,12 @@ class Problem:
 
     def _hessian(self, gram: Array, terms: NDArray[np.intp] | None) -> Array:
         scale = self.scale if terms is None else self.scale[terms]
-        n_outputs, n_terms = self.loss.n_outputs, len(scale)
+        n_outputs = self.loss.n_outputs
+        n_terms = len(scale)
         hessian = (self.multiplier * gram).reshape(n_outputs, n_terms, n_outputs, n_terms)
         diagonal = self.strengths if terms is None else self.strengths[terms]
-        outputs, indices = np.arange(n_outputs), np.arange(n_terms)
+        outputs = np.arange(n_outputs)
+        indices = np.arange(n_terms)
         hessian[outputs[:, None], indices, outputs[:, None], indices] += diagonal
         hessian /= scale[:, None, None]
         hessian /= scale
@@ -346,7 +349,8 @@ class Problem:
         """
         if not np.isfinite(self.loss.hessian_bound):
             return np.inf
-        summary, scale = self.summary, self.scale
+        summary = self.summary
+        scale = self.scale
         # The margin keeps this an upper bound despite rounding errors.
         square = (1.0 + 1e-10) * summary.feature_moments.sum_of_squares(self.center)
         if self.fit_intercept:
@@ -380,7 +384,8 @@ class Problem:
         The result has one row of length d per direction. Some losses, such as the multinomial, do
         not change if the same amount is added to all intercepts. That direction is then omitted.
         """
-        n_outputs, n_terms = self.loss.n_outputs, self.n_terms
+        n_outputs = self.loss.n_outputs
+        n_terms = self.n_terms
         if not self.fit_intercept or self.intercept_strength > 0.0:
             return np.empty((0, n_outputs * n_terms))
         outputs = helmert(n_outputs) if self.loss.shift_invariant else np.eye(n_outputs)
@@ -426,7 +431,9 @@ class WidthProblem(Problem):
     def evaluation(
         self, point: Array, statistics: Statistics, terms: NDArray[np.intp] | None = None
     ) -> Evaluation:
-        gram, factor, width = statistics.gram, self.multiplier, float(point[-1])
+        gram = statistics.gram
+        factor = self.multiplier
+        width = float(point[-1])
         rest = replace(
             statistics,
             gradient=statistics.gradient[:, :-1],

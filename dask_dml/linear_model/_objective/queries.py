@@ -80,8 +80,10 @@ class JointMoments(Moments):
         the sum of squares of the target and the predictions. Precision is therefore lost when the
         residuals are much smaller than the target and the predictions.
         """
-        n_columns, n_terms = len(request.center), request.theta.shape[1]
-        coef, constant = request.theta[0, :n_columns], request.theta[0, n_columns:].sum()
+        n_columns = len(request.center)
+        n_terms = request.theta.shape[1]
+        coef = request.theta[0, :n_columns]
+        constant = request.theta[0, n_columns:].sum()
         delta = self.mean[:-1] - request.center
         mean_residual = float(coef @ delta + constant - self.mean[-1])
         along = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
@@ -120,7 +122,8 @@ def block_moments(
     ones = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), 1)
     center = block_statistics(ones, X[first], -np.ones(len(first)), None).gradient[0] / len(first)
     shifts = np.array([math.fsum(each[first]) / len(first) for each in targets])
-    products, column_sums = np.zeros((size, size)), np.zeros(size)
+    products = np.zeros((size, size))
+    column_sums = np.zeros(size)
     total = 0.0
     for number, (each, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
         # With `shift` as the intercept, the residual is ``shift - y``, which centres the target
@@ -193,7 +196,8 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         return self.sample_fraction == 0.0
 
     def __call__(self, block: Block) -> LinearDataSummary:
-        summary, weight = self.finish(super().__call__(block)), aligned_weight(block.sample_weight)
+        summary = self.finish(super().__call__(block))
+        weight = aligned_weight(block.sample_weight)
         if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number
             drawn = sample_rows(block.X.shape[0], self.sample_fraction, seed)

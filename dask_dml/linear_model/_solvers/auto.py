@@ -72,7 +72,8 @@ class SolverChain(Generic[A, B]):
         return self.label or self.first.name
 
     def start(self, point: Array) -> SolverChainState[A, B]:
-        first, second = self.first.start(point), self.second.start(point)
+        first = self.first.start(point)
+        second = self.second.start(point)
         return SolverChainState(point, first=first, second=second)
 
     def ask(self, state: SolverChainState[A, B]) -> Ask:
@@ -82,7 +83,9 @@ class SolverChain(Generic[A, B]):
 
     def tell(self, state: SolverChainState[A, B], evaluation: Evaluation) -> SolverChainState[A, B]:
         """Pass the evaluation to the active solver, and switch to the second when it is due."""
-        first, second, is_second = state.first, state.second, state.is_second
+        first = state.first
+        second = state.second
+        is_second = state.is_second
         current: SolverState
         if is_second:
             current = second = self.second.tell(second, evaluation)
@@ -161,9 +164,11 @@ _CERTIFYING_PASSES = 5
 _EIGENVALUE_COST = 2.0
 # Without a Hessian, the bound on the optimality gap is loose. For that bound to fall below `tol`, a
 # first-order method must run with a tighter tolerance: `tol` times a factor in this range.
-_MAX_TOL_FACTOR, _MIN_TOL_FACTOR = 1e-3, 1e-7
+_MAX_TOL_FACTOR = 1e-3
+_MIN_TOL_FACTOR = 1e-7
 # The default `max_iter` suits Newton's method. L-BFGS needs more iterations, but each is cheaper.
-_DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
+_DEFAULT_ITERATIONS = 100
+_LBFGS_ITERATIONS = 1000
 # A first-order method may underestimate its optimality gap, so its tolerance is also multiplied by
 # this factor.
 _SAFETY_FACTOR = 0.1
@@ -269,7 +274,8 @@ def choose_for_grid(
     other parameters.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
-    widest, n_parts = max(part_terms), len(part_terms)
+    widest = max(part_terms)
+    n_parts = len(part_terms)
     shape = f"{problem.summary.n_rows:,} rows, {problem.n_coordinates:,} coefficients"
     blocks = f"{n_parts:,} blocks of up to {widest:,} columns"
     if problem.penalty.absolute > 0.0:
@@ -278,7 +284,8 @@ def choose_for_grid(
         return Choice(_with_certificate(ProximalLBFGS(goal, weights), problem, goal), why)
     why = f"requested with solver={name!r}"
     if name == "auto":
-        name, entries = "lbfgs", problem.loss.n_outputs * widest**2
+        name = "lbfgs"
+        entries = problem.loss.n_outputs * widest**2
         if problem.n_terms > problem.summary.n_rows:
             why = f"{shape}: with fewer rows than coefficients, {blocks} are nearly collinear"
         elif widest <= _NARROW_BLOCK:
@@ -286,7 +293,8 @@ def choose_for_grid(
         elif entries > _BLOCK_ENTRIES:
             why = f"{shape}: Hessians of {blocks} cost more than they save"
         else:
-            name, why = "block-newton", f"{shape}: Hessians of {blocks} save more than they cost"
+            name = "block-newton"
+            why = f"{shape}: Hessians of {blocks} save more than they cost"
     solver = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
     return Choice(_certified_by_gradients(solver, problem), why)
 
@@ -304,7 +312,8 @@ def choose_around_async(
     See `choose_solver` for the parameters.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
-    n_rows, n_terms = problem.summary.n_rows, problem.n_terms
+    n_rows = problem.summary.n_rows
+    n_terms = problem.n_terms
     fraction = local_fraction or growing_fractions(n_rows, n_terms)[0]
     if fraction == 1.0 or n_rows * n_terms < _LARGE:
         return None, Newton(goal)
@@ -313,7 +322,8 @@ def choose_around_async(
 
 
 def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
-    n_rows, d = problem.summary.n_rows, problem.n_coordinates
+    n_rows = problem.summary.n_rows
+    d = problem.n_coordinates
     shape = f"{n_rows:,} rows and {d:,} coefficients"
     if problem.loss.self_concordance == 0.0 and d <= _NEWTON_COORDINATES:
         return Choice(Newton(goal), f"a squared loss of {d:,} coefficients needs one Hessian")
@@ -368,7 +378,9 @@ def has_short_rows(problem: Problem) -> bool:
 
 def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
     """Choose Newton's method with full Hessians, warm-started on a subsample if that pays off."""
-    n_rows, d, values = problem.summary.n_rows, problem.n_coordinates, problem.max_values_per_row
+    n_rows = problem.summary.n_rows
+    d = problem.n_coordinates
+    values = problem.max_values_per_row
     is_large = n_rows * values >= _LARGE
     newton = Newton(goal, stops_early=is_large, reach=_MAX_SCORE_CHANGE)
     why = f"{n_rows:,} rows with up to {values} values: a full Hessian costs a few gradients"

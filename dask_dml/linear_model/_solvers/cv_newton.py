@@ -89,7 +89,8 @@ class JointState:
 
     def update_model(self, number: int, theta: Array, step: _Step) -> None:
         """Set the coefficients of model `number` to `theta`, in place, and store its next step."""
-        self.theta[number], self.is_alone[number] = theta, False
+        self.theta[number] = theta
+        self.is_alone[number] = False
         for name, value in step._asdict().items():
             getattr(self, name)[number] = value
         self.n_iter[number] += 1
@@ -183,7 +184,8 @@ class JointNewton(Solver[GridState]):
         return np.asarray((theta * self.problems[state.best].scale).ravel())
 
     def start(self) -> GridState:
-        m, theta = self.models.size, self.first
+        m = self.models.size
+        theta = self.first
         joint = JointState(
             theta=np.repeat(theta[None], m, axis=0),
             direction=np.zeros((m, *theta.shape)),
@@ -206,7 +208,8 @@ class JointNewton(Solver[GridState]):
 
         Once no model needs another step, ask for the validation scores instead.
         """
-        joint, scored = state.joint, np.sort(self.scored.ravel())
+        joint = state.joint
+        scored = np.sort(self.scored.ravel())
         unsolved = scored[joint.get_unsolved_mask(self.tol, self.max_iter)[scored]]
         first = self.problems[0]
         if not len(unsolved):
@@ -227,7 +230,8 @@ class JointNewton(Solver[GridState]):
                 )
             value = float(joint.value[self.whole[len(self.whole) // 2]])
             return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
-        joint, state = state.joint, replace(state, scores=self.metric.value(answer))
+        joint = state.joint
+        state = replace(state, scores=self.metric.value(answer))
         best = self.whole[state.best]
         is_solved = not joint.get_unsolved_mask(self.tol)[self.scored].any()
         reason = check_convergence(is_exact=is_solved, obstacle=MAX_ITER)
@@ -239,7 +243,8 @@ class JointNewton(Solver[GridState]):
         """Move every unsolved model to the best evaluated point, and compute its next step."""
         points = np.stack([asked.theta for asked in request.requests])
         fraction = request.requests[0].gram_fraction
-        trial, new = state.trial, deepcopy(state)
+        trial = state.trial
+        new = deepcopy(state)
 
         @cache
         def training(point: int, rows: int) -> Statistics:
@@ -278,8 +283,12 @@ class JointNewton(Solver[GridState]):
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
         """Build the query that computes every penalty's leave-one-out score in closed form."""
-        first, theta, gram = self.problems[0], state.trial[:, 0], state.gram
-        center, least, intercepts = first.center, 0.0, np.zeros(len(theta))
+        first = self.problems[0]
+        theta = state.trial[:, 0]
+        gram = state.gram
+        center = first.center
+        least = 0.0
+        intercepts = np.zeros(len(theta))
         coef = theta
         if first.fit_intercept:
             # The closed form treats the intercept separately, which requires feature means of
@@ -288,7 +297,9 @@ class JointNewton(Solver[GridState]):
             shift = gram[:-1, -1] / total
             gram = gram[:-1, :-1] - total * np.outer(shift, shift)
             coef = theta[:, :-1]
-            center, least, intercepts = center + shift, 1.0 / total, theta[:, -1] + coef @ shift
+            center = center + shift
+            least = 1.0 / total
+            intercepts = theta[:, -1] + coef @ shift
         eigenvalues, basis = scipy.linalg.eigh(gram)
         strengths = np.array([each.penalty.strength / each.multiplier for each in self.problems])
         inverse = 1.0 / (np.maximum(eigenvalues, 0.0) + strengths[:, None])
@@ -322,7 +333,8 @@ class JointNewton(Solver[GridState]):
         if decrease > value:
             # The objective is never negative, so a step that predicts a negative value is too long.
             return _Step(direction, value / decrease, value, 0.0, np.nan, is_rounding)
-        in_loss, sampling = length2 / problem.multiplier, 0.0
+        in_loss = length2 / problem.multiplier
+        sampling = 0.0
         change2 = float(self._score_change2(in_loss, cast("Array", sums.gram)))
         if fraction < 1.0:
             sampling = 0.5 * in_loss * _sampling_error2(theta.size, fraction * sums.n_rows)
@@ -375,7 +387,8 @@ class JointNewton(Solver[GridState]):
         large enough for the sampling error to be smaller than the error of the steps themselves.
         """
         trial = state.trial
-        n_rows, d = self.problems[0].summary.n_rows, trial[0].size
+        n_rows = self.problems[0].summary.n_rows
+        d = trial[0].size
         # One Newton step solves a quadratic problem exactly, so its Hessian is never subsampled.
         is_quadratic = self.problems[0].loss.self_concordance == 0.0
         least = 1.0 if is_quadratic else 500 * d / n_rows
@@ -430,14 +443,16 @@ def _move_to_minimum(
     - the step's squared length in the Hessian norm;
     - the optimality gap that may remain because of rounding errors.
     """
-    point, gradient = (theta * problem.scale).ravel(), evaluation.gradient
+    point = (theta * problem.scale).ravel()
+    gradient = evaluation.gradient
     if not problem.penalty.absolute:
         is_quadratic = problem.loss.self_concordance == 0.0
         there = point if is_quadratic else None
         flat, rounding = newton_direction(evaluation, is_quadratic, there, problem.norm_weights)
         decrement2 = max(float(-(gradient @ flat)), 0.0)
         return flat.reshape(theta.shape) / problem.scale, 0.5 * decrement2, decrement2, rounding
-    hessian, weights = cast("Array", evaluation.hessian), problem.absolute_weights
+    hessian = cast("Array", evaluation.hessian)
+    weights = problem.absolute_weights
     start = (near * problem.scale).ravel()
     better = minimise_model(hessian, gradient - hessian @ point, weights, start)
     flat = better - point

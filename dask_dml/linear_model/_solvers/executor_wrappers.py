@@ -64,13 +64,15 @@ class PreconditionedSums(Executor):
         # - `_name` is the hash of the current preconditioner.
         # - `_curvature` is the loss's second derivative with respect to each intercept.
         # - `_factors` holds the Cholesky factor of each column block's Hessian, in local fits only.
-        self._name, self._curvature = "", np.empty(0)
+        self._name = ""
+        self._curvature = np.empty(0)
         self._factors: tuple[Array, ...] = ()
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.preconditioner is None:
             return self.inner.ask(query, round)
-        preconditioner, results = query.preconditioner, []
+        preconditioner = query.preconditioner
+        results = []
         n_tries = 1 + (0 if self._parts is None else self.inner.policy.retries)  # type: ignore[attr-defined]
         while True:
             if not self._has_factors(preconditioner.digest):
@@ -109,7 +111,8 @@ class PreconditionedSums(Executor):
             )
             for part in pairwise(self._edges)
         ]
-        self._name, self._curvature = preconditioner.digest, formed.total.intercept_hessian
+        self._name = preconditioner.digest
+        self._curvature = formed.total.intercept_hessian
         if self._parts is None:
             pairs = zip(factorise, formed.total.grams, strict=True)
             self._factors = tuple(one(gram) for one, gram in pairs)

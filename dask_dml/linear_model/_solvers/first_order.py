@@ -35,7 +35,8 @@ from dask_dml.linear_model._solvers.protocol import (
 # L-BFGS stores between `_MIN_PAIRS` and `_MAX_PAIRS` curvature pairs (step, change in gradient). If
 # correlated columns belong to different parties, a fit with 100 pairs takes only 20 to 50 % as many
 # rounds as a fit with 10.
-_MIN_PAIRS, _MAX_PAIRS = 10, 100
+_MIN_PAIRS = 10
+_MAX_PAIRS = 100
 PATIENCE = 20  # a solver stops after this many consecutive steps without measurable progress
 # Estimating the Hessian's condition number takes at least this many curvature pairs. `LBFGS`
 # keeps working on a subsample until it has collected that many.
@@ -62,7 +63,8 @@ class QuasiNewtonState(LineState):
     @classmethod
     def at(cls, point: Array, **others: Any) -> Self:
         """Return the state before the first round."""
-        zero, empty = np.zeros_like(point), np.empty((0, len(point)))
+        zero = np.zeros_like(point)
+        empty = np.empty((0, len(point)))
         return cls(point, direction=zero, gradient=zero, steps=empty, changes=empty, **others)
 
     def accept_pair(self, evaluation: Evaluation, moved: Array) -> Self:
@@ -70,7 +72,8 @@ class QuasiNewtonState(LineState):
 
         The step is stored only if the objective has positive curvature along it.
         """
-        change, pairs = evaluation.gradient - self.gradient, {}
+        change = evaluation.gradient - self.gradient
+        pairs = {}
         if is_curved(moved, change):
             pairs["steps"] = append_latest(self.steps, moved)
             pairs["changes"] = append_latest(self.changes, change)
@@ -84,7 +87,9 @@ class QuasiNewtonState(LineState):
 
         See Nocedal & Wright 2006, algorithm 7.4.
         """
-        steps, changes, vector = self.steps, self.changes, self.gradient.copy()
+        steps = self.steps
+        changes = self.changes
+        vector = self.gradient.copy()
         inverse = 1.0 / np.einsum("ij,ij->i", steps, changes)
         alpha = np.empty(len(steps))
         for i in reversed(range(len(steps))):
@@ -157,7 +162,9 @@ def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
     """
     if not np.isfinite(state.value):
         return None
-    shortest, longest, slope = state.shortest, state.longest, state.slope
+    shortest = state.shortest
+    longest = state.longest
+    slope = state.slope
     if not is_descent(state.value, slope, state.step, evaluation.value):
         longest = state.step
     elif float(evaluation.gradient @ state.direction) < 0.9 * slope:
@@ -188,7 +195,8 @@ def minimise_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluati
     is_noise = is_negligible(state.value, -state.slope)
     if not np.isfinite(state.value) or slope_change <= 0.0 or is_noise:
         return state, trial
-    ratio, preconditioned = -state.slope / slope_change, None
+    ratio = -state.slope / slope_change
+    preconditioned = None
     if state.preconditioned is not None and trial.preconditioned is not None:
         change = trial.preconditioned - state.preconditioned
         preconditioned = state.preconditioned + ratio * change
@@ -200,7 +208,9 @@ def minimise_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluati
 
 def _check(goal: Goal, state: W, obstacle: str = "") -> W:
     """Update the bound on the optimality gap, and stop if the predicted decrease is small."""
-    value, gradient, expected = state.value, state.gradient, -0.5 * state.slope
+    value = state.value
+    gradient = state.gradient
+    expected = -0.5 * state.slope
     is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected, goal)
     state = replace(state, gap=gradient_gap(value, gradient, goal))
     return goal.check(state, expected, state.size, is_exact=is_exact, obstacle=obstacle)
@@ -256,7 +266,8 @@ class LBFGS(Minimiser[WolfeState]):
         obstacle = ILL_CONDITIONED if self._is_ill_conditioned(state) else ""
         if state.share == 1.0:
             return _check(self.goal, state, obstacle)
-        expected, size = -0.5 * state.slope, state.size
+        expected = -0.5 * state.slope
+        size = state.size
         is_known = len(state.steps) >= _MIN_PAIRS_FOR_CONDITION or np.isinf(self.max_condition)
         error = 0.1 * len(state.point) / (state.share * self.n_rows)
         is_solved = is_known and expected <= max(self.goal.tol, error) * size
@@ -283,10 +294,8 @@ class LBFGS(Minimiser[WolfeState]):
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
         # Keep the L-BFGS history, because a larger sample has about the same Hessian.
-        fraction, zero = (
-            min(s for s in self.fractions if s > state.share),
-            np.zeros_like(state.point),
-        )
+        fraction = min(s for s in self.fractions if s > state.share)
+        zero = np.zeros_like(state.point)
         return replace(state, share=fraction, value=np.inf, direction=zero, n_trials=0)
 
     def _is_ill_conditioned(self, state: WolfeState) -> bool:
@@ -295,7 +304,8 @@ class LBFGS(Minimiser[WolfeState]):
         For any step s with gradient change y, ``s^T y / s^T s`` is an upper bound on the smallest
         eigenvalue, and ``y^T y / s^T y`` is a lower bound on the largest.
         """
-        steps, changes = state.steps, state.changes
+        steps = state.steps
+        changes = state.changes
         if np.isinf(self.max_condition) or not len(steps):
             return False
         products = np.einsum("ij,ij->i", steps, changes)
@@ -368,7 +378,8 @@ class BlockNewton(Minimiser[BlockNewtonState]):
             return replace(
                 state, steps=empty, changes=empty, preconditioned_changes=empty, travelled=0.0
             )
-        moved, change = state.point - last.point, state.gradient - last.gradient
+        moved = state.point - last.point
+        change = state.gradient - last.gradient
         if not is_curved(moved, change):
             return state
         preconditioned = cast("Array", state.preconditioned) - cast("Array", last.preconditioned)
@@ -398,7 +409,8 @@ class BlockNewton(Minimiser[BlockNewtonState]):
             return vector * (float(state.steps[-1] @ last) / length)
 
         state = state.start_line(state.compute_direction(precondition))
-        expected, travelled = -0.5 * state.slope, state.travelled
+        expected = -0.5 * state.slope
+        travelled = state.travelled
         distance = travelled + float(np.sqrt(max(2.0 * expected, 0.0)))
         is_useful = state.quality >= 0.5 or len(state.steps) >= max_pairs(len(state.point))
         is_far = is_useful and distance**2 > 0.1 * abs(state.value)
@@ -452,9 +464,11 @@ class GradientDescent(Minimiser[GradientDescentState]):
         ceiling = float(state.recent.max(initial=-np.inf))
         if (shorter := backtrack(state, evaluation.value, ceiling)) is not None:
             return shorter
-        gradient, step = evaluation.gradient, 1.0
+        gradient = evaluation.gradient
+        step = 1.0
         if np.isfinite(state.value):
-            moved, change = state.step * state.direction, gradient + state.direction
+            moved = state.step * state.direction
+            change = gradient + state.direction
             step = _barzilai_borwein_step(moved, change, 2.0 * state.step)
         recent = np.append(state.recent, evaluation.value)[-10:]
         accepted = state.accept(state.trial, evaluation.value, recent=recent)
@@ -468,7 +482,9 @@ _MIN_STEP_SIZE = 1e-18  # SGD gives up once its step size has fallen to this val
 # - `_ALL_ROWS`: the full gradient at the current iterate;
 # - `_CURRENT`: a mini-batch gradient at the current iterate;
 # - `_POINT`: the gradient of the same mini-batch at the SVRG snapshot.
-_ALL_ROWS, _CURRENT, _POINT = 0, 1, 2
+_ALL_ROWS = 0
+_CURRENT = 1
+_POINT = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -513,7 +529,9 @@ class StochasticGradientDescent(Minimiser[StochasticState]):
         After a full gradient, the current iterate becomes the new snapshot if its objective is
         lower. Otherwise the mini-batch steps are repeated with a smaller step size.
         """
-        value, gradient, step = evaluation.value, evaluation.gradient, state.step
+        value = evaluation.value
+        gradient = evaluation.gradient
+        step = state.step
         if state.asked == _CURRENT:
             # If the objective has doubled, the remaining mini-batch steps will not bring it back
             # down, so start again with a smaller step size.

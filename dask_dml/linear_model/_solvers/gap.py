@@ -55,7 +55,8 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
     `evaluation` must include the Hessian. See `newton_direction` for `point`.
     """
     assert evaluation.hessian is not None
-    hessian, concordance = evaluation.hessian, goal.self_concordance
+    hessian = evaluation.hessian
+    concordance = goal.self_concordance
     direction, rounding = newton_direction(evaluation, concordance == 0.0, point, goal.norm_weights)
     decrement2 = max(float(-(evaluation.gradient @ direction)), 0.0)
     if concordance == 0.0:
@@ -140,7 +141,8 @@ def newton_direction(
     # that differ only in their last digits.
     tolerance = len(values) * _EPS * 16.0
     steep = values > tolerance * values[-1]
-    flat, basis = vectors[:, ~steep], vectors[:, steep]
+    flat = vectors[:, ~steep]
+    basis = vectors[:, steep]
     solution = basis @ ((basis.T @ gradient) / values[steep])
     slope = flat.T @ gradient
     noise = 4.0 * _NOISE * norm
@@ -298,7 +300,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     finite. The bound is inf if other coordinates are unpenalised too, or if the intercepts are far
     from their optimum.
     """
-    hessian, gradient = cast("Array", evaluation.hessian), evaluation.gradient
+    hessian = cast("Array", evaluation.hessian)
+    gradient = evaluation.gradient
     convexity = np.broadcast_to(goal.convexity, gradient.shape)
     is_free = convexity == 0.0
     is_penalised = ~is_free
@@ -307,10 +310,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     n_terms = len(goal.row_extent)
     if not np.array_equal(np.flatnonzero(is_free), np.arange(n_terms - 1, len(gradient), n_terms)):
         return np.inf
-    intercept_hessian, cross_terms = (
-        hessian[np.ix_(is_free, is_free)],
-        hessian[np.ix_(is_penalised, is_free)],
-    )
+    intercept_hessian = hessian[np.ix_(is_free, is_free)]
+    cross_terms = hessian[np.ix_(is_penalised, is_free)]
     values, vectors = scipy.linalg.eigh(intercept_hessian)
     # The intercept of a class with zero weight diverges, which leaves a direction with almost no
     # curvature. Such directions are handled separately. `beyond` bounds how much the objective can
@@ -319,7 +320,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     slopes = np.abs(vectors[:, is_far].T @ gradient[is_free])
     extent = float(goal.row_extent[-1])
     beyond = float(np.sum(slopes / extent + 2.0 * values[is_far] / extent**2))
-    values, vectors = values[~is_far], vectors[:, ~is_far]
+    values = values[~is_far]
+    vectors = vectors[:, ~is_far]
     if not len(values):
         return np.inf
     root = vectors / np.sqrt(values)
@@ -416,7 +418,8 @@ def bound_decrease(
 
     The result is inf if a coordinate has a nonzero gradient but neither an L1 nor an L2 penalty.
     """
-    is_curved, is_weighted = convexity > 0.0, l1_weights > 0.0
+    is_curved = convexity > 0.0
+    is_weighted = l1_weights > 0.0
     bounds = [
         _bound_by_convexity(point, gradient, l1_weights, convexity, curved)
         + _bound_by_scaling(point, gradient, l1_weights, ceiling, ~curved)
@@ -428,7 +431,10 @@ def bound_decrease(
 def _bound_by_convexity(
     point: Array, gradient: Array, l1_weights: Array, convexity: Array, part: NDArray[np.bool_]
 ) -> float:
-    x, g, weight, P = point[part], gradient[part], l1_weights[part], convexity[part]
+    x = point[part]
+    g = gradient[part]
+    weight = l1_weights[part]
+    P = convexity[part]
     aim = x - g / P
     lowest = np.sign(aim) * np.maximum(np.abs(aim) - weight / P, 0.0)
     step = lowest - x
@@ -438,7 +444,9 @@ def _bound_by_convexity(
 def _bound_by_scaling(
     point: Array, gradient: Array, l1_weights: Array, ceiling: float, part: NDArray[np.bool_]
 ) -> float:
-    x, g, weight = point[part], gradient[part], l1_weights[part]
+    x = point[part]
+    g = gradient[part]
+    weight = l1_weights[part]
     if not len(x):
         return 0.0
     is_weighted = weight > 0.0
@@ -490,7 +498,8 @@ class GapCertificate(Minimiser[GapCertificateState]):
     name: str = "gap-certificate"
 
     def start(self, point: Array) -> GapCertificateState:
-        d, f = len(point), len(self.free)
+        d = len(point)
+        f = len(self.free)
         return GapCertificateState(
             point,
             values=np.empty(0),
@@ -538,7 +547,8 @@ class GapCertificate(Minimiser[GapCertificateState]):
         size = float(np.linalg.norm(mean))
         is_flat = size <= 1e-12 * float(np.linalg.norm(slopes, axis=1).max())
         if is_flat:
-            value, convexity = state.value, self.goal.convexity
+            value = state.value
+            convexity = self.goal.convexity
             heights = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
             gradient = np.where(self.free.any(axis=0), 0.0, weights @ state.gradients)
             gap = max(value - float(weights @ heights), 0.0)

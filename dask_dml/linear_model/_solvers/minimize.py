@@ -117,7 +117,8 @@ class Minimisation(Solver[MinimisationState]):
         return self.problem.request(Ask(last.point, 1, last.share, draw=last.draw))
 
     def describe_difference(self, state: MinimisationState, answer: Any) -> str:
-        there, here = state.last, self.problem.evaluation(state.last.point, answer)
+        there = state.last
+        here = self.problem.evaluation(state.last.point, answer)
         if here.value == there.value and np.array_equal(here.gradient, there.gradient):
             return ""
         apart = float(np.abs(here.gradient - there.gradient).max())
@@ -216,18 +217,23 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
 
     This takes at most three passes, and none if there is a penalty or the gap is below ``tol``.
     """
-    problem, state, passes = outcome.problem, outcome.state, outcome.passes
-    concordance, penalty = problem.loss.self_concordance, problem.penalty
+    problem = outcome.problem
+    state = outcome.state
+    passes = outcome.passes
+    concordance = problem.loss.self_concordance
+    penalty = problem.penalty
     is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
     if state.gap <= tol or not (is_unpenalised and 0.0 < concordance < np.inf):
         return outcome
-    here, goal = outcome.evaluation, Goal.from_problem(problem, tol, 1)
+    here = outcome.evaluation
+    goal = Goal.from_problem(problem, tol, 1)
     if here is None and not problem.has_affordable_hessian:
         if state.value <= goal.vanishing:
             state = replace(state, reason=check_convergence(obstacle=VANISHED))
         return replace(outcome, state=state)
     if here is None or outcome.evaluated is None or (outcome.evaluated != state.point).any():
-        here, passes = _evaluate(executor, problem, state.point, 2), passes + 1.0
+        here = _evaluate(executor, problem, state.point, 2)
+        passes = passes + 1.0
     direction = _compute_flat_direction(state, cast("Array", here.hessian))
     if direction is not None:
         far = _evaluate(executor, problem, state.point + direction, 1).value
@@ -235,7 +241,8 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
         # Allow for rounding errors in the direction and in the sums, which may raise the objective.
         if not far <= here.value + 1e-7 * abs(here.value) + 10.0 * goal.vanishing:
             direction = None
-    first, passes = _evaluate(executor, problem, problem.start(), 2), passes + 1.0
+    first = _evaluate(executor, problem, problem.start(), 2)
+    passes = passes + 1.0
     hessian = cast("Array", first.hessian)
     obstacle = VANISHED if here.value <= goal.vanishing else ""
     if direction is not None:
@@ -249,7 +256,8 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
         goal = replace(goal, null=null_directions(hessian))
         step = certify_newton_step(state.point, here, goal)
     if reason := check_convergence(step.gap_after, tol):
-        point, value = state.point + step.direction, here.value - 0.5 * step.decrement2
+        point = state.point + step.direction
+        value = here.value - 0.5 * step.decrement2
         state = replace(state, point=point, value=value, gap=step.gap_after, reason=reason)
     return replace(outcome, state=state, passes=passes)
 
@@ -308,8 +316,10 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
     Returns the updated solver state and a message. The message tells the user what to do if the gap
     is too large. If particular columns are responsible, it names them, using `names`.
     """
-    problem, state = outcome.problem, outcome.state
-    summary, penalty = problem.summary, problem.penalty
+    problem = outcome.problem
+    state = outcome.state
+    summary = problem.summary
+    penalty = problem.penalty
     is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
     is_small = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
     if is_unpenalised and is_small.any():
@@ -326,7 +336,8 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
     value = max(state.value, _EXACT * steepness * float(np.sum(coef**2 * summary.variance)))
     rounding_gap = steepness * error**2 / value if value > 0.0 else 0.0
     state = replace(state, gap=state.gap + rounding_gap)
-    evaluation, collinear = outcome.evaluation, []
+    evaluation = outcome.evaluation
+    collinear = []
     if np.isnan(state.gap) and evaluation is not None and evaluation.hessian is not None:
         columns = np.unique(nearly_collinear(evaluation) % problem.n_terms)
         collinear = [repr(names[column]) for column in columns if column < len(names)]
@@ -351,8 +362,10 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
     This takes one more pass over the data for log losses, two for GLM deviances, and usually none
     for least squares.
     """
-    problem, state = outcome.problem, outcome.state
-    penalty, loss = problem.penalty, problem.loss
+    problem = outcome.problem
+    state = outcome.state
+    penalty = problem.penalty
+    loss = problem.loss
     is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
     if (
         not is_unpenalised
@@ -366,7 +379,9 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
         passes, sums = _sum_squares(executor, outcome)
     else:
         here = _sum_terms(executor, problem, state.point, ExpectedHessian(loss), 2)
-        n_outputs, n_terms, width = loss.n_outputs, problem.n_terms, here.gradient.shape[1]
+        n_outputs = loss.n_outputs
+        n_terms = problem.n_terms
+        width = here.gradient.shape[1]
         tiles = cast("Array", here.gram).reshape(n_outputs, width, n_outputs, width)
         information = tiles[:, :n_terms, :, :n_terms].reshape((n_outputs * n_terms,) * 2)
         if loss.link == "logit":
@@ -377,13 +392,15 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
                 else np.log(len(class_fractions))
             )
             null = problem.summary.weight * float(entropy)
-            passes, sums = 1.0, (information, here.loss, null, np.nan, 0.0)
+            passes = 1.0
+            sums = (information, here.loss, null, np.nan, 0.0)
         else:
             first = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), 1)
             has_closed_form = loss.family in ("poisson", "gamma")
             constant = float(first.gradient[0, -1]) if has_closed_form else np.nan
             pearson = float(here.gradient[0, -1])
-            passes, sums = 2.0, (information, here.loss, first.loss, pearson, constant)
+            passes = 2.0
+            sums = (information, here.loss, first.loss, pearson, constant)
     theta = problem.request(Ask(state.point, 1)).theta
     likelihood = Likelihood(loss, problem.summary.weight, theta, problem.center, *sums)
     return replace(outcome, passes=outcome.passes + passes, likelihood=likelihood)
@@ -415,12 +432,18 @@ def _sum_squares(executor: Executor, outcome: Outcome) -> tuple[float, tuple[Any
 
     Returns the number of extra passes that were needed, and the sums for a `Likelihood`.
     """
-    problem, point, passes = outcome.problem, outcome.state.point, 0.0
-    evaluated, evaluation, summary = outcome.evaluated, outcome.evaluation, problem.summary
+    problem = outcome.problem
+    point = outcome.state.point
+    passes = 0.0
+    evaluated = outcome.evaluated
+    evaluation = outcome.evaluation
+    summary = problem.summary
     if evaluated is None or evaluation is None or evaluation.hessian is None:
-        evaluated, passes = point, 1.0
+        evaluated = point
+        passes = 1.0
         evaluation = _evaluate(executor, problem, point, 2)
-    step, hessian = point - evaluated, cast("Array", evaluation.hessian)
+    step = point - evaluated
+    hessian = cast("Array", evaluation.hessian)
     with single_threaded_blas():
         change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
     factor = problem.multiplier

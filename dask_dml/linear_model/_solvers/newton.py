@@ -52,9 +52,12 @@ class Newton(Minimiser[LineState]):
         """Accept the trial point and compute the next Newton step, or backtrack."""
         if (shorter := backtrack(state, evaluation.value)) is not None:
             return shorter
-        point, value, goal = state.trial, evaluation.value, self.goal
+        point = state.trial
+        value = evaluation.value
+        goal = self.goal
         newton = certify_newton_step(point, evaluation, goal)
-        slope, decrease = -newton.decrement2, 0.5 * newton.decrement2
+        slope = -newton.decrement2
+        decrease = 0.5 * newton.decrement2
         accepted = state.accept(point, value, gap=newton.gap)
         accepted = accepted.with_direction(newton.direction, slope, full_step(value, slope))
         is_quadratic = goal.self_concordance == 0.0
@@ -126,7 +129,8 @@ class SampleNewton(Newton):
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Take a Newton step, and stop once the next step's predicted decrease is small."""
         assert evaluation.hessian is not None
-        point, fraction = state.trial, self.fraction
+        point = state.trial
+        fraction = self.fraction
         added = self.goal.convexity - fraction * self.penalty
         sampled = Evaluation(
             fraction * evaluation.value + 0.5 * float(added @ point**2),
@@ -187,9 +191,11 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         """Accept the trial point and compute the next search direction, or backtrack."""
         if (shorter := backtrack(state, evaluation.value)) is not None:
             return shorter
-        value, scale = evaluation.value, float(state.trial[-1])
+        value = evaluation.value
+        scale = float(state.trial[-1])
         direction, newton = self._minimise_model(scale, evaluation)
-        gap, slope = self._bound_gap(scale, evaluation, newton), evaluation.gradient @ direction
+        gap = self._bound_gap(scale, evaluation, newton)
+        slope = evaluation.gradient @ direction
         accepted = state.accept(state.trial, value, gap=relative_gap(value, gap, gap))
         accepted = accepted.with_direction(direction, float(slope))
         # The bound on the optimality gap is proportional to the step's length, while the decrease
@@ -206,8 +212,10 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         The Newton step is None if the Hessian is singular and the gradient is not in its range.
         """
         hessian = cast("Array", evaluation.hessian)
-        inner, cross_terms = hessian[:-1, :-1], hessian[:-1, -1]
-        gradient, slope = evaluation.gradient[:-1], float(evaluation.gradient[-1])
+        inner = hessian[:-1, :-1]
+        cross_terms = hessian[:-1, -1]
+        gradient = evaluation.gradient[:-1]
+        slope = float(evaluation.gradient[-1])
         # If the scale changes by e, the best coefficient step is
         # ``at_fixed_scale - e * per_scale``.
         at_fixed_scale = newton_step(
@@ -232,7 +240,8 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
             scale * drift + 0.5 * scale**2 * curvature + 0.5 * float(gradient @ at_fixed_scale)
         )
         square = 0.5 * scale**2 * curvature
-        least, most = 1.0 / _MAX_GROWTH, _MAX_SHRINKAGE
+        least = 1.0 / _MAX_GROWTH
+        most = _MAX_SHRINKAGE
         ratio = least
         if constant > 0.0:
             ratio = most if constant >= most**2 * square else np.sqrt(constant / square)
@@ -243,7 +252,8 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
     def _bound_gap(self, scale: float, evaluation: Evaluation, newton: Array | None) -> float:
         if newton is None:
             return np.inf
-        value, step = evaluation.value, np.abs(newton)
+        value = evaluation.value
+        step = np.abs(newton)
         reach = float(self.goal.row_extent @ step[:-1]) + self.threshold * step[-1]
         losses = 2.0 / scale * reach * (1.0 + self.threshold) * value
         penalty = np.sqrt(8.0 * value * (self.goal.convexity @ step[:-1] ** 2))
@@ -253,7 +263,8 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
 # -- quantile regression --------------------------------------------------------------------------
 
 # Each stage multiplies the smoothing width of the quantile loss by a factor in this range.
-_MIN_WIDTH_RATIO, _MAX_WIDTH_RATIO = 0.1, 0.6
+_MIN_WIDTH_RATIO = 0.1
+_MAX_WIDTH_RATIO = 0.6
 # If shrinking the smoothing width makes a step fail, the solver retries with a width closer to the
 # previous one. It stops retrying once the ratio of new to previous width reaches this value.
 _MAX_RETRY_RATIO = 0.9
@@ -337,9 +348,12 @@ class SmoothingNewton(Minimiser[SmoothingState]):
             if fraction < _MAX_RETRY_RATIO:
                 return self._restart(state, fraction)
             return replace(shorter, reason="", is_at_vertex=bool(shorter.reason))
-        current, width, value = state.trial[:-1], float(state.trial[-1]), evaluation.value
+        current = state.trial[:-1]
+        width = float(state.trial[-1])
+        value = evaluation.value
         whole = cast("Array", evaluation.hessian)
-        hessian, cross_terms = whole[:-1, :-1], whole[-1, :-1]
+        hessian = whole[:-1, :-1]
+        cross_terms = whole[-1, :-1]
         inner = Evaluation(value, evaluation.gradient[:-1], hessian)
         minimiser, is_flat = self._minimise(current, inner, state.metric)
         if is_flat and fraction < _MAX_RETRY_RATIO:
@@ -436,7 +450,8 @@ class SmoothingNewton(Minimiser[SmoothingState]):
             # the optimum relative to the initial objective instead.
             gap = min(gap, remaining / (self.weight * state.first_width))
         is_narrow = state.cut * float(state.point[-1]) <= 1e-12 * state.first_width
-        state, obstacle = replace(state, gap=gap), STALLED if is_narrow else ""
+        state = replace(state, gap=gap)
+        obstacle = STALLED if is_narrow else ""
         state = self.goal.check(state, gap, is_exact=is_vanishing, obstacle=obstacle)
         if not state.reason:
             return self._narrow(state)
@@ -470,7 +485,8 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         If too few residuals lie in the smoothed region of the loss, the approximation has no
         minimum. In that case, `regulariser` is added to its Hessian.
         """
-        hessian, gradient = cast("Array", inner.hessian), inner.gradient
+        hessian = cast("Array", inner.hessian)
+        gradient = inner.gradient
         minimiser = self._minimise_model(hessian, current, gradient)
         model_gradient = gradient + hessian @ (minimiser - current)
         residual = np.linalg.norm(least_subgradient(minimiser, model_gradient, self.l1_weights))

@@ -69,7 +69,8 @@ class Goal:
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
         """Build the goal for a problem, with the given tolerance and iteration limit."""
-        penalty, concordance = problem.penalty, problem.loss.self_concordance
+        penalty = problem.penalty
+        concordance = problem.loss.self_concordance
         is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
         size = problem.multiplier * problem.summary.weight
         # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
@@ -104,7 +105,8 @@ class Goal:
         `remaining` is the decrease that further steps could still achieve. The solver has converged
         once it is at most ``tol * size``.
         """
-        enough, n_iter = self.tol * size, state.n_iter
+        enough = self.tol * size
+        n_iter = state.n_iter
         reason = check_convergence(
             remaining, enough, n_iter, self.max_iter, is_exact=is_exact, obstacle=obstacle
         )
@@ -204,10 +206,13 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
     The starting point of a fit is always accepted. For a non-monotone line search, give a
     `ceiling`: `trial_value` is then compared with it, instead of with the current objective.
     """
-    start, slope, step = state.value if ceiling is None else ceiling, state.slope, state.step
+    start = state.value if ceiling is None else ceiling
+    slope = state.slope
+    step = state.step
     if not np.isfinite(state.value) or is_descent(start, slope, step, trial_value):
         return None
-    shortest, longest = 0.1 * step, 0.5 * step
+    shortest = 0.1 * step
+    longest = 0.5 * step
     if not np.isfinite(trial_value):
         step = shortest
     elif (curvature := trial_value - start - step * slope) > 0.0:

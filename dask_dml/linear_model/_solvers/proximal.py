@@ -83,7 +83,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
         """Build the solver. It uses an active set if X is wide, and a subsample if X is tall."""
-        goal, n_rows = Goal.from_problem(problem, tol, max_iter), problem.summary.n_rows
+        goal = Goal.from_problem(problem, tol, max_iter)
+        n_rows = problem.summary.n_rows
         is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
         # An active set needs a loss with bounded curvature. Otherwise we cannot prove that the
         # coefficients outside the set are zero at the optimum.
@@ -92,7 +93,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         # One full Hessian determines a quadratic objective, so a subsample would only add a round.
         is_one_pass = goal.self_concordance == 0.0 and not is_screened
         fractions = (1.0,) if fraction > 0.3 or is_one_pass else (fraction, 1.0)
-        weights, bounds = problem.absolute_weights, problem.hessian_diagonal_bound
+        weights = problem.absolute_weights
+        bounds = problem.hessian_diagonal_bound
         negative_weights = problem.weights_below_zero if problem.penalty.is_positive else None
         return cls(goal, weights, bounds, n_rows, fractions, is_screened, negative_weights)
 
@@ -105,7 +107,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         point = np.where(np.isinf(self._negative_weights), np.maximum(point, 0.0), point)
         if self.is_screened:
             terms = np.flatnonzero((point != 0.0) | (self._negative_weights == 0.0))
-        zero, fraction = np.zeros_like(point), self.fractions[0]
+        zero = np.zeros_like(point)
+        fraction = self.fractions[0]
         return ProximalNewtonState(point, direction=zero, share=fraction, terms=terms)
 
     def ask(self, state: ProximalNewtonState) -> Ask:
@@ -119,7 +122,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         """Accept the trial point and compute the next search direction, or backtrack."""
         if state.known is not None:
             evaluation = replace(evaluation, hessian=state.known)
-        point, is_last = state.trial, state.share == 1.0
+        point = state.trial
+        is_last = state.share == 1.0
         if self.is_screened and not is_last and not np.isfinite(state.value):
             # Sampling noise gives irrelevant features a gradient of about `margin`. Adding `margin`
             # to the L1 weights keeps most of these features out of the active set.
@@ -128,7 +132,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         value = evaluation.value + float((self._weights(state) - self.l1_weights) @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
             return shorter
-        state, uncertified = state.accept(point, value), np.zeros(len(point), dtype=bool)
+        state = state.accept(point, value)
+        uncertified = np.zeros(len(point), dtype=bool)
         if is_last:
             gap, uncertified = self._bound_gap(point, evaluation, self._coordinates(state.terms))
             gap = np.nan if uncertified.any() else relative_gap(value, gap, gap)
@@ -143,13 +148,15 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         `uncertified` marks the coordinates whose optimality conditions `_bound_gap` could not
         verify.
         """
-        point, l1_weights, is_last = state.point, self._weights(state), state.share == 1.0
-        hessian, gradient = cast("Array", evaluation.hessian), evaluation.gradient
-        active, negative_weights = (
-            self._coordinates(state.terms),
-            self._negative_weights + (l1_weights - self.l1_weights),
-        )
-        linear, minimiser = gradient[active] - hessian @ point[active], point.copy()
+        point = state.point
+        l1_weights = self._weights(state)
+        is_last = state.share == 1.0
+        hessian = cast("Array", evaluation.hessian)
+        gradient = evaluation.gradient
+        active = self._coordinates(state.terms)
+        negative_weights = self._negative_weights + (l1_weights - self.l1_weights)
+        linear = gradient[active] - hessian @ point[active]
+        minimiser = point.copy()
         minimiser[active] = minimise_model(
             hessian, linear, l1_weights[active], point[active], negative_weights[active]
         )
@@ -249,7 +256,9 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
             (point[active] != 0.0) | (least[active] != 0.0) | (negative_weights[active] == 0.0)
         )
         part = np.flatnonzero(is_needed)
-        gap, decrement2, moved = 0.0, 0.0, evaluation.gradient.copy()
+        gap = 0.0
+        decrement2 = 0.0
+        moved = evaluation.gradient.copy()
         if len(part):
             rows = cast("Array", evaluation.hessian)[part]
             subgradient = Evaluation(evaluation.value, least[active[part]], rows[:, part])
@@ -330,8 +339,11 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
 
     def _choose_direction(self, state: QuasiNewtonState) -> QuasiNewtonState:
         """Compute the proximal quasi-Newton step at an accepted point, and check convergence."""
-        point, gradient, value = state.point, state.gradient, state.value
-        bound, has_free = self._bound_gap(state), bool(self._free.any())
+        point = state.point
+        gradient = state.gradient
+        value = state.value
+        bound = self._bound_gap(state)
+        has_free = bool(self._free.any())
         minimiser = minimise_compact_model(self._model(state), gradient, self.l1_weights, point)
         direction = minimiser - point
         slope = float(gradient @ direction)
@@ -341,7 +353,8 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
         # `bound` ignores the unpenalised coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
-        size, is_exact = 0.5 if has_free else 1.0, state.n_idle > PATIENCE or slope >= 0.0
+        size = 0.5 if has_free else 1.0
+        is_exact = state.n_idle > PATIENCE or slope >= 0.0
         return self.goal.check(state, bound, size, is_exact=is_exact)
 
     @property
@@ -351,7 +364,8 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
 
     def _bound_gap(self, state: QuasiNewtonState) -> float:
         """Bound the relative optimality gap, assuming that unpenalised coordinates are optimal."""
-        value, point = state.value, state.point
+        value = state.value
+        point = state.point
         gradient = np.where(self._free, 0.0, state.gradient)
         # Optimising the unpenalised coordinates would change each other entry of the gradient by
         # up to about `slopes`. To be safe, assume that every such change makes the bound worse.
@@ -362,19 +376,24 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
 
     def _model(self, state: QuasiNewtonState) -> CompactHessian:
         """Build the compact L-BFGS matrix from an initial diagonal and the curvature pairs."""
-        point, steps, changes = state.point, state.steps, state.changes
+        point = state.point
+        steps = state.steps
+        changes = state.changes
         diagonal = np.ones_like(point)
         products = np.einsum("ij,ij->i", steps, changes)
         if len(steps):
             active = (point != 0.0) | (self.l1_weights == 0.0)
-            change, curvature = changes[-1], float(steps[-1] @ changes[-1])
+            change = changes[-1]
+            curvature = float(steps[-1] @ changes[-1])
             diagonal[:] = float(change @ change) / curvature
             if np.any(change[active] != 0.0):
                 diagonal[active] = float(change[active] @ change[active]) / curvature
         # Normalise each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
         # very different lengths would make the matrix `middle` ill-conditioned.
-        S, Y = steps / np.sqrt(products)[:, None], changes / np.sqrt(products)[:, None]
-        lower, scaled = np.tril(S @ Y.T, -1), S * diagonal
+        S = steps / np.sqrt(products)[:, None]
+        Y = changes / np.sqrt(products)[:, None]
+        lower = np.tril(S @ Y.T, -1)
+        scaled = S * diagonal
         middle = np.block([[scaled @ S.T, lower], [lower.T, -np.eye(len(S))]])
         return CompactHessian(diagonal, np.vstack([scaled, Y]).T, middle)
 
@@ -397,7 +416,8 @@ class CompactHessian:
 
     def solve_submatrix(self, part: NDArray[np.intp], vector: Array) -> Array:
         """Solve ``H[part][:, part] @ x = vector`` by the Sherman-Morrison-Woodbury formula."""
-        diagonal, columns = self.diagonal[part], self.columns[part]
+        diagonal = self.diagonal[part]
+        columns = self.columns[part]
         divided = columns / diagonal[:, None]
         inner = self.middle - columns.T @ divided
         return vector / diagonal + divided @ np.linalg.solve(inner, divided.T @ vector)
@@ -419,7 +439,9 @@ def minimise_compact_model(
     to zero; the right signs come from the current point and the minimum-norm subgradient. If this
     does not decrease the function, a proximal gradient step is taken instead.
     """
-    point, slopes, total_decrease = start, gradient, 0.0
+    point = start
+    slopes = gradient
+    total_decrease = 0.0
     ceiling = hessian.largest_eigenvalue
     least = least_subgradient(point, slopes, l1_weights)
     enough = 1e-9 * float(np.linalg.norm(least))
@@ -431,7 +453,8 @@ def minimise_compact_model(
         orthant[l1_weights[active] == 0.0] = 0.0
         newton = hessian.solve_submatrix(active, least[active])
         for k in range(6):
-            there, whole = here - 0.3**k * newton, np.zeros_like(point)
+            there = here - 0.3**k * newton
+            whole = np.zeros_like(point)
             there[orthant * there < 0.0] = 0.0
             whole[active] = there
             yield whole
@@ -452,7 +475,9 @@ def minimise_compact_model(
         # A decrease this small, relative to the total decrease so far, is rounding error.
         if not change < -1e-14 * total_decrease:
             break
-        point, slopes, total_decrease = there, slopes + curved, total_decrease - change
+        point = there
+        slopes = slopes + curved
+        total_decrease = total_decrease - change
         least = least_subgradient(point, slopes, l1_weights)
     return point
 
@@ -527,7 +552,8 @@ def _minimise_working_set(
     point = start.copy()
     root = np.sqrt(np.diagonal(hessian))
     size = np.abs(linear) + l1_weights
-    exact, signs = point, np.full(len(point), np.nan)
+    exact = point
+    signs = np.full(len(point), np.nan)
     for _ in range(200):
         gradient = hessian @ point + linear
         for _ in range(10):
@@ -542,7 +568,8 @@ def _minimise_working_set(
         )
         if np.all(violation <= _GRADIENT_RTOL * (size + root * float(root @ np.abs(point)))):
             return point
-        exact, signs = point.copy(), np.sign(point)
+        exact = point.copy()
+        signs = np.sign(point)
     return point
 
 
@@ -582,7 +609,8 @@ def _solve_with_signs(
     """
     point = point.copy()
     while len(support := np.flatnonzero(point)):
-        here, weight = point[support], l1_weights[support]
+        here = point[support]
+        weight = l1_weights[support]
         wanted = _solve(hessian[np.ix_(support, support)], linear[support], weight * np.sign(here))
         crosses = (negative_weights[support] > 0.0) & (np.sign(wanted) != np.sign(here))
         if not crosses.any():
@@ -625,8 +653,10 @@ class MeanProducts(NamedTuple):
         """
         assert sums.gram is not None
         p = len(sums.gram) - (intercept is not None)
-        products, with_target = sums.gram[:p, :p] / weight, -sums.gradient[0, :p] / weight
-        mean, target_mean = np.zeros(p), 0.0
+        products = sums.gram[:p, :p] / weight
+        with_target = -sums.gradient[0, :p] / weight
+        mean = np.zeros(p)
+        target_mean = 0.0
         squares = np.diagonal(products).copy()
         if intercept is not None:
             mean = sums.gram[p, :p] / weight
@@ -636,7 +666,9 @@ class MeanProducts(NamedTuple):
             target_mean = intercept + above
         # A variance this small is just the rounding error of a constant feature.
         constant = np.diagonal(products) <= 1e-13 * squares
-        products[constant], products[:, constant], with_target[constant] = 0.0, 0.0, 0.0
+        products[constant] = 0.0
+        products[:, constant] = 0.0
+        with_target[constant] = 0.0
         return cls(products, with_target, mean, target_mean)
 
     def coefficients(

@@ -121,7 +121,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     @property
     def first_rows(self) -> float:
         """The number of rows on which the first Hessian is computed."""
-        n_rows, n_coordinates = self.fractions[0] * self.n_rows, len(self.goal.convexity)
+        n_rows = self.fractions[0] * self.n_rows
+        n_coordinates = len(self.goal.convexity)
         # 6 rows per coefficient are enough, because the L-BFGS updates correct the Hessian. Use
         # more if they cost at most 2.5e8 multiplications, since that takes no longer than a few
         # subsampled gradients.
@@ -177,7 +178,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         self, state: SubsampledState, fraction: float, evaluation: Evaluation
     ) -> SubsampledState:
         assert evaluation.hessian is not None
-        factor, least = _factorise(evaluation.hessian), np.inf
+        factor = _factorise(evaluation.hessian)
+        least = np.inf
         if state.share == 1.0 and self._is_certifiable:
             extent = np.tile(self.goal.row_extent, len(factor) // len(self.goal.row_extent))
             least = estimate_least_eigenvalue(factor, extent)
@@ -198,7 +200,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
             if len(alpha):
                 # The preconditioner may be too small if it came from a linearly separable
                 # subsample. Rescale it to match the curvature observed along the first step.
-                first, change = state.steps[0], state.changes[0]
+                first = state.steps[0]
+                change = state.changes[0]
                 solved = scipy.linalg.cho_solve((state.factor, True), change)
                 vector *= float(first @ change) / float(change @ solved)
             return vector
@@ -251,7 +254,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
     ) -> SubsampledState:
         """Bound the optimality gap; stop if it meets `tol` or no further progress is possible."""
-        tol, bound_factor = self.goal.tol, lower_bound_factor(state.gram_fraction)
+        tol = self.goal.tol
+        bound_factor = lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
         is_exact = is_rounding and bool(state.gram_fraction or not self._is_certifiable)
@@ -272,10 +276,13 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         direction = state.direction
         if state.gram_fraction == 1.0:
             newton = certify_newton_step(state.point, evaluation, self.goal)
-            direction, gap, enough = newton.direction, newton.gap_after, state.gap
+            direction = newton.direction
+            gap = newton.gap_after
+            enough = state.gap
         else:
             rise = state.slope + 0.5 * self.goal.smoothness * float(direction @ direction)
-            gap, enough = state.gap + max(rise, 0.0) / state.size, self.goal.tol
+            gap = state.gap + max(rise, 0.0) / state.size
+            enough = self.goal.tol
         return replace(state, point=state.point + direction, gap=gap) if gap <= enough else state
 
     def _start_next_stage(self, state: SubsampledState) -> SubsampledState:
@@ -350,7 +357,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         `relative` is the decrease predicted for the next step, as a fraction of the objective. A
         result above 1 means that even all rows are too few.
         """
-        goal, decrement2 = self.goal, 2.0 * relative * abs(state.value)
+        goal = self.goal
+        decrement2 = 2.0 * relative * abs(state.value)
         size = len(goal.row_extent) * decrement2 / state.least_eigenvalue
         decrement = goal.self_concordance * float(np.sqrt(max(size, 0.0)))
         # The bound on the optimality gap holds only if the scaled Newton decrement is below 1. Aim

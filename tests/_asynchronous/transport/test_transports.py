@@ -44,11 +44,15 @@ def broker() -> Iterator[LocalBroker]:
 @pytest.fixture(params=["memory", "tcp", "tls", "udp", "mq"])
 def open_end(request):
     """Opens a process's end of each wire, and closes all."""
-    name, options, network, wires = request.param, {"key": KEY}, MemoryNetwork(), []
+    name = request.param
+    options = {"key": KEY}
+    network = MemoryNetwork()
+    wires = []
     if name == "mq":
         options["url"] = request.getfixturevalue("broker").url
     elif name == "tls":
-        name, options = "tcp", {"security": Security.temporary()}
+        name = "tcp"
+        options = {"security": Security.temporary()}
 
     def open_end(handler=echo):
         end = (
@@ -66,7 +70,8 @@ def open_end(request):
 
 @pytest.mark.sampled(1)
 def test_a_call_brings_values_and_arrays_there_and_back(open_end):
-    here, there = open_end(), open_end()
+    here = open_end()
+    there = open_end()
     values = {"step": 3, "rate": 0.1, "name": "é", "of": {"a": (1, 2)}, "none": None}
     arrays = {
         "transposed": np.arange(6.0).reshape(2, 3).T,
@@ -85,7 +90,8 @@ def test_a_call_brings_values_and_arrays_there_and_back(open_end):
 
 @pytest.mark.sampled(4)
 def test_calls_of_several_threads_get_their_own_answers(open_end):
-    here, there = open_end(), open_end()
+    here = open_end()
+    there = open_end()
     found = {}
 
     def call(number: int) -> None:
@@ -104,11 +110,9 @@ def test_calls_of_several_threads_get_their_own_answers(open_end):
 @pytest.mark.sampled(4)
 def test_a_call_that_is_not_answered_in_time_gives_none(open_end):
     is_over = threading.Event()
-    here, hanging, gone = (
-        open_end(),
-        open_end(lambda m: echo(m) if is_over.wait(30) else m),
-        open_end(),
-    )
+    here = open_end()
+    hanging = open_end(lambda m: echo(m) if is_over.wait(30) else m)
+    gone = open_end()
     gone.close()
     start_s = time.monotonic()
     assert here.call(hanging.address, Message("ask"), 0.2) is None
@@ -237,7 +241,8 @@ def test_a_process_with_another_key_is_not_heard(name, request):
 
 
 def test_what_a_member_has_sent_is_not_heard_again_from_a_stranger():
-    sent, heard = [], []
+    sent = []
+    heard = []
 
     class Tapped(socket.socket):
         def sendall(self, data, *flags):

@@ -29,7 +29,8 @@ def ends():
 
 def test_datagrams_that_are_cut_forged_replayed_or_foreign_are_dropped_and_counted(ends):
     here, there, foreign, heard = ends
-    sent, transmit = [], here._socket.sendto
+    sent = []
+    transmit = here._socket.sendto
     for wire in (here, foreign):
         wire._socket = Mock(wraps=wire._socket, sendto=lambda *datagram: sent.append(datagram))
     for step in range(3):

@@ -27,7 +27,8 @@ def features(vectorizer, X):
 
 def german(table, path):
     """Write distances with points between thousands, and dates with the day first."""
-    km, day = table["km"].map("{:_}".format).str.replace("_", "."), table["day"].dt.strftime
+    km = table["km"].map("{:_}".format).str.replace("_", ".")
+    day = table["day"].dt.strftime
     table.assign(km=km, day=day("%d/%m/%Y")).to_csv(path, sep=";", decimal=",", index=False)
     return path
 
@@ -57,7 +58,8 @@ def test_marks_and_date_formats_are_those_of_the_training_files(tmp_path, trips,
         X.to_parquet(tmp_path / "past", write_index=False)
         X = tmp_path / "past"
     dml.save(TableVectorizer().fit(X), tmp_path / "model")
-    fitted, path = dml.load_model(tmp_path / "model"), german(tonight, tmp_path / "new.csv")
+    fitted = dml.load_model(tmp_path / "model")
+    path = german(tonight, tmp_path / "new.csv")
     expected = features(fitted, tonight)
     text = pd.read_csv(path, sep=";", dtype=str)
     for batch in (path, text, text.to_dict("records")):
@@ -203,7 +205,8 @@ def test_the_schema_is_saved(tmp_path, plans):
 
 @pytest.mark.slow
 def test_other_transformers_read_files_by_their_training_schema_too(tmp_path, trips, tonight):
-    trips["zip"], tonight["zip"] = ["01067", "10115"] * (N // 2), "10115"
+    trips["zip"] = ["01067", "10115"] * (N // 2)
+    tonight["zip"] = "10115"
     branches = (StandardScaler(), ["km"]), (OneHotEncoder(), ["zip"]), (TableVectorizer(), ["day"])
     fitted = make_column_transformer(*branches).fit(german(trips, tmp_path / "past.csv"))
     dml.save(fitted, tmp_path / "model")

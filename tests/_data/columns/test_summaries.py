@@ -48,13 +48,15 @@ def test_partitions_add_up_to_the_table(cuts):
         summarise_frame(table.iloc[start:stop], number)
         for number, (start, stop) in enumerate(pairwise(edges))
     ]
-    merged, whole = reduce(add, parts), summarise_frame(table)
+    merged = reduce(add, parts)
+    whole = summarise_frame(table)
     assert merged.n_rows == N
     assert merged.partitions == tuple(np.diff(edges))
     assert (
         merged.columns["c"].categories.most_common() == whole.columns["c"].categories.most_common()
     )
-    mine, theirs = merged.columns["x"].numbers, whole.columns["x"].numbers
+    mine = merged.columns["x"].numbers
+    theirs = whole.columns["x"].numbers
     assert (mine.n_finite, mine.minimum, mine.maximum) == (N, theirs.minimum, theirs.maximum)
     np.testing.assert_allclose([mine.mean, mine.deviation], [theirs.mean, theirs.deviation])
     np.testing.assert_array_equal(np.sort(merged.sampled("x")), table["x"])

@@ -86,7 +86,8 @@ def test_joined_rows_are_those_that_all_owners_have(tmp_path, rows, key):
 @pytest.mark.parametrize("rows", CASES.values(), ids=CASES)
 def test_all_arrays_have_the_chunks_of_the_grid(tmp_path, rows):
     joined = dml.open_dataset(write_all(tmp_path, rows), join="id")
-    down, across = joined.grid.row_chunks, joined.grid.column_chunks
+    down = joined.grid.row_chunks
+    across = joined.grid.column_chunks
     assert across == (4, 3, 2)
     assert joined.X.chunks == (down, across)
     assert joined.y.chunks == joined.sample_weight.chunks == joined.ids.chunks == (down,)
@@ -210,7 +211,8 @@ def test_joined_blocks_stay_sparse_or_categorical(tmp_path, rows):
 @pytest.mark.slow
 def test_default_names_are_numbered_over_all_owners(tmp_path):
     unnamed = {"feature_names": None}
-    bank, shop = write(tmp_path, "bank", y=Y, **unnamed), write(tmp_path, "shop", **unnamed)
+    bank = write(tmp_path, "bank", y=Y, **unnamed)
+    shop = write(tmp_path, "shop", **unnamed)
     clinic = write(tmp_path, "clinic")
     joined = dml.open_dataset([bank, clinic, shop], join="id")
     assert joined.feature_names == ["x0", "x1", "x2", "x3", "c7", "c8", "x6", "x7", "x8"]
@@ -247,7 +249,8 @@ def test_it_is_shown_pickled_and_tokenized(tmp_path):
     assert joined.url == ", ".join(map(str, stores))
     again = pickle.loads(pickle.dumps(joined))  # noqa: S301
     np.testing.assert_array_equal(again.X.compute(), joined.X.compute())
-    same, hashed = dml.open_dataset(stores, join="id"), dml.open_dataset(stores, join="id", key="k")
+    same = dml.open_dataset(stores, join="id")
+    hashed = dml.open_dataset(stores, join="id", key="k")
     tokens = [dask.base.tokenize(each) for each in (joined, again, same, hashed)]
     assert tokens[0] == tokens[1] == tokens[2] != tokens[3]
     assert [part.name for part in joined.parts] == [part.name for part in same.parts]
@@ -304,14 +307,16 @@ def test_only_weights_of_the_targets_owner_are_used(tmp_path, caplog):
 
 
 def test_an_owner_without_ids_is_named(tmp_path):
-    bank, shop = write(tmp_path, "bank", y=Y), tmp_path / "shop.zarr"
+    bank = write(tmp_path, "bank", y=Y)
+    shop = tmp_path / "shop.zarr"
     write_dataset(shop, X[:, 4:7], Y)
     with pytest.raises(DataError, match=r"party 'shop' has no ids in .*shop\.zarr.*ids=\.\.\."):
         dml.open_dataset([bank, shop], join="id", target="bank")
 
 
 def test_ids_of_different_kinds_are_refused_before_they_are_read(tmp_path):
-    bank, shop = write(tmp_path, "bank", y=Y), write(tmp_path, "shop", ids=np.arange(N))
+    bank = write(tmp_path, "bank", y=Y)
+    shop = write(tmp_path, "shop", ids=np.arange(N))
     (chunk,) = (shop / "ids" / "c").glob("0")
     chunk.unlink()
     for key in (None, "secret"):
@@ -346,7 +351,8 @@ def test_columns_of_the_same_name_are_refused(tmp_path):
 
 
 def test_a_missing_target_is_refused(tmp_path):
-    shop, clinic = write(tmp_path, "shop"), write(tmp_path, "clinic")
+    shop = write(tmp_path, "shop")
+    clinic = write(tmp_path, "clinic")
     with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr, .* with y"):
         dml.open_dataset([shop, clinic], join="id", target="shop")
     bank = write(tmp_path, "bank", y=Y)

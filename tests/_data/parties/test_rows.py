@@ -18,7 +18,8 @@ Y = (X @ [1.0, -2.0, 0.5] + RNG.logistic(size=700) > 0).astype(np.int64)
 WEIGHT = RNG.uniform(0.5, 2.0, 700)
 NAMES = ["age", "income", "rent"]
 ORDER = [2, 0, 1]
-NORTH, SOUTH = slice(0, 300), slice(300, 700)
+NORTH = slice(0, 300)
+SOUTH = slice(300, 700)
 
 
 @pytest.fixture

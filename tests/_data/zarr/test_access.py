@@ -71,7 +71,8 @@ class HttpError(Exception):
 
 def boto_error(status):
     """An error as s3fs translates it."""
-    error, cause = OSError(errno.EIO, "it failed"), Exception("ClientError")
+    error = OSError(errno.EIO, "it failed")
+    cause = Exception("ClientError")
     cause.response = {"ResponseMetadata": {"HTTPStatusCode": status}}
     error.__cause__ = cause
     return error
@@ -182,7 +183,8 @@ def test_credentials_go_with_the_dataset_and_are_written_nowhere(vault):
 
 @pytest.mark.parametrize("options", [None, {"key": "wrong1"}])
 def test_missing_and_wrong_credentials_are_a_store_error(vault, options):
-    model, given = Ridge().fit(X, X[:, 0]), {"storage_options": options}
+    model = Ridge().fit(X, X[:, 0])
+    given = {"storage_options": options}
     fsspec.filesystem("memory").pipe("/t.csv", b"a,b\n1,2\n")
     for call in (
         lambda: dml.write_dataset(f"{vault}/d.zarr", X, X[:, 0], **given),
@@ -207,7 +209,8 @@ def test_an_option_that_the_filesystem_does_not_know_is_a_store_error():
 
 
 def test_options_for_what_is_no_url_are_an_error(tmp_path):
-    folder, given = tmp_path / "d.zarr", {"storage_options": KEY}
+    folder = tmp_path / "d.zarr"
+    given = {"storage_options": KEY}
     for call in (
         lambda: dml.write_dataset(folder, X, X[:, 0], **given),
         lambda: dml.open_dataset(f"file://{folder}", **given),

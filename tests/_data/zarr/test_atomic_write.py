@@ -68,7 +68,8 @@ class Faults:
 
     def stop_at(self, n_calls, write):
         """Let some calls pass; return whether the function raised, and whether it made no more."""
-        self.n_left, has_failed = n_calls, False
+        self.n_left = n_calls
+        has_failed = False
         # A killed process makes no more calls, but the threads of Dask and zarr outlive an error.
         with ThreadPoolExecutor(2) as pool, dask.config.set(pool=pool):
             try:

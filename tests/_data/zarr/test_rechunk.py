@@ -31,7 +31,8 @@ from dask_dml.errors import (
     StoreFormatError,
 )
 
-N, P = 300, 40
+N = 300
+P = 40
 
 
 def write(store, layout="horizontal", chunks=(60, -1), n=N, p=P, dtype="f4", seed=0) -> Dataset:
@@ -67,7 +68,8 @@ def bits(values) -> object:
 
 def same(found: Dataset, expected: Dataset) -> None:
     for name in ("X", "y", "sample_weight", "ids"):
-        array, other = getattr(found, name), getattr(expected, name)
+        array = getattr(found, name)
+        other = getattr(expected, name)
         assert (array is None) == (other is None)
         if array is not None:
             assert bits(array.compute()) == bits(other.compute()), name
@@ -289,7 +291,8 @@ def test_a_source_that_changed_is_not_mixed_with_what_it_was(tmp_path, place):
 
 @pytest.mark.slow
 def test_overwriting_goes_on_too_and_the_old_store_stays_until_then(tmp_path):
-    first, old = write(tmp_path / "a.zarr"), write(tmp_path / "b.zarr", seed=1)
+    first = write(tmp_path / "a.zarr")
+    old = write(tmp_path / "b.zarr", seed=1)
     uid = old.uid
     stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4), overwrite=True)
     assert open_dataset(tmp_path / "b.zarr").uid == uid

@@ -44,7 +44,9 @@ def test_overlaps_put_an_array_together(shape, chunks, other):
 
 def test_with_enough_memory_rows_become_columns_in_one_reading():
     """200 MB in 8 blocks: each window has half the rows and all columns."""
-    shape, rows, columns = (500_000, 100), (62_500, 100), (250_000, 25)
+    shape = (500_000, 100)
+    rows = (62_500, 100)
+    columns = (250_000, 25)
     windows = plan_windows(shape, rows, columns, 4, 100_000_000)
     assert (len(windows), count_reads(windows, rows)) == (2, 8)
     back = plan_windows(shape, columns, rows, 4, 100_000_000)

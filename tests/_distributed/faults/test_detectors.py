@@ -97,7 +97,8 @@ def test_reports_before_the_late_tick_leave_the_pause_out_too():
 @given(st.lists(st.tuples(st.booleans(), st.floats(0.0, 30.0)), max_size=40))
 def test_the_clock_never_goes_back_nor_faster_than_time(events):
     clock = PauseAwareClock(0.25)
-    now_s, time_s = 0.0, clock.tick(0.0)
+    now_s = 0.0
+    time_s = clock.tick(0.0)
     for is_tick, step_s in events:
         now_s += step_s
         next_s = clock.tick(now_s) if is_tick else clock.time_s(now_s)

@@ -215,7 +215,8 @@ def test_pings_that_time_out_during_a_pause_of_the_scheduler_do_not_count():
 
 def test_late_reports_about_a_dead_worker_are_ignored():
     world = make_world(2)
-    membership, now_s = world.membership, world.now_s
+    membership = world.membership
+    now_s = world.now_s
     assert [type(action) for action in membership.record_process("w0", "gone", now_s)] == [Evict]
     assert membership.record_heartbeat("w0", now_s) == []
     assert membership.record_probe("w0", None, False, now_s) == []

@@ -12,7 +12,8 @@ from dask_dml.optimize import Minimizer
 
 N_ROWS = 4_000
 RNG = np.random.default_rng(0)
-X, NOISE = RNG.normal(size=(N_ROWS, 3)), RNG.normal(size=N_ROWS)
+X = RNG.normal(size=(N_ROWS, 3))
+NOISE = RNG.normal(size=N_ROWS)
 TIME = np.linspace(0.0, 1.0, N_ROWS)
 LAZY = da.from_array(X, (500, -1))
 

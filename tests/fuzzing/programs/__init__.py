@@ -70,7 +70,9 @@ class Program:
     """One program. ``X``, ``y`` and ``ids`` are lazy test rows, and ``rows`` those in pandas."""
 
     def __init__(self, random, folder):
-        self.random, self.folder, self.steps = random, folder, []
+        self.random = random
+        self.folder = folder
+        self.steps = []
 
     def run(self, **fixed) -> None:
         """Run the program; ``fixed`` has choices by their kind, or those to do ``without``."""
@@ -101,7 +103,8 @@ class Program:
         names = self.random.permutation(names)[: self.random.integers(4)].tolist()
         for name in self.fixed.get("operations", names):
             self.steps.append(name)
-            frame, table = OPERATIONS[name](frame), OPERATIONS[name](table)
+            frame = OPERATIONS[name](frame)
+            table = OPERATIONS[name](table)
         self.frame, self.table = frame, table.set_index("id", drop=False)
 
     def is_computable(self):
@@ -142,8 +145,10 @@ class Program:
             else:
                 options |= {k: self.frame[v] for k, v in options.items() if isinstance(v, str)}
                 parts = OURS.train_test_split(*self.take(self.frame), **options)
-                train, test = parts[::2], parts[1::2]
-            train_ids, test_ids = train[-1].compute(), test[-1].compute()
+                train = parts[::2]
+                test = parts[1::2]
+            train_ids = train[-1].compute()
+            test_ids = test[-1].compute()
             assert sorted([*train_ids, *test_ids]) == sorted(self.table["id"])
             # Computed by itself, the target has the same rows in the same order.
             self.assert_same(test[1].compute(), self.table.loc[test_ids, self.target])
@@ -235,7 +240,8 @@ class Program:
         return getattr(self.model, method)(rows[self.features.columns])
 
     def assert_same(self, actual, expected):
-        actual, expected = np.asarray(actual), np.asarray(expected)
+        actual = np.asarray(actual)
+        expected = np.asarray(expected)
         if expected.dtype.kind == "f":
             assert_allclose(actual, expected, rtol=1e-5, atol=1e-6)
         else:
@@ -279,7 +285,8 @@ class Program:
         assert isinstance(probabilities, da.Array), type(probabilities)
         frame = self.ids.to_frame().assign(new=probabilities.to_frame()[1])
         self.assert_attached(frame.compute(), "predict_proba")
-        name, second = self.pick("metric", catalogue.OF_PROBABILITIES), self.model.classes_[1]
+        name = self.pick("metric", catalogue.OF_PROBABILITIES)
+        second = self.model.classes_[1]
         expected = self.rows["label"] == second, self.expect("predict_proba")[:, 1]
         if 0 < expected[0].sum() < len(self.rows):
             options = catalogue.OF_PROBABILITIES[name]
@@ -288,11 +295,13 @@ class Program:
             known = frame.compute().set_index("id").loc[self.rows["id"], "new"]
             theirs = getattr(ORACLE, name)(expected[0], known, **options)
             if name == "precision_recall_curve":  # its arrays differ in length
-                ours, theirs = np.concatenate(ours), np.concatenate(theirs)
+                ours = np.concatenate(ours)
+                theirs = np.concatenate(theirs)
             assert_allclose(ours, theirs, atol=0.01)
 
     def residuals(self):
-        predicted, y = self.model.predict(self.X), self.rows[self.target]
+        predicted = self.model.predict(self.X)
+        y = self.rows[self.target]
         if self.target == "label":
             assert (self.y == predicted).sum().compute() == (y == self.expect()).sum()
         else:
@@ -310,15 +319,15 @@ class Program:
 
     def metric(self):
         metrics = catalogue.OF_LABELS if self.target == "label" else catalogue.OF_AMOUNTS
-        name, predicted, expected = (
-            self.pick("metric", metrics),
-            self.model.predict(self.X),
-            self.expect(),
-        )
+        name = self.pick("metric", metrics)
+        predicted = self.model.predict(self.X)
+        expected = self.expect()
         if self.target == "amount":  # deviances need positive predictions
-            predicted, expected = predicted.clip(lower=0.01), expected.clip(0.01)
+            predicted = predicted.clip(lower=0.01)
+            expected = expected.clip(0.01)
         ours = getattr(OURS, name)(self.y, predicted, sample_weight=self.weight, **metrics[name])
-        y, weight = self.rows[self.target], self.rows["weight"]
+        y = self.rows[self.target]
+        weight = self.rows["weight"]
         theirs = getattr(ORACLE, name)(y, expected, sample_weight=weight, **metrics[name])
         if name == "classification_report":  # it prints all digits of the sums of weights
             ours, theirs = (text.split()[:8] for text in (ours, theirs))
@@ -372,9 +381,11 @@ class Program:
             self.assert_same(OURS.silhouette_score(self.frame[NUMBERS], labels), theirs)
 
     def pairs(self):
-        name, points = self.pick("metric", catalogue.OF_PAIRS), np.eye(3)
+        name = self.pick("metric", catalogue.OF_PAIRS)
+        points = np.eye(3)
         ours = getattr(OURS, name)(self.frame[NUMBERS], points)
         theirs = getattr(ORACLE, name)(self.table[NUMBERS].to_numpy(), points)
         if isinstance(theirs, tuple):
-            ours, theirs = ours[1], theirs[1]
+            ours = ours[1]
+            theirs = theirs[1]
         self.assert_same(np.sort(ours.compute(), axis=0), np.sort(theirs, axis=0))

@@ -39,7 +39,8 @@ class Library:
         raise AttributeError(name)
 
 
-OURS, ORACLE = Library("dask_dml"), Library("sklearn", "dask_dml")
+OURS = Library("dask_dml")
+ORACLE = Library("sklearn", "dask_dml")
 
 
 @dataclass(frozen=True)
@@ -167,7 +168,9 @@ class Model:
 
 
 TIGHT = {"tol": 1e-9, "max_iter": 5_000}
-ALPHA, C, INTERCEPT = {"alpha": [0.01, 0.3]}, translated(C=[0.001, 1.0]), {"fit_intercept": [True]}
+ALPHA = {"alpha": [0.01, 0.3]}
+C = translated(C=[0.001, 1.0])
+INTERCEPT = {"fit_intercept": [True]}
 TREES = {"grid": {"max_depth": [1, 4]}, "is_exact": False, "forms": ("dense", "categories")}
 FOREIGN = {"forms": ("dense",), "can_be_saved": False, "takes_weights": False}
 BOOSTING = {"max_iter": 8, "learning_rate": 0.4, "min_samples_leaf": 5}

@@ -27,7 +27,8 @@ class Rows(SortedRows):
         self.fit = self.start_at(self.near)
 
     def start_at(self, point):
-        near, problem = self.case.sums(point, 2), self.case.problem
+        near = self.case.sums(point, 2)
+        problem = self.case.problem
         evaluate = BlockEvaluation(problem, Ask(point, 1))
         gradients = np.stack([evaluate(block).gradient for block in self.blocks.values()])
         return AsynchronousFit(problem, point, near.value, gradients, near.hessian, 1.0, 1e-8)

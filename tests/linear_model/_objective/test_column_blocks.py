@@ -131,7 +131,8 @@ def test_each_owner_is_sent_only_its_own_coefficients():
 
 def test_a_survey_sends_the_owners_of_columns_only_the_weights():
     phases = DataSummaryPhases(TargetKind.NUMBERS, tuple("abc"), (0, 1, 3))
-    y, weight = np.arange(3.0), np.array([1.0, 0.0, 2.0])
+    y = np.arange(3.0)
+    weight = np.array([1.0, 0.0, 2.0])
     survey_target = phases.target_phase()
     np.testing.assert_array_equal(survey_target(Block(0, None, y, weight), None).row_values, weight)
     assert survey_target(Block(0, None, y, None), None).row_values is None
@@ -141,7 +142,8 @@ def test_a_survey_sends_the_owners_of_columns_only_the_weights():
 @pytest.mark.parametrize("is_weighted", [False, True])
 def test_a_survey_of_column_blocks_is_that_of_whole_rows(is_weighted):
     rng = np.random.default_rng(6)
-    X, y = rng.normal(size=(900, 5)), rng.choice(["a", "b", "c"], 900)
+    X = rng.normal(size=(900, 5))
+    y = rng.choice(["a", "b", "c"], 900)
     weight = rng.uniform(0.0, 2.0, 900) if is_weighted else None
     names = tuple("vwxyz")
     whole = survey_rows(TargetKind.CLASSES, names, 3, X, y, weight)

@@ -67,7 +67,8 @@ chunked_labels = st.lists(
 
 @given(chunked_labels, st.integers(2, 6))
 def test_stratified_folds_are_scikit_learns(labels, n_folds):
-    y, chunks = np.concatenate(labels), [len(block) for block in labels]
+    y = np.concatenate(labels)
+    chunks = [len(block) for block in labels]
     survey = surveyed(y, chunks)
     if np.all(survey.class_rows < n_folds):
         with pytest.raises(DataError, match="members in each class"):
@@ -138,7 +139,9 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
 
 def test_score_weights_are_those_given_without_those_of_classes():
     target = EncodeTarget(np.array([0, 1]), np.array([2.0, 3.0]))
-    y, weight, folds = np.array([0, 1]), np.array([1.0, 10.0]), [np.array([1, 0])]
+    y = np.array([0, 1])
+    weight = np.array([1.0, 10.0])
+    folds = [np.array([1, 0])]
     encoded = FoldEncoder(target, folds)(Block(0, None, y, weight))
     np.testing.assert_array_equal(encoded.weight, [2.0, 30.0])
     np.testing.assert_array_equal(encoded.held_out.weight, weight)

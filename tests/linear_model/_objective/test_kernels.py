@@ -73,7 +73,8 @@ def assert_close(found, expected):
     assert found.n_rows == expected.n_rows
     np.testing.assert_allclose(found.loss, expected.loss, rtol=1e-12, atol=1e-11)
     for name in ("gradient", "gram"):
-        mine, theirs = getattr(found, name), getattr(expected, name)
+        mine = getattr(found, name)
+        theirs = getattr(expected, name)
         if theirs is None:
             assert mine is None
         else:

@@ -30,12 +30,15 @@ EDGES = (0, 4, 5, 9)
 
 def make_case(loss, fit_intercept, strength, seed=0):
     rng = np.random.default_rng(seed)
-    n, p = 3000, EDGES[-1]
+    n = 3000
+    p = EDGES[-1]
     X = rng.normal(1.5, 1.0, (n, p)) @ rng.normal(size=(p, p))
     if loss.n_outputs > 1 or isinstance(loss, LogisticLoss):
-        kind, y = TargetKind.CLASSES, rng.integers(0, max(loss.n_outputs, 2), n).astype(np.int32)
+        kind = TargetKind.CLASSES
+        y = rng.integers(0, max(loss.n_outputs, 2), n).astype(np.int32)
     else:
-        kind, y = TargetKind.NUMBERS, rng.uniform(0.5, 3.0, n)
+        kind = TargetKind.NUMBERS
+        y = rng.uniform(0.5, 3.0, n)
     weight = rng.uniform(0.2, 2.0, n)
     survey = summarise_block(kind, ("",) * p, 0, X, y, weight)
     problem = Problem(loss, L2Penalty(strength), 0.7, survey, fit_intercept)
@@ -80,7 +83,8 @@ def test_gradients_are_multiplied_by_the_inverse_of_each_diagonal_block(loss, fi
 
     # The oracle solves with each diagonal block of the whole Hessian.
     whole = block_statistics(problem.request(Ask(there, 2)), X, y, weight)
-    q, n_outputs = problem.n_terms, loss.n_outputs
+    q = problem.n_terms
+    n_outputs = loss.n_outputs
     hessian = (0.7 * whole.gram).reshape(n_outputs, q, n_outputs, q)
     expected = np.zeros((n_outputs, q))
     gradient = (plain.gradient.reshape(n_outputs, q)) * problem.scale
@@ -118,7 +122,8 @@ def test_gram_matrices_of_sparse_and_categorical_columns_are_those_of_dense_ones
     categories = CategoricalBlock(rng.normal(5.0, 1.0, (400, 2)), codes, (3, 3))
     curvature = rng.uniform(0.0, 1.0, (400, 2))
     for matrix in (sparse, categories):
-        dense, center = matrix.toarray(), rng.normal(size=matrix.shape[1])
+        dense = matrix.toarray()
+        center = rng.normal(size=matrix.shape[1])
         found = GramPhase(center)(0, matrix, curvature)
         for k in range(2):
             away = dense - center

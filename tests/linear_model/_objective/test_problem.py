@@ -27,7 +27,8 @@ class Case:
         self.X = rng.normal(size=(n, 4)) * SCALES + OFFSETS
         self.weight = rng.random(n)
         if isinstance(loss, SquaredLoss):
-            self.target, kind = rng.normal(5.0, 2.0, n), TargetKind.NUMBERS
+            self.target = rng.normal(5.0, 2.0, n)
+            kind = TargetKind.NUMBERS
         else:
             self.target = rng.integers(0, max(2, loss.n_outputs), n).astype(np.int32)
             kind = TargetKind.CLASSES
@@ -66,12 +67,14 @@ def test_gradient_and_hessian_are_the_derivatives_in_the_solvers_coordinates(
     point = case.random_point()
     found = case.evaluate(point)
     extent = np.tile(case.problem.row_extent, loss.n_outputs)
-    gradient, hessian = np.empty_like(point), np.empty_like(found.hessian)
+    gradient = np.empty_like(point)
+    hessian = np.empty_like(found.hessian)
     for j in range(len(point)):
         h = 1e-5 / extent[j]
         step = np.zeros_like(point)
         step[j] = h
-        up, down = case.evaluate(point + step, 1), case.evaluate(point - step, 1)
+        up = case.evaluate(point + step, 1)
+        down = case.evaluate(point - step, 1)
         gradient[j] = (up.value - down.value) / (2 * h)
         hessian[j] = (up.gradient - down.gradient) / (2 * h)
     size = np.abs(found.gradient).max()
@@ -79,7 +82,8 @@ def test_gradient_and_hessian_are_the_derivatives_in_the_solvers_coordinates(
     expected = found.hessian
     if loss.shift_invariant:
         # The Hessian has an extra curvature along equal shifts, which points and gradients lack.
-        K, q = loss.n_outputs, case.problem.n_terms
+        K = loss.n_outputs
+        q = case.problem.n_terms
         shift = np.kron(np.full((K, 1), K**-0.5), np.eye(q))
         np.testing.assert_allclose(shift.T @ point, 0.0, atol=1e-12 * np.abs(point).max())
         np.testing.assert_allclose(shift.T @ found.gradient, 0.0, atol=1e-9)
@@ -156,7 +160,8 @@ def test_a_penalty_that_is_not_convex_is_refused(strength):
 @pytest.mark.parametrize("loss", LOSSES)
 def test_the_free_directions_are_those_of_the_intercepts_that_change_the_loss(loss):
     case = Case(loss)
-    free, d = case.problem.free_directions, case.problem.n_coordinates
+    free = case.problem.free_directions
+    d = case.problem.n_coordinates
     assert len(free) == loss.n_outputs - loss.shift_invariant
     np.testing.assert_allclose(free @ free.T, np.eye(len(free)), atol=1e-15)
     is_intercept = np.arange(d) % case.problem.n_terms == case.problem.n_terms - 1

@@ -21,7 +21,9 @@ from dask_dml.linear_model._objective.request import Ask
 @pytest.mark.parametrize("fit_intercept", [True, False])
 def test_derivatives(slopes, fit_intercept):
     rng = np.random.default_rng(0)
-    X, y, weight = rng.normal(size=(90, 3)) + 4.0, rng.normal(size=90), rng.uniform(0, 2, 90)
+    X = rng.normal(size=(90, 3)) + 4.0
+    y = rng.normal(size=90)
+    weight = rng.uniform(0, 2, 90)
     survey = summarise_block(TargetKind.NUMBERS, ("a", "b", "c"), 0, X, y, weight)
     problem = WidthProblem(
         HuberLoss(*slopes, 0.9), L2Penalty(0.3), 2.0, survey, fit_intercept, width_penalty=1.7

@@ -18,7 +18,8 @@ from dask_dml.linear_model._solvers.cv_newton import JointNewton
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
-P, N_FOLDS = 3, 3
+P = 3
+N_FOLDS = 3
 SQUARES = (L2Penalty(1.0),)
 LOSSES = {"logistic": LogisticLoss(), "multinomial": MultinomialLoss(3), "squared": SquaredLoss()}
 
@@ -44,7 +45,8 @@ class Folds:
 
     def solve(self, tol):
         """Solve the members that are scored, and return the solver and the state of all."""
-        first, encoder = self.problems[0], FoldEncoder(EncodeTarget(), [self.folds])
+        first = self.problems[0]
+        encoder = FoldEncoder(EncodeTarget(), [self.folds])
         theta = first.request(Ask(first.start(), 1)).theta
         joint = JointNewton(
             self.problems, N_FOLDS, encoder, theta, NegativeLogLoss(), tol, max_iter=100

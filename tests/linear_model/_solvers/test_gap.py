@@ -56,7 +56,8 @@ def test_self_concordant_gaps_are_those_of_the_formulas(a):
 @given(st.floats(1e-6, 5.0), st.floats(1e-3, 1.0), st.floats(1e-6, 1e-2))
 def test_the_gap_by_the_change_of_scores_is_that_of_the_formula(change, M, decrement):
     getcontext().prec = 60
-    r, half = Decimal(change), (Decimal(change) / 2).exp()
+    r = Decimal(change)
+    half = (Decimal(change) / 2).exp()
     left = half * (r.exp() - 1 - r) / r * Decimal(decrement)
     a = Decimal(M) * half * left
     exact = float((a + (1 - a) * (1 - a).ln()) / (Decimal(M) * half) ** 2) if a < 1 else np.inf
@@ -85,14 +86,18 @@ def test_the_least_eigenvalue_is_not_overestimated(seed, size, condition, is_def
 @given(st.integers(0, 200), st.floats(-8.0, 0.5), st.floats(-4.0, 1.0), st.integers(2, 4))
 def test_no_gap_of_a_log_loss_is_above_its_bounds(seed, size, strength, n_classes):
     rng = np.random.default_rng(seed)
-    X, y = rng.uniform(-1.0, 1.0, size=(60, 3)), rng.integers(0, n_classes, 60)
+    X = rng.uniform(-1.0, 1.0, size=(60, 3))
+    y = rng.integers(0, n_classes, 60)
     y[:n_classes] = np.arange(n_classes)
     case = Case(MultinomialLoss(n_classes), X, y, penalty=L2Penalty(10.0**strength))
-    goal, optimum = case.goal(), case.solve(Newton(case.goal(1e-15, 100))).point
+    goal = case.goal()
+    optimum = case.solve(Newton(case.goal(1e-15, 100))).point
     away = rng.normal(size=(n_classes, 4))
     point = optimum + 10.0**size * (away - away.mean(axis=0)).ravel()
-    here, best = case.sums(point, 2), case.sums(optimum).value
-    step, by_penalty = newton_step(here, goal), penalised_gap(here, goal)
+    here = case.sums(point, 2)
+    best = case.sums(optimum).value
+    step = newton_step(here, goal)
+    by_penalty = penalised_gap(here, goal)
     assert here.value - best <= min(step.gap, by_penalty) + 1e-12
     assert case.sums(point + step.direction).value - best <= step.gap_after + 1e-12
     if size < -4.0:

@@ -26,7 +26,8 @@ def solve_from(seed, n_classes, away, is_stored=False):
     scores = X @ rng.normal(size=(3, n_classes)) + rng.normal(size=n_classes)
     loss = MultinomialLoss(n_classes)
     case = Case(loss, X, draw_target(rng, loss, scores))
-    problem, goal = case.problem, case.goal(1e-15, 100)
+    problem = case.problem
+    goal = case.goal(1e-15, 100)
     optimum = case.solve(Newton(goal)).point
     far = optimum + away * np.random.default_rng(seed).normal(size=4 * n_classes)
     start = problem.point(*problem.coefficients(far))

@@ -14,7 +14,8 @@ from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, Sq
 from dask_dml.linear_model._solvers.first_order import LBFGS, StochasticGradientDescent
 from dask_dml.linear_model._solvers.newton import Newton
 
-N, P = 40_000, 12
+N = 40_000
+P = 12
 RNG = np.random.default_rng(4)
 X = np.sqrt(0.9) * RNG.normal(size=(N, 1)) + np.sqrt(0.1) * RNG.normal(size=(N, P))
 SCORES = X @ RNG.normal(size=P)

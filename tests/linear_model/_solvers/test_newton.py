@@ -20,7 +20,8 @@ def make_case(multiplier=1.0, n=2_000):
 
 
 def test_a_sample_is_solved_with_its_own_sums_and_another_penalty():
-    case, share = make_case(), 0.25
+    case = make_case()
+    share = 0.25
     goal = case.goal(1e-12)
     held = goal.convexity > 0.0
     solver = SampleNewton(
@@ -36,10 +37,13 @@ def test_a_sample_is_solved_with_its_own_sums_and_another_penalty():
 
 
 def test_a_rare_category_with_surprising_targets_does_not_overshoot():
-    n, rng = 4_000, np.random.default_rng(0)
-    x, codes = rng.normal(size=(n, 1)), np.zeros((n, 1), np.int32)
+    n = 4_000
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(n, 1))
+    codes = np.zeros((n, 1), np.int32)
     y = rng.random(n) < 1.0 / (1.0 + np.exp(4.0 - x[:, 0]))
-    codes[:2], y[:2] = 1, True
+    codes[:2] = 1
+    y[:2] = True
     case = Case(LogisticLoss(), CategoricalBlock(x, codes, (2,)), y, multiplier=100.0)
     start = case.solve(Newton(case.goal(1e-4, 3)))
     free, limited = (Newton(case.goal(), reach=reach) for reach in (np.inf, 4.0))
@@ -54,7 +58,8 @@ def test_nearly_collinear_columns_with_an_outlier_take_no_more_steps():
     rng = np.random.default_rng(8)
     size = np.exp(0.5 * rng.normal(size=2_000))
     X = size[:, None] * (1.0 + 0.01 * rng.normal(size=(len(size), 3)))
-    X[0], X[1, 0] = 10.0 * X[0], 60.0
+    X[0] = 10.0 * X[0]
+    X[1, 0] = 60.0
     score = 60.0 * (X[:, 0] - X[:, 1]) + size - 1.0
     y = rng.random(len(size)) < 1.0 / (1.0 + np.exp(-score.clip(-30.0, 30.0)))
     case = Case(LogisticLoss(), X, y)

@@ -76,7 +76,8 @@ class Correlated(Case):
 )
 def test_coefficients_are_those_of_proximal_newton(n, p, share, ratio, loss, intercept):
     case = Correlated(loss, n, p, share, ratio=ratio, intercept=intercept)
-    state, best = case.solve(case.solver(1e-15)), case.optimum()
+    state = case.solve(case.solver(1e-15))
+    best = case.optimum()
     found, constant = case.problem.coefficients(state.point)
     expected, expected_constant = case.problem.coefficients(best.point)
     assert state.reason == CONVERGED
@@ -166,7 +167,8 @@ def test_constant_and_equal_columns_do_not_change_the_optimum():
     one, two = (
         Correlated(LogisticLoss(), 400, 20, 0.05, intercept=False, more=more) for more in (0, 10)
     )
-    value, state = one.solve(one.solver()).value, two.solve(two.solver())
+    value = one.solve(one.solver()).value
+    state = two.solve(two.solver())
     assert state.reason == CONVERGED
     assert state.gap <= 1e-8
     assert state.value == pytest.approx(value, rel=2e-8)

@@ -75,7 +75,8 @@ def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(is_logistic
 
 def least_squares_objective(model, X, y, alpha, ratio):
     left = np.mean((y - model.predict(X)) ** 2) / 2.0
-    absolute, squares = np.abs(model.coef_).sum(), model.coef_ @ model.coef_
+    absolute = np.abs(model.coef_).sum()
+    squares = model.coef_ @ model.coef_
     return left + alpha * (ratio * absolute + (1.0 - ratio) / 2.0 * squares)
 
 
@@ -135,7 +136,8 @@ def test_constant_and_equal_columns_do_not_change_the_optimum():
     X, y, label = made(400, 160)
     doubled = np.column_stack([X, X[:, :80], np.full((400, 2), 3.0), np.zeros(400)])
     alpha = 0.05
-    one, two = Lasso(alpha=alpha).fit(X, y), Lasso(alpha=alpha).fit(doubled, y)
+    one = Lasso(alpha=alpha).fit(X, y)
+    two = Lasso(alpha=alpha).fit(doubled, y)
     values = [least_squares_objective(m, Z, y, alpha, 1.0) for m, Z in ((one, X), (two, doubled))]
     assert values[1] == pytest.approx(values[0], rel=1e-10)
     assert not two.coef_[-3:].any()

@@ -82,7 +82,8 @@ class RandomCase(Case):
                 step *= 0.5
             if trial >= value:
                 break
-            point, value = point + step * direction, trial
+            point = point + step * direction
+            value = trial
         return value
 
     def check_gaps(self, solver):

@@ -45,7 +45,8 @@ def test_independent_columns_take_no_hessian():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(12_000, 400))
     y = X[:, :50].sum(axis=1) + 5.0 * rng.logistic(size=12_000) > 0.0
-    close, rough = LogisticRegression().fit(X, y), LogisticRegression(tol=1e-3).fit(X, y)
+    close = LogisticRegression().fit(X, y)
+    rough = LogisticRegression(tol=1e-3).fit(X, y)
     assert not close.history_["what"].str.contains("Hessian").any()
     assert close.gap_ <= 1e-8
     # A rough result takes less time, and is certain all the same.
@@ -65,7 +66,8 @@ class Quadratic:
     def __init__(self, seed):
         rng = np.random.default_rng(seed)
         root = rng.normal(size=(8, 4))
-        self.matrix, self.optimum = root.T @ root + np.eye(4), rng.normal(size=4)
+        self.matrix = root.T @ root + np.eye(4)
+        self.optimum = rng.normal(size=4)
         self.shift = rng.normal(size=4)
 
     def evaluate(self, ask):
@@ -77,7 +79,8 @@ class Quadratic:
 
     def solve(self, solver):
         """The last state, and the share of the rows in each round."""
-        state, shares = solver.start(np.zeros(4)), []
+        state = solver.start(np.zeros(4))
+        shares = []
         while not state.reason:
             ask = solver.ask(state)
             shares.append(ask.share)

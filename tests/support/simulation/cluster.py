@@ -135,7 +135,8 @@ class SimulatedCluster:
 
     def _assign(self, task: Task) -> None:
         able = self.running
-        task.is_done, task.at = False, ""
+        task.is_done = False
+        task.at = ""
         if not able or (task.is_rerun and task.planned not in able):
             return
         if task.planned in self.workers and task.planned not in self._paused:
@@ -284,7 +285,8 @@ class SimulatedCluster:
             return
         wait_s = max(process.machine.frozen_until_s - self.clock.now_s, 0.0)
         if not process.machine.is_reachable or wait_s >= INSPECT_S:
-            wait_s, state = INSPECT_S, "unknown"
+            wait_s = INSPECT_S
+            state = "unknown"
         elif not process.is_alive:
             state = "gone"
         else:

@@ -73,7 +73,8 @@ class SimulatedExecutor(LocalExecutor):
         if not isinstance(query, Request | StartingGradientsQuery):
             return super().ask(query, round)
         request = query if isinstance(query, Request) else query.request
-        machines, self._n_rounds = self._machines, self._n_rounds + 1
+        machines = self._machines
+        self._n_rounds = self._n_rounds + 1
         total = super().ask(query, round).total
         last = list(self._assigned)[-1]
         cost = n_gradients(request, request.theta.size)
@@ -86,7 +87,8 @@ class SimulatedExecutor(LocalExecutor):
                 machines.block_s, self._assigned.items(), strict=True
             )
         }
-        seconds, faults = max(busy_s.values()) + machines.message_s, ()
+        seconds = max(busy_s.values()) + machines.message_s
+        faults = ()
         if machines.killed_s and self._n_rounds == 3:
             seconds += machines.killed_s
             faults = (FaultEvent(0.0, "worker-lost", last, "killed", "", machines.killed_s),)
@@ -101,6 +103,7 @@ class SimulatedExecutor(LocalExecutor):
         run = SimulatedTraining(
             query.trainer, blocks, assigned, machines.block_s, seed=machines.seed
         )
-        result, seconds = PeerResult(run.play(math.inf)), run.network.clock.now_s
+        result = PeerResult(run.play(math.inf))
+        seconds = run.network.clock.now_s
         machines.now_s += seconds
         return RoundResult(result, seconds, dict.fromkeys(self._assigned, seconds), 1)

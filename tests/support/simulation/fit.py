@@ -252,7 +252,8 @@ class _Client:
             self._answers.append((task.key, task.result))
 
     def _read_answers(self) -> Iterable[ShardResult[Array]]:
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         for key, result in answers:
             attempt = key[1:]
             if key[0] != self._n_round:

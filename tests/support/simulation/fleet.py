@@ -26,7 +26,8 @@ def watch_fleet(worker_h: float, policy: FaultPolicy | None = None) -> tuple[int
     no probe. Returns how many workers were suspected, and the evidence of each eviction. All
     evictions are wrong.
     """
-    policy, noise = policy or FaultPolicy(), Noise()
+    policy = policy or FaultPolicy()
+    noise = Noise()
     rng = random.Random(0)
     clock = VirtualClock()
     n_suspected = 0
@@ -65,7 +66,8 @@ def watch_fleet(worker_h: float, policy: FaultPolicy | None = None) -> tuple[int
         freezes_per_h = noise.freezes_per_h * noise.freeze_share(least_s, most_s)
         return N_WORKERS * (holds_per_h + freezes_per_h) / 3600.0
 
-    least_s, long_s = PROBE_S, max(policy.unreachable_s / 2, PROBE_S)
+    least_s = PROBE_S
+    long_s = max(policy.unreachable_s / 2, PROBE_S)
     rate, long_rate = pauses_a_second(least_s, long_s), pauses_a_second(long_s, math.inf)
 
     def pause_shortly() -> None:

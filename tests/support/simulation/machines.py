@@ -210,6 +210,7 @@ class Network:
         now_s = self._clock.now_s
         wait_s = self._rng.random() * min(now_s - machine.cut_s, 10.0)
         machine.healed_s = now_s + wait_s
-        waiting, machine.waiting = machine.waiting, []
+        waiting = machine.waiting
+        machine.waiting = []
         for goes_out, call, arguments in waiting:
             self.send(machine, goes_out, call, *arguments)

@@ -50,7 +50,8 @@ class SimulatedNetwork:
         self.directory = Rendezvous()
         self.processes: dict[str, SimulatedProcess] = {}
         self._random = random.Random(seed)
-        self._latency_s, self._loss = latency_s, loss
+        self._latency_s = latency_s
+        self._loss = loss
 
     def deliver(self, call: Callable[..., object], *arguments: Any) -> None:
         """Call a function when a message has travelled."""
@@ -103,7 +104,9 @@ class SimulatedProcess:
         blocks: Mapping[int, EncodedBlock],
         block_s: float = 1.0,
     ) -> None:
-        self.address, self.blocks, self.block_s = address, blocks, block_s
+        self.address = address
+        self.blocks = blocks
+        self.block_s = block_s
         self.handler: Callable[[Message], Program[Message]] | None = None
         self.is_alive = True
         self.busy_s = 0.0
@@ -134,7 +137,8 @@ class SimulatedProcess:
         except StopIteration as end:
             on_end(end.value)
             return
-        clock, is_open = self._network.clock, [True]
+        clock = self._network.clock
+        is_open = [True]
 
         def go_on(result: Any) -> None:
             if is_open:

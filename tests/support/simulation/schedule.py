@@ -69,7 +69,8 @@ def draw_schedule(seed: int, n_workers: int, length_s: float) -> Schedule:
     if pattern == "scattered":
         drawn = []
         for _ in range(rng.randint(1, 3)):
-            target, kind = rng.randrange(n_workers), rng.choice(list(KINDS))
+            target = rng.randrange(n_workers)
+            kind = rng.choice(list(KINDS))
             drawn.append(_draw(rng, kind, rng.uniform(0.05, 0.65) * length_s, length_s, target))
     else:
         n_hit = {

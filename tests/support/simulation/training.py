@@ -65,7 +65,8 @@ class SimulatedTraining:
     ) -> None:
         self.network = SimulatedNetwork(**network)
         self.results: dict[str, Message] = {}
-        self._trainer, self._blocks = trainer, blocks
+        self._trainer = trainer
+        self._blocks = blocks
         self._n_started = 0
         self._n_left = 0
         for number, own in enumerate(assigned):
