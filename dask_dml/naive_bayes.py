@@ -130,7 +130,7 @@ class _NaiveBayes(Estimator):
         with self._open_run(rows) as opened:
             names = opened.source.feature_names
             query = ClassQuery(names, self._summarise_class, is_aggregate=rows.is_pinned)
-            class_sums = opened.executor.ask(query).total
+            class_sums = opened.executor.run_round(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         self.classes_ = class_sums.summary.classes

@@ -30,9 +30,9 @@ class Rounds:
             self.passes = event.passes
             self.n_rounds += 1
 
-    def ask(self, executor: Executor, query: Query[A]) -> A:
+    def run_query(self, executor: Executor, query: Query[A]) -> A:
         """Run a set-up query, and save its time and traffic for `add_sweep` to report later."""
-        result = executor.ask(query, self.n_rounds)
+        result = executor.run_round(query, self.n_rounds)
         self.spent.append(result)
         return result.total
 

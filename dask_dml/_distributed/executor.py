@@ -197,7 +197,7 @@ class ClusterExecutor(Executor):
             self.blocks.load()
             self._opened = opened.pop_all()
 
-    def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+    def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         return self._evaluate(query, round, poll=lambda: None)
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:

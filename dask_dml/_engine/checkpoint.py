@@ -286,7 +286,7 @@ class StateKeeper:
         cost_s = summary.seconds
         faults = summary.faults
         if (query := solver.recall(state)) is not None:
-            result = executor.ask(query, last_round)
+            result = executor.run_round(query, last_round)
             with single_threaded_blas():
                 difference = solver.describe_difference(state, result.total)
             if difference:

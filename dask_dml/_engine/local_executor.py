@@ -94,7 +94,7 @@ class LocalExecutor(Executor):
         self._blocks: dict[int, Block] = {}  # the blocks that are in memory, by index
         self._steps: list[Step] = []
 
-    def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+    def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         return self._evaluate(query, self._map)
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:

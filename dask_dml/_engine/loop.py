@@ -194,7 +194,7 @@ def run(
         n_steps = _do_steps(solver, executor, state, n_steps)
         with limit_blas():
             query = solver.ask(state)
-        results.append(executor.ask(query, n_rounds))
+        results.append(executor.run_round(query, n_rounds))
         # Later in a round, the solver may have changed the previous state in place.
         if checkpoints is not None and results[-1].is_verified and len(results) == 1:
             checkpoints.mark_verified()

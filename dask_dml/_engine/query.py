@@ -364,15 +364,15 @@ class Executor:
         self.source = inner.source
         self.is_resident = inner.is_resident
 
-    def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+    def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         """Evaluate a query on every block and sum the results.
 
         ``round`` is the round number for error messages, or -1 outside the training loop.
         """
-        return self.inner.ask(query, round)
+        return self.inner.run_round(query, round)
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
-        """Evaluate a long query like `ask`, and call ``poll`` in this thread while waiting.
+        """Evaluate a long query like `run_round`, and call ``poll`` in this thread while waiting.
 
         An exception in ``poll`` or in a shard ends the wait, but not the shards that are running.
         """
@@ -436,9 +436,9 @@ class PrecomputedSums(Executor):
         self._kind = kind
         self._known = RoundResult(known, summary.seconds, summary.busy_s, 0, passes=0.0)
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         is_known = round == 0 and isinstance(query, self._kind)
-        return self._known if is_known else self.inner.ask(query, round)
+        return self._known if is_known else self.inner.run_round(query, round)
 
 
 @dataclass(frozen=True, slots=True)

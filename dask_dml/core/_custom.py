@@ -363,8 +363,8 @@ class _GuardedExecutor(Executor):
         super().__init__(inner)
         self._form = form
 
-    def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
-        return self.inner.ask(_GuardedQuery(query, self._form), round)
+    def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+        return self.inner.run_round(_GuardedQuery(query, self._form), round)
 
     def derive(self, step: Step) -> None:
         self.inner.derive(_GuardedStep(step, self._form))

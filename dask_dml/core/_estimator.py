@@ -106,9 +106,9 @@ class Run:
         """Whether the rows have been shuffled into equal blocks."""
         return self.open_stored is not None
 
-    def ask(self, query: Query[A]) -> A:
+    def run_query(self, query: Query[A]) -> A:
         """Return the total of a query that is no part of any round, and record its faults."""
-        result = self.executor.ask(query)
+        result = self.executor.run_round(query)
         self.history.add_faults(result.faults, len(self.history.rows) - 1)
         return result.total
 
@@ -118,7 +118,7 @@ class Run:
         If there is a checkpoint, they are used to check that it was written for the same data.
         """
         try:
-            summary = self.executor.ask(query)
+            summary = self.executor.run_round(query)
         except DataError as error:
             raise self._locate_in_stored_rows(error, query) from error.__cause__
         if summary.total.weight <= 0.0:
@@ -132,7 +132,7 @@ class Run:
         if self.open_stored is not None:
             with closing(self.open_stored()) as executor:
                 try:
-                    executor.ask(query)
+                    executor.run_round(query)
                 except DataError as located:
                     return located
         return error
@@ -475,7 +475,7 @@ class Estimator(FitsNearWorkers, Storable):
             suppress(DataError),  # The fit's own summary describes it better.
             rollback.auditing(executor, None, history, scope, get_obstacle=lambda _: ""),
         ):
-            executor.ask(DataSummaryQuery(self._target_kind, sample.feature_names))
+            executor.run_round(DataSummaryQuery(self._target_kind, sample.feature_names))
 
     def _ask(
         self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()
@@ -485,7 +485,7 @@ class Estimator(FitsNearWorkers, Storable):
             self._check_width(len(run.source.feature_names))
             for step in steps:
                 run.executor.derive(step)
-            return run.executor.ask(query).total
+            return run.executor.run_round(query).total
 
     def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
         """Return a context manager that reports the progress of a method call.

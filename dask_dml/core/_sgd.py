@@ -45,7 +45,7 @@ def adapt_to_blocks(
         schedule = replace(schedule, max_local_steps=local_steps)
     if run.is_shuffled or np.count_nonzero(summary.row_chunks) == 1:
         return schedule
-    scatter = run.ask(CompareBlocks.from_summary(summary))
+    scatter = run.run_query(CompareBlocks.from_summary(summary))
     differences = list_differences(summary, scatter, run.source.feature_names)
     if not differences:
         return schedule

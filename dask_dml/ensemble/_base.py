@@ -338,7 +338,7 @@ class TreeEstimator(RunParameters, Estimator):
         else:
             with self._open_run(BlockedRows(None, blocks=source), is_fit=False) as opened:
                 query = replace(query, row_chunks=opened.source.row_chunks)
-                sample = opened.executor.ask(query).total
+                sample = opened.executor.run_round(query).total
         limits = self._count_min_samples_leaf(sum(source.row_chunks)), self._equal_width_fraction
         return Binner.learn(sample, categories, self.max_bins, source.feature_names, *limits)
 

@@ -193,7 +193,7 @@ class BaseForest(TreeEstimator):
         target_range = TargetRange(0.0, 0.0)
         n_classes = max(len(summary.classes), 2)
         if not is_classifier(self):
-            target_range = setup.executor.ask(FindTargetRange()).total
+            target_range = setup.executor.run_round(FindTargetRange()).total
             n_classes = 0
             is_warm = len(initial.trees) > 0
             self._target_range = self._target_range + target_range if is_warm else target_range

@@ -38,7 +38,7 @@ from dask_dml.linear_model._objective.queries import (
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
-from dask_dml.linear_model._solvers.protocol import Minimiser, SolverState
+from dask_dml.linear_model._solvers.protocol import Optimizer, SolverState
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd", "sgd")
 # Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.
@@ -333,7 +333,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         """Return ``summary`` with any class weights applied, and an encoder for the target."""
         return summary, EncodeTarget(column=summary.target)
 
-    def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
+    def _required_solver(self, problem: Problem) -> Optimizer[Any] | None:
         """Return the solver that this problem requires, or None to use the `solver` parameter."""
         return None
 

@@ -52,7 +52,7 @@ from dask_dml.linear_model._solvers.minimize import (
     with_likelihood,
 )
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
+from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
 from dask_dml.linear_model._solvers.two_level import build_preconditioner
 
 # Default fraction of the rows in the subsample, and its maximum size in bytes.
@@ -154,7 +154,7 @@ def solve(
     problem: Problem,
     encoder: EncodeTarget,
     start: Array,
-    method: Minimiser[Any] | str,
+    method: Optimizer[Any] | str,
     run: Run,
     summary: RoundResult[LinearDataSummary],
     sample_fraction: float,
@@ -196,7 +196,7 @@ def solve(
                 plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
             )
             return recheck_certificate(executor, outcome, run.tol)
-        solver: Minimiser[Any]
+        solver: Optimizer[Any]
         if not isinstance(method, str):
             solver = method
             why = "the only one for this model"

@@ -37,7 +37,7 @@ from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
+from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
@@ -109,7 +109,7 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
             summary.check_mean_target(type(self).__name__, self.power)
         return Problem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
-    def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
+    def _required_solver(self, problem: Problem) -> Optimizer[Any] | None:
         if self._has_gap_bound():
             return None
         goal = Goal.from_problem(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
@@ -332,7 +332,7 @@ class HuberRegressor(SolverParameters, LinearRegressor):
             loss, penalty, 2.0, summary, self.fit_intercept, width_penalty=summary.weight
         )
 
-    def _required_solver(self, problem: Problem) -> Minimiser[Any]:
+    def _required_solver(self, problem: Problem) -> Optimizer[Any]:
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
         return PerspectiveNewton(goal, float(self.epsilon))
 
@@ -386,7 +386,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
         penalty = ElasticNetPenalty(0.0, float(self.alpha))
         return WidthProblem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
-    def _required_solver(self, problem: Problem) -> Minimiser[Any]:
+    def _required_solver(self, problem: Problem) -> Optimizer[Any]:
         problem.check_hessian_fits(problem.n_terms)  # The first state holds a matrix of that size.
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
         weights = problem.absolute_weights

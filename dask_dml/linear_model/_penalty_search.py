@@ -189,7 +189,7 @@ def search_penalties(
         scales: Sequence[Array | None] = [None] * len(sets)
         if scale is not None:
             run.executor.derive(fold_encoder)
-            moments = run.executor.ask(_FoldMoments(n_folds)).total
+            moments = run.executor.run_round(_FoldMoments(n_folds)).total
             scales = _compute_scales(moments, sets, scale, problems[0])
         training_sets = []
         for each, (weighted, _), factor in zip(sets, encoded, scales, strict=True):
@@ -216,7 +216,7 @@ def search_penalties(
             return [list(scores) for scores in state.scores]
         theta = state.joint.trial[solver.scored]
         query = folds.ValidationRequest(None, theta, problems[0].center)
-        scored = run.executor.ask(query).total.table
+        scored = run.executor.run_round(query).total.table
     identity_model = _make_identity_model(first, total.classes, theta.shape[2])
     split_scores = []
     for k in range(len(theta)):

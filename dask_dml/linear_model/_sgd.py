@@ -275,7 +275,7 @@ class _StochasticDescent(LinearEstimator):
         """Measure the true objective, and record it as a fault if the steps were too long."""
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
             return None
-        objective = LinearObjective(run.ask, summary, last.rule, last.class_weight)
+        objective = LinearObjective(run.run_query, summary, last.rule, last.class_weight)
         tol = self.tol or 0.0
         if self._seeks_minimum:
             outcome = measure_outcome(objective, first.theta, last.theta, summary.n_rows, tol)

@@ -460,7 +460,7 @@ class _TorchEstimator(RunParameters, Estimator):
             raise DataError(f"y_val has the columns {names}, but y has {expected}: pass the same")
         with closing(LocalExecutor(source)) as executor:
             try:
-                found = executor.ask(
+                found = executor.run_round(
                     DataSummaryQuery(self._target_kind, source.feature_names)
                 ).total
             except DataError as error:
@@ -539,7 +539,7 @@ class _TorchEstimator(RunParameters, Estimator):
 def _measure_training_loss(
     run: Run, recipe: Recipe, schedule: BlockSchedule, vector: Array
 ) -> float:
-    return run.ask(MeasureLoss(recipe, vector, schedule, "training")).mean
+    return run.run_query(MeasureLoss(recipe, vector, schedule, "training")).mean
 
 
 def _holds_integers(X: Any) -> bool:

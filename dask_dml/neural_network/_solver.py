@@ -156,13 +156,13 @@ class WithValidationSet(Executor):
         self._validation = validation
         self._workers: list[str] = []  # those of the latest round
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not (isinstance(query, MeasureLoss) and query.rows == "validation"):
-            result = self.inner.ask(query, round)
+            result = self.inner.run_round(query, round)
             self._workers = list(result.busy_s)
             return result
         return replace(
-            self._validation.ask(query, round),
+            self._validation.run_round(query, round),
             # The driver does the work. The history would otherwise show it in place of the workers.
             busy_s=dict.fromkeys(self._workers, 0.0),
             passes=sum(self._validation.source.row_chunks) / sum(self.source.row_chunks),

@@ -189,9 +189,9 @@ class Minimizer(RunParameters, Estimator):
             block = _choose_inspected_block(run)
             tol = self._tol
             check_penalty(objective, theta, self.check_loss)
-            run.ask(CheckLoss(objective, theta, block, self.check_loss))
+            run.run_query(CheckLoss(objective, theta, block, self.check_loss))
             if self.learning_rate is None and _is_badly_scaled(summary.total):
-                scales = run.ask(GradientScales(objective, theta, block))
+                scales = run.run_query(GradientScales(objective, theta, block))
                 objective = replace(objective, scales=scales)
                 theta = theta / scales
                 tol *= _BADLY_SCALED_TOL
@@ -200,7 +200,9 @@ class Minimizer(RunParameters, Estimator):
             else:
                 result = self._run_sgd(run, summary, objective, theta, seed)
             if result.problem or result.n_iter == 0 or result.value < _SUSPICIOUS_LOSS:
-                _check_lower_bound(WholeObjective(run.ask, objective, block), theta, result.theta)
+                _check_lower_bound(
+                    WholeObjective(run.run_query, objective, block), theta, result.theta
+                )
         self.theta_ = (result.theta * objective.scales).reshape(start.shape)
         self.loss_ = result.value
         self.n_iter_ = result.n_iter
@@ -251,7 +253,7 @@ class Minimizer(RunParameters, Estimator):
             raise diverged from None
         theta = state.parameters.ravel()
         outcome = measure_outcome(
-            WholeObjective(run.ask, objective, _choose_inspected_block(run)),
+            WholeObjective(run.run_query, objective, _choose_inspected_block(run)),
             start=start,
             end=theta,
             n_rows=schedule.n_rows,
@@ -276,7 +278,8 @@ class Minimizer(RunParameters, Estimator):
     def _choose_eta(self, run: Run, objective: Objective, start: Array, batch_size: int) -> float:
         block = _choose_inspected_block(run)
         near, far = (
-            run.ask(Curvature(objective, start, block, batch_size, step)) for step in (1e-4, 0.1)
+            run.run_query(Curvature(objective, start, block, batch_size, step))
+            for step in (1e-4, 0.1)
         )
         # A short step across a kink suggests an enormous curvature.
         curvature = far if near > _KINK_RATIO * far or not self.check_loss else near

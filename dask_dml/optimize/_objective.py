@@ -124,21 +124,21 @@ class Evaluate(Query[Any]):
 class WholeObjective:
     """The objective on all rows; see `TrueObjective`."""
 
-    ask: Callable[[Query[Any]], Any]
+    run_query: Callable[[Query[Any]], Any]
     objective: Objective
     inspected_block: int
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
-        return self.objective.complete(point, self.ask(Evaluate(self.objective, [point]))[0])
+        return self.objective.complete(point, self.run_query(Evaluate(self.objective, [point]))[0])
 
     def evaluate(self, points: Sequence[Array]) -> Array:
-        sums = self.ask(Evaluate(self.objective, points))
+        sums = self.run_query(Evaluate(self.objective, points))
         return np.array([value for value, _ in map(self.objective.complete, points, sums)])
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
         if len(point) > MAX_WHITENED:
             return [gradient]
-        moments = self.ask(GradientMoments(self.objective, point, self.inspected_block))
+        moments = self.run_query(GradientMoments(self.objective, point, self.inspected_block))
         return [gradient, whiten(gradient, moments)]
 
 

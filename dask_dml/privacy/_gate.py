@@ -30,7 +30,7 @@ class Gate(Executor):
         self._fit = fit
         self._n_asked = 0
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         # A subclass could override the bounds, so the type must match exactly.
         if not (isinstance(query, QUERIES) and type(query) in QUERIES):
             _refuse(type(query).__name__)
@@ -43,7 +43,7 @@ class Gate(Executor):
                 f"fit {self._fit} was interrupted after {number} answers: repeat its call to fit "
                 "with the name in table.fits, which resumes it at no further cost"
             )
-        exact = self._inner.ask(query, round)
+        exact = self._inner.run_round(query, round)
         noisy, rho = add_noise(exact.total, query.noise_std)
         recorded = self._ledger.record(self._fit, number, type(query).__name__, rho, noisy)
         return replace(exact, total=recorded)

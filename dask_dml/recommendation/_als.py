@@ -148,7 +148,9 @@ class ALS(RunParameters, Estimator):
         n_items = len(ids.items)
         with self._open_run(self._stack_sides(frame, ids)) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            objective = self._choose_objective(*run.executor.ask(RowMoments(range(n_users))).total)
+            objective = self._choose_objective(
+                *run.executor.run_round(RowMoments(range(n_users))).total
+            )
             seed = draw_seed(self.random_state)
             k = int(self.n_factors)
             max_iter = int(self.max_iter)

@@ -73,11 +73,11 @@ def test_bits_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse
     survey, sums = by_hand(given)
     executor = LocalExecutor(given, n_threads, memory_bytes)
     try:
-        found = executor.ask(SURVEY)
+        found = executor.run_round(SURVEY)
         assert same_bits(found.total, survey)
         executor.derive(ENCODER)
         for _ in range(2):
-            result = executor.ask(REQUEST)
+            result = executor.run_round(REQUEST)
             assert same_bits(result.total, sums)
     finally:
         executor.close()
@@ -117,10 +117,10 @@ def count_loads(memory_bytes):
     """Number of times that each block is loaded in a survey and three rounds."""
     counting = Counting(source())
     executor = LocalExecutor(counting, 2, memory_bytes)
-    executor.ask(SURVEY)
+    executor.run_round(SURVEY)
     executor.derive(ENCODER)
     for _ in range(3):
-        executor.ask(REQUEST)
+        executor.run_round(REQUEST)
     executor.close()
     return Counter(counting.loads)
 
@@ -144,7 +144,7 @@ def test_no_thread_is_left_behind_after_a_fit_or_an_error():
         given.X[400, 1] = np.nan
         executor = LocalExecutor(given, 2, memory_bytes)
         with pytest.raises(DataError, match=r"block 3, column 1 \('b'\), first at row 69"):
-            executor.ask(SURVEY)
+            executor.run_round(SURVEY)
         executor.close()
     left = [t for t in set(threading.enumerate()) - before if t.is_alive()]
     assert left == []
@@ -156,7 +156,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
     executor = LocalExecutor(given)
     try:
         with np.errstate(over="ignore"):
-            survey = executor.ask(DataSummaryQuery(TargetKind.NUMBERS, ("a",)))
+            survey = executor.run_round(DataSummaryQuery(TargetKind.NUMBERS, ("a",)))
             executor.derive(EncodeTarget())
             problem = Problem(SquaredLoss(), L2Penalty(1.0), 1e50, survey.total, True)
             run = RunSpec("r7", "newton", "SquaredLoss", 2, 1, 1, 5, 1e-8)
@@ -187,9 +187,9 @@ def test_bits_of_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes
         expected.add((0, number), asked(block.after([encoder.for_block(number)])))
     executor = LocalExecutor(given, n_threads, memory_bytes)
     try:
-        executor.ask(SURVEY)
+        executor.run_round(SURVEY)
         executor.derive(encoder)
-        total = executor.ask(asked, 0).total
+        total = executor.run_round(asked, 0).total
     finally:
         executor.close()
     assert same_bits(total, expected.value)

@@ -138,7 +138,7 @@ def time_rounds(workers: list[str]) -> list[float]:
         executor._busy_s[request.label] = [0.01]
         for _ in range(N_ROUNDS + 1):
             start_s = time.process_time()
-            result = executor.ask(request)
+            result = executor.run_round(request)
             times.append(time.process_time() - start_s)
             assert len(result.busy_s) == N_WORKERS
     return times[1:]  # the first round opens the connections

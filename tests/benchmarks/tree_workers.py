@@ -28,7 +28,7 @@ def bench_waiting(scale: float) -> Part:
     n_rows = int(2_000_000 * scale)
     task = GROWN._replace(categories=CATEGORIES)
     waits_s = list[float]()
-    ask = ClusterExecutor.ask
+    ask = ClusterExecutor.run_round
 
     def timed(*arguments: Any) -> Any:
         result = ask(*arguments)
@@ -37,7 +37,7 @@ def bench_waiting(scale: float) -> Part:
 
     with persisted(synthetic.tabular(n_rows)) as pair:
         make_ours(task.shortened).fit(*pair)  # compiles
-        with mock.patch.object(ClusterExecutor, "ask", timed):
+        with mock.patch.object(ClusterExecutor, "run_round", timed):
             make_ours(task).fit(*pair)
     what = f"100 trees of 255 leaves, {n_rows:,} x 28 with categories"
     wait_ms = 1e3 * sum(waits_s) / len(waits_s)

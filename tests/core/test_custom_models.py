@@ -113,7 +113,7 @@ def test_a_query_reads_only_the_blocks_that_it_needs():
         0
     ].source(model)
     executor = LocalExecutor(source, memory_bytes=0)
-    found = executor.ask(Call(lambda block: block.X.sum(), (), (4, 1))).total
+    found = executor.run_round(Call(lambda block: block.X.sum(), (), (4, 1))).total
     executor.close()
     assert (found, sorted(read)) == (ROWS[4:8].sum() + ROWS[16:20].sum(), [1, 4])
     with pytest.raises(IncompatibleError, match="from 0 to 5"):

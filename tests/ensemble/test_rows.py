@@ -48,7 +48,7 @@ def fit(request):
     y = np.searchsorted([-0.5, 0.5], X[:, 0] * X[:, 1] + rng.normal(size=4_000) / 4)
     queries = []
     blocks = []
-    ask = LocalExecutor.ask
+    ask = LocalExecutor.run_round
 
     def record(executor, query, *number):
         if isinstance(query, StartTrees | HistogramQuery):
@@ -57,7 +57,7 @@ def fit(request):
         return ask(executor, query, *number)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LocalExecutor, "ask", record)
+        patch.setattr(LocalExecutor, "run_round", record)
         patch.setattr("dask_dml.ensemble._binning._MIN_BLOCK_VALUES", 1)
         patch.setattr("dask_dml.ensemble._bagging._GROWING_BYTES", 0)  # one tree after the other
         clone(MODELS[request.param]).fit(X, y)

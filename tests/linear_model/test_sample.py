@@ -115,7 +115,7 @@ def test_sums_over_the_sample_estimate_those_over_all_rows(higgs):
     problem = Problem(LogisticLoss(), L2Penalty(1.0), 1.0, survey, True)
     request = problem.request(Ask(problem.start(), 2))
     with open_sample(EncodeTarget(survey.classes), survey) as sample:
-        some = problem.evaluation(problem.start(), sample.executor.ask(request).total)
+        some = problem.evaluation(problem.start(), sample.executor.run_round(request).total)
         assert sample.fraction == SHARE
     sums = block_statistics(request, X, y.astype(np.int32), None)
     whole = problem.evaluation(problem.start(), sums)

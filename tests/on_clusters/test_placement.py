@@ -102,7 +102,7 @@ def test_what_is_made_from_data_on_the_workers_is_made_there(client, persist_at,
     y = problem.lazy(problem.two, X.chunks[0])
     executor = ClusterExecutor(client, dask_source(X[:, :4] * 2.0, y, None, None))
     placed = executor.blocks.placed
-    executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
+    executor.run_round(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
     assert who_has(client, X) == before
     executor.close()
     assert [placed[block] for block in range(8)] == workers * 4
@@ -144,7 +144,9 @@ def test_work_is_done_where_blocks_were_placed(client, problem):
     y = problem.lazy(problem.two, rows=40)
     executor = ClusterExecutor(client, dask_source(X, y, None, None))
     try:
-        survey = executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
+        survey = executor.run_round(
+            DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names)
+        )
         placed = Counter(executor.blocks.placed.values())
     finally:
         executor.close()
@@ -275,7 +277,7 @@ def test_few_chunks_have_the_same_bits_wherever_they_are(client, few, problem, l
 def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     """Its worker is suspect: the other one makes the chunk again, once."""
     executor = ClusterExecutor(client, dask_source(*few, None))
-    executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
+    executor.run_round(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
     blocks = executor.blocks
     placed = executor.blocks.placed
     suspect = placed[8]

@@ -40,7 +40,7 @@ def record_fit(ledger, target, unit):
     """Fit a model, and return its schema and everything that it asked for."""
     asked = []
     with pytest.MonkeyPatch.context() as patch:
-        for name, method in {"ask": Gate.ask, "derive": Gate.derive}.items():
+        for name, method in {"run_round": Gate.run_round, "derive": Gate.derive}.items():
             patch.setattr(Gate, name, lambda *args, _m=method: asked.append(args[1]) or _m(*args))
         model = MODELS[target](epsilon=5.0).fit(open_table(PATIENTS, ledger, unit=unit), target)
     return model._columns | {target: model._target}, asked
@@ -57,7 +57,7 @@ class Audit:
         source = open_table(frame, self.ledger, unit=self.unit)._open(self.schema, None)
         with closing(LocalExecutor(source)) as executor:
             return [
-                executor.derive(each) if isinstance(each, Step) else executor.ask(each).total
+                executor.derive(each) if isinstance(each, Step) else executor.run_round(each).total
                 for each in self.asked
             ]
 
@@ -160,17 +160,17 @@ def test_the_gate_refuses_all_but_bounded_queries_that_were_paid_for(tmp_path):
     with closing(LocalExecutor(table._open(table._schema, None))) as executor:
         gate = Gate(executor, table._ledger, fit.number)
         for attempt in (
-            lambda: gate.ask(Rows()),
-            lambda: gate.ask(Unbounded(0.001, [0], [[]])),
+            lambda: gate.run_round(Rows()),
+            lambda: gate.run_round(Unbounded(0.001, [0], [[]])),
             lambda: gate.derive(Leak(None, 1.0, None)),
             lambda: gate.chain(print, None),
             lambda: gate.open_network("tcp"),
         ):
             with pytest.raises(IncompatibleError, match="may not run on a PrivateTable"):
                 attempt()
-        gate.ask(Histograms(0.006, [0], [[]]))
+        gate.run_round(Histograms(0.006, [0], [[]]))
         with pytest.raises(BudgetError, match=r"only 0\.004 left"):
-            gate.ask(Histograms(0.006, [0], [[]]))
+            gate.run_round(Histograms(0.006, [0], [[]]))
 
 
 def test_a_value_is_read_alike_whatever_the_type_of_its_column():
@@ -218,7 +218,7 @@ def count_classes(source, ledger, unit=None):
     table = open_table(source, ledger, schema={"y": [1, 2]}, unit=unit)
     with closing(LocalExecutor(table._open(table._schema, None))) as executor:
         query = Histograms(1.0, [0], [[0.5]])
-        return query.read(executor.ask(query).total)[0][:2].round(6).tolist()
+        return query.read(executor.run_round(query).total)[0][:2].round(6).tolist()
 
 
 def test_no_parquet_file_changes_how_the_others_are_read(tmp_path):

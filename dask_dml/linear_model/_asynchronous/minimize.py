@@ -37,7 +37,7 @@ from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import choose_around_async
 from dask_dml.linear_model._solvers.minimize import Outcome, minimise
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
+from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
@@ -81,7 +81,7 @@ def minimise_asynchronously(
     rounds = Rounds(run, emit, passes)
     shared = executor, run, summary, (rounds.forward,)
 
-    def run_synchronously(solver: Minimiser[Any], first: Array) -> Outcome:
+    def run_synchronously(solver: Optimizer[Any], first: Array) -> Outcome:
         return minimise(problem, solver, first, *shared, rounds.passes)
 
     before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
@@ -124,7 +124,7 @@ def _make_trainer(
     # minimum is the first subsample size that `growing_fractions` returns.
     cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
     fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
-    sums = rounds.ask(executor, problem.request(Ask(point, 2, fraction)))
+    sums = rounds.run_query(executor, problem.request(Ask(point, 2, fraction)))
     with single_threaded_blas():
         evaluation = problem.evaluation(point, sums)
     hessian = cast("Array", evaluation.hessian)
@@ -132,7 +132,7 @@ def _make_trainer(
     gradients_query = StartingGradientsQuery(problem.request(Ask(point, 1)))
     if not np.isfinite(hessian).all():
         # Unlike the sum, this query can name the worker whose values are not finite.
-        rounds.ask(executor, gradients_query)
+        rounds.run_query(executor, gradients_query)
         return None
     if not plan.has_server:
         hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
@@ -141,7 +141,7 @@ def _make_trainer(
         return PeerFit(
             problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
         )
-    per_block = rounds.ask(executor, gradients_query)
+    per_block = rounds.run_query(executor, gradients_query)
     losses = [problem.losses(block) for block in per_block.blocks]
     value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
     gradients = np.stack([loss.gradient for loss in losses])

@@ -141,25 +141,25 @@ class SampleGram(Query[Any]):
 class LinearObjective:
     """The mean loss plus the penalty, averaged over the outputs; see `TrueObjective`."""
 
-    ask: Callable[[Query[Any]], Any]
+    run_query: Callable[[Query[Any]], Any]
     summary: DataSummary
     rule: StepRule
     class_weight: Array
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
-        loss, gradient = self.ask(SumGradients(self.rule, self.class_weight, point))
+        loss, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
         gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)
         return self._add_penalty(loss, point), gradient / len(point)
 
     def evaluate(self, points: Sequence[Array]) -> Array:
-        losses = self.ask(SumLosses(self.rule, self.class_weight, points))
+        losses = self.run_query(SumLosses(self.rule, self.class_weight, points))
         return np.array([*map(self._add_penalty, losses, points)])
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
         directions = [self._standardise(gradient)]
         if point.shape[1] <= MAX_WHITENED:
             query = SampleGram(int(np.argmax(self.summary.row_chunks)), self.rule.has_intercept)
-            directions.append(whiten(gradient, self.ask(query)))
+            directions.append(whiten(gradient, self.run_query(query)))
         return directions
 
     def _standardise(self, gradient: Array) -> Array:

@@ -24,7 +24,7 @@ from dask_dml.linear_model._solvers.first_order import (
 )
 from dask_dml.linear_model._solvers.gap import GapCertificate
 from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
+from dask_dml.linear_model._solvers.protocol import Goal, Optimizer, SolverState
 from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton
 from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
 from dask_dml.linear_model._solvers.two_level import (
@@ -56,8 +56,8 @@ class SolverChain(Generic[A, B]):
     enough to bound the gap, and its Newton step improves the result at no extra cost.
     """
 
-    first: Minimiser[A]
-    second: Minimiser[B]
+    first: Optimizer[A]
+    second: Optimizer[B]
     tol: float  # the second solver is skipped if the first reaches this relative gap
     # The second solver runs only if the first stops for one of these reasons. Callers add
     # `MAX_ITER` if the second solver only bounds the gap and takes no steps.
@@ -185,7 +185,7 @@ _MAX_ROW_RATIO = 1000.0
 class Choice(NamedTuple):
     """A solver, and a sentence that explains why it was chosen."""
 
-    solver: Minimiser[Any]
+    solver: Optimizer[Any]
     why: str
 
 
@@ -301,7 +301,7 @@ def choose_for_grid(
 
 def choose_around_async(
     problem: Problem, tol: float, max_iter: int, local_fraction: float
-) -> tuple[Minimiser[Any] | None, Minimiser[Any]]:
+) -> tuple[Optimizer[Any] | None, Optimizer[Any]]:
     """Choose the synchronous solvers that run before and after asynchronous training.
 
     Returns two solvers:
@@ -443,7 +443,7 @@ def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
     return LBFGS(goal, growing_fractions(n_rows, problem.n_terms) if is_large else (1.0,), n_rows)
 
 
-def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
+def _by_gradients(name: str, problem: Problem, goal: Goal) -> Optimizer[Any]:
     """Build a first-order method, followed by a second stage that bounds its optimality gap.
 
     The second stage is normally Newton's method. It uses only gradients if Hessians are expensive
@@ -455,7 +455,7 @@ def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
     return _certified_by_gradients(_make_first_order(name, problem, _stopping_early(goal)), problem)
 
 
-def _certified_by_gradients(solver: Any, problem: Problem) -> Minimiser[Any]:
+def _certified_by_gradients(solver: Any, problem: Problem) -> Optimizer[Any]:
     """Adapt a first-order method so that its optimality gap can be bounded without a Hessian.
 
     Such a bound is loose, so the method's tolerance is tightened to compensate.
@@ -503,8 +503,8 @@ def _is_fully_penalised(problem: Problem, goal: Goal) -> bool:
 
 
 def _with_certificate(
-    solver: Minimiser[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
-) -> Minimiser[Any]:
+    solver: Optimizer[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
+) -> Optimizer[Any]:
     """Follow `solver` with a `GapCertificate`, which bounds the optimality gap from gradients.
 
     This is done only if the intercepts are unpenalised and all other coefficients are penalised.

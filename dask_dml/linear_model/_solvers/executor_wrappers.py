@@ -43,11 +43,11 @@ class SampledSums(Executor):
         super().__init__(inner)
         self._sample = sample
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.share != self._sample.fraction:
-            return self.inner.ask(query, round)
+            return self.inner.run_round(query, round)
         whole = replace(query, share=1.0)
-        return replace(self._sample.executor.ask(whole), passes=query.share)
+        return replace(self._sample.executor.run_round(whole), passes=query.share)
 
 
 class PreconditionedSums(Executor):
@@ -68,9 +68,9 @@ class PreconditionedSums(Executor):
         self._curvature = np.empty(0)
         self._factors: tuple[Array, ...] = ()
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.preconditioner is None:
-            return self.inner.ask(query, round)
+            return self.inner.run_round(query, round)
         preconditioner = query.preconditioner
         results = []
         n_tries = 1 + (0 if self._parts is None else self.inner.policy.retries)  # type: ignore[attr-defined]
@@ -87,7 +87,7 @@ class PreconditionedSums(Executor):
                 self._factors,
             )
             try:
-                return join_results([*results, self.inner.ask(PhaseQuery(phases), round)])
+                return join_results([*results, self.inner.run_round(PhaseQuery(phases), round)])
             except PreconditionerLostError:
                 if len(results) >= n_tries:
                     raise
@@ -102,7 +102,7 @@ class PreconditionedSums(Executor):
         """Compute and factorise the Hessian of every column block."""
         phases = HessianPhases(request, self._edges)
         query = PhaseQuery(phases, keeps_parts=True, label="preconditioner")
-        formed = self.inner.ask(query, round)
+        formed = self.inner.run_round(query, round)
         factorise = [
             partial(
                 factor_hessian,

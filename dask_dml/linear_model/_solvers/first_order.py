@@ -23,7 +23,7 @@ from dask_dml.linear_model._solvers.gap import gradient_gap, is_gap_certified
 from dask_dml.linear_model._solvers.protocol import (
     Goal,
     LineState,
-    Minimiser,
+    Optimizer,
     S,
     SolverState,
     backtrack,
@@ -217,7 +217,7 @@ def _check(goal: Goal, state: W, obstacle: str = "") -> W:
 
 
 @dataclass(frozen=True)
-class LBFGS(Minimiser[WolfeState]):
+class LBFGS(Optimizer[WolfeState]):
     """Limited-memory BFGS; stops when the predicted decrease is below ``tol * |value|``.
 
     Such a small decrease may be below the rounding error of the objective. The solver then judges
@@ -334,7 +334,7 @@ class BlockNewtonState(WolfeState):
 
 
 @dataclass(frozen=True)
-class BlockNewton(Minimiser[BlockNewtonState]):
+class BlockNewton(Optimizer[BlockNewtonState]):
     """L-BFGS with a block-diagonal Hessian as preconditioner; see `LBFGS` for when it stops."""
 
     goal: Goal
@@ -447,7 +447,7 @@ class GradientDescentState(LineState):
 
 
 @dataclass(frozen=True)
-class GradientDescent(Minimiser[GradientDescentState]):
+class GradientDescent(Optimizer[GradientDescentState]):
     """Gradient descent with Barzilai-Borwein steps and non-monotone backtracking (Raydan 1997)."""
 
     goal: Goal
@@ -505,7 +505,7 @@ class StochasticState(SolverState):
 
 
 @dataclass(frozen=True)
-class StochasticGradientDescent(Minimiser[StochasticState]):
+class StochasticGradientDescent(Optimizer[StochasticState]):
     """Stochastic variance-reduced gradient descent (SVRG) with momentum."""
 
     goal: Goal

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._objective.request import Ask
-from dask_dml.linear_model._solvers.protocol import ROUNDING, Goal, Minimiser, SolverState
+from dask_dml.linear_model._solvers.protocol import ROUNDING, Goal, Optimizer, SolverState
 
 _EPS = float(np.finfo(np.float64).eps)
 _NOISE = 16.0 * _EPS  # relative rounding error of a Hessian's entries, which are sums over rows
@@ -480,7 +480,7 @@ class GapCertificateState(SolverState):
 
 
 @dataclass(frozen=True, eq=False)
-class GapCertificate(Minimiser[GapCertificateState]):
+class GapCertificate(Optimizer[GapCertificateState]):
     """Bounds the optimality gap of a first-order method's result, without changing the result.
 
     By convexity, the value and gradient at any point define a function that never exceeds the

@@ -1,6 +1,6 @@
 """Minimisation of a linear model's objective, and checks on the accuracy of the result.
 
-`Minimisation` adapts a `Minimiser` to the engine's `Solver` interface.
+`Minimisation` adapts a `Optimizer` to the engine's `Solver` interface.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from dask_dml.linear_model._solvers.gap import (
     nearly_collinear,
     null_directions,
 )
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
+from dask_dml.linear_model._solvers.protocol import Goal, Optimizer, SolverState
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class MinimisationState(State):
 
 
 class Minimisation(Solver[MinimisationState]):
-    """Minimises an objective with a `Minimiser`, starting from the point ``first``, shape (d,).
+    """Minimises an objective with a `Optimizer`, starting from the point ``first``, shape (d,).
 
     ``steps`` are applied to every block before the first query.
 
@@ -77,32 +77,32 @@ class Minimisation(Solver[MinimisationState]):
     def __init__(
         self,
         problem: Problem,
-        minimiser: Minimiser[Any],
+        optimizer: Optimizer[Any],
         first: Array,
         steps: Sequence[Step] = (),
     ) -> None:
         self.problem = problem
-        self.minimiser = minimiser
+        self.optimizer = optimizer
         self.last_hessian: tuple[Array, Evaluation] | tuple[()] = ()
         self._first = first
         self._steps = steps
 
     def start(self) -> MinimisationState:
-        return MinimisationState(solver=self.minimiser.start(self._first))
+        return MinimisationState(solver=self.optimizer.start(self._first))
 
     def steps(self, state: MinimisationState) -> Sequence[Step]:
         return self._steps
 
     def ask(self, state: MinimisationState) -> Query[Any]:
-        return self.problem.request(self.minimiser.ask(state.solver))
+        return self.problem.request(self.optimizer.ask(state.solver))
 
     def tell(self, state: MinimisationState, query: Query[Any], answer: Any) -> MinimisationState:
-        ask = self.minimiser.ask(state.solver)
+        ask = self.optimizer.ask(state.solver)
         evaluation = self.problem.evaluation(ask.point, answer, ask.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
         if ask.is_whole_hessian:
             self.last_hessian = ask.point, evaluation
-        after = self.minimiser.tell(state.solver, evaluation)
+        after = self.optimizer.tell(state.solver, evaluation)
         return MinimisationState(
             value=after.value if after.reason else evaluation.value,
             gap=after.gap,
@@ -156,7 +156,7 @@ class Outcome:
 
 def minimise(
     problem: Problem,
-    minimiser: Minimiser[Any],
+    optimizer: Optimizer[Any],
     first: Array,
     executor: Executor,
     spec: RunSpec,
@@ -166,7 +166,7 @@ def minimise(
     keeper: StateKeeper | None = None,
 ) -> Outcome:
     """Minimise an objective from the starting point `first`; see `run` and `Minimisation`."""
-    method = Minimisation(problem, minimiser, first)
+    method = Minimisation(problem, optimizer, first)
     state, passes = run(method, executor, spec, summary, listeners, passes, keeper)
     return Outcome(problem, state.solver, passes, *method.last_hessian)
 
@@ -283,7 +283,7 @@ def certify_perfect_fit(executor: Executor, outcome: Outcome, tol: float) -> Out
 
 def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) -> Evaluation:
     """Evaluate the objective in one pass over all rows."""
-    total = executor.ask(problem.request(Ask(point, order))).total
+    total = executor.run_round(problem.request(Ask(point, order))).total
     with single_threaded_blas():
         return problem.evaluation(point, total)
 
@@ -422,7 +422,7 @@ def _sum_terms(
     theta = request.theta
     if not problem.fit_intercept:
         theta = np.column_stack([theta, np.zeros(len(theta))])
-    return executor.ask(replace(request, theta=theta, loss=loss)).total
+    return executor.run_round(replace(request, theta=theta, loss=loss)).total
 
 
 def _sum_squares(executor: Executor, outcome: Outcome) -> tuple[float, tuple[Any, ...]]:

@@ -16,7 +16,7 @@ from dask_dml.linear_model._solvers.gap import certify_newton_step, newton_step,
 from dask_dml.linear_model._solvers.protocol import (
     Goal,
     LineState,
-    Minimiser,
+    Optimizer,
     backtrack,
     full_step,
     is_negligible,
@@ -25,7 +25,7 @@ from dask_dml.linear_model._solvers.proximal import least_subgradient, minimise_
 
 
 @dataclass(frozen=True)
-class Newton(Minimiser[LineState]):
+class Newton(Optimizer[LineState]):
     """Newton's method with an Armijo backtracking line search.
 
     The Hessian is requested at every trial point, because the full step is nearly always accepted
@@ -165,7 +165,7 @@ class PerspectiveNewtonState(LineState):
 
 
 @dataclass(frozen=True)
-class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
+class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
     r"""Newton's method for Huber regression, which fits the coefficients and the scale together.
 
     It minimises :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))` plus the penalty, with sample
@@ -300,7 +300,7 @@ class SmoothingState(LineState):
 
 
 @dataclass(frozen=True)
-class SmoothingNewton(Minimiser[SmoothingState]):
+class SmoothingNewton(Optimizer[SmoothingState]):
     r"""Minimises :math:`\sum_i s_i \rho(r_i) + l^T |x|`, where :math:`\rho` is the pinball loss.
 
     The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a

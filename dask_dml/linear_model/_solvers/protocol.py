@@ -1,7 +1,7 @@
 """The ask/tell interface of the solvers, their shared state, and the backtracking line search.
 
-A solver never evaluates the objective itself. `Minimiser.ask` returns the next point, the caller
-evaluates the objective there, and `Minimiser.tell` receives the result. Each trial point of a line
+A solver never evaluates the objective itself. `Optimizer.ask` returns the next point, the caller
+evaluates the objective there, and `Optimizer.tell` receives the result. Each trial point of a line
 search therefore takes one round. The state is plain data, so a fit can be checkpointed between any
 two rounds.
 
@@ -153,7 +153,7 @@ class SolverState:
 S = TypeVar("S", bound=SolverState)
 
 
-class Minimiser(Protocol[S]):
+class Optimizer(Protocol[S]):
     """A minimisation method, independent of the objective and of where it is evaluated."""
 
     @property

@@ -33,7 +33,7 @@ from dask_dml.linear_model._solvers.gap import (
 from dask_dml.linear_model._solvers.protocol import (
     Goal,
     LineState,
-    Minimiser,
+    Optimizer,
     backtrack,
     full_step,
     is_negligible,
@@ -61,7 +61,7 @@ class ProximalNewtonState(LineState):
 
 
 @dataclass(frozen=True)
-class ProximalNewton(Minimiser[ProximalNewtonState]):
+class ProximalNewton(Optimizer[ProximalNewtonState]):
     """Proximal Newton method with backtracking, and an active set if there are many features."""
 
     goal: Goal
@@ -308,7 +308,7 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
 
 
 @dataclass(frozen=True)
-class ProximalLBFGS(Minimiser[QuasiNewtonState]):
+class ProximalLBFGS(Optimizer[QuasiNewtonState]):
     """Proximal L-BFGS with backtracking.
 
     The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalised

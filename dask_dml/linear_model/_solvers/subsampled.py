@@ -29,7 +29,7 @@ from dask_dml.linear_model._solvers.gap import (
 )
 from dask_dml.linear_model._solvers.protocol import (
     Goal,
-    Minimiser,
+    Optimizer,
     backtrack,
     full_step,
     is_negligible,
@@ -89,7 +89,7 @@ class SubsampledState(QuasiNewtonState):
 
 
 @dataclass(frozen=True, eq=False)
-class SubsampledNewton(Minimiser[SubsampledState]):
+class SubsampledNewton(Optimizer[SubsampledState]):
     """Subsampled quasi-Newton method that computes each Hessian on as few rows as possible.
 
     The solver stops when it can bound the gap (objective minus optimum) by the tolerance. A Hessian

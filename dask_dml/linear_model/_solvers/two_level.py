@@ -124,7 +124,7 @@ def build_preconditioner(
         squares = np.append(squares, problem.summary.weight)
     request = Request(SquaredLoss(), np.zeros((1, merge.shape[0])), center, order=2)
     min_fraction = _MIN_ROWS_PER_TERM * merge.shape[0] / problem.summary.n_rows
-    gram = executor.ask(CoarseQuery(request, destinations, min_fraction)).total.gram
+    gram = executor.run_round(CoarseQuery(request, destinations, min_fraction)).total.gram
     assert gram is not None
     gram = _restore_outliers(gram, problem, destinations)
     curvatures = _compute_curvatures(problem)

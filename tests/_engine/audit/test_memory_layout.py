@@ -57,14 +57,14 @@ def test_answers_depend_on_neither_alignment_nor_strides(name, monkeypatch):
     y = X.sum(axis=1) + rng.uniform(size=len(X))
     weight = rng.uniform(size=len(X))
     checksums = []
-    ask = LocalExecutor.ask
+    ask = LocalExecutor.run_round
 
     def record(executor, query, *arguments):
         result = ask(executor, query, *arguments)
         checksums[-1].append((query.what, compute_digest(flatten(result.total)).checksum))
         return result
 
-    monkeypatch.setattr(LocalExecutor, "ask", record)
+    monkeypatch.setattr(LocalExecutor, "run_round", record)
     for move in (strided, unaligned):
 
         def store(values, move=move):

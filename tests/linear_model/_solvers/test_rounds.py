@@ -25,9 +25,9 @@ def test_an_executor_knows_the_number_of_each_round(model, y, monkeypatch):
     numbers = []
 
     class Noting(LocalExecutor):
-        def ask(self, query, round=-1):
+        def run_round(self, query, round=-1):
             numbers.append(round)
-            return super().ask(query, round)
+            return super().run_round(query, round)
 
     monkeypatch.setattr("dask_dml._base.runtime.LocalExecutor", Noting)
     model.set_params(runtime=dml.Runtime(client="local")).fit(X, y)

@@ -68,14 +68,14 @@ class SimulatedExecutor(LocalExecutor):
         self._assigned = {f"worker-{n}": blocks.tolist() for n, blocks in enumerate(assigned)}
         self._n_rounds = 0
 
-    def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         """Ask blocks, and take virtual time for a round in step."""
         if not isinstance(query, Request | StartingGradientsQuery):
-            return super().ask(query, round)
+            return super().run_round(query, round)
         request = query if isinstance(query, Request) else query.request
         machines = self._machines
         self._n_rounds = self._n_rounds + 1
-        total = super().ask(query, round).total
+        total = super().run_round(query, round).total
         last = list(self._assigned)[-1]
         cost = n_gradients(request, request.theta.size)
         busy_s = {
