@@ -27,8 +27,8 @@ from dask_dml._data.columns.branches import (
     stack_frames,
 )
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.summarise import finish, sum_partitions
-from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
+from dask_dml._data.columns.summarize import finish, sum_partitions
+from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
 from dask_dml._data.conversion import is_frame, open_single_target
 from dask_dml._data.dask_frames import (
     FrameEncoding,
@@ -193,7 +193,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
                 # Discard the target statistics. They were computed per cross-fitting fold, and a
                 # row's fold depends on all input columns, of which this transformer sees a subset.
                 surrogate.targets = {}
-            # We select the columns inside a function to hide the selection from Dask's optimiser.
+            # We select the columns inside a function to hide the selection from Dask's optimizer.
             # Otherwise, Dask would push it into the reader and read the data once per transformer.
             selection = map_partitions(partial(_take, columns), frame, table.lengths)
             dtype = float_type(selection.dtypes)
@@ -203,8 +203,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             branches.append(_Branch(name, transformer, rows, np.isscalar(given), weight, frame))
         return branches
 
-    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        return _shared_summariser(self._open_branches(table))
+    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        return _shared_summarizer(self._open_branches(table))
 
     def _with_summary(self, table: FrameEncoding, summary: Any, later: Sequence[Any] = ()) -> Any:
         return replace(table, lengths=summary.lengths, surrogate=summary)
@@ -219,10 +219,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         # Later steps may use y even if the shared pass does not.
         y = y if target is None else target
         summary = table.surrogate if isinstance(table.surrogate, _Summary) else None
-        if summary is None and (summarise := _shared_summariser(branches)):
+        if summary is None and (summarize := _shared_summarizer(branches)):
             with track_call(self) as call:
                 call.begin("learning the columns")
-                summary = sum_partitions(summarise, branches[0].shared, target)
+                summary = sum_partitions(summarize, branches[0].shared, target)
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)
         summaries = {} if summary is None else summary.branches
@@ -231,7 +231,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         self._update_fitted_transformers([branch.transformer for branch in branches])
         self._record_output_indices(metas)
         if any(map(issparse, metas)):
-            summary = summary or sum_partitions(partial(_summarise, {}), branches[0].shared)
+            summary = summary or sum_partitions(partial(_summarize, {}), branches[0].shared)
             table = replace(table, lengths=summary.lengths)
             blocks = [
                 branch.transform_rows(summary.sample) if issparse(meta) else meta
@@ -329,7 +329,7 @@ class _Branch(NamedTuple):
     weight: float | None
     shared: Any
 
-    def summariser(self) -> Any:
+    def summarizer(self) -> Any:
         """Return a function that computes the first step's statistics on one partition.
 
         Returns None if that step does not need such statistics to be fitted.
@@ -337,7 +337,7 @@ class _Branch(NamedTuple):
         first, *later = flatten_pipeline(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
             open_table(self._input)  # raises, since this step needs 2D input
-        return first._summariser(self.table, later) if hasattr(first, "_summariser") else None
+        return first._summarizer(self.table, later) if hasattr(first, "_summarizer") else None
 
     @property
     def keeps_surrogate(self) -> bool:
@@ -446,28 +446,28 @@ def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
     return choose_rows(ranks, min(_SAMPLE_ROWS, _SAMPLE_VALUES // n_columns + 1))
 
 
-def _shared_summariser(branches: Sequence[_Branch]) -> Any:
+def _shared_summarizer(branches: Sequence[_Branch]) -> Any:
     """Return a function that computes the statistics for all transformers on one partition.
 
     Returns None if no transformer needs statistics.
     """
-    needed = [branch.summariser() for branch in branches]
+    needed = [branch.summarizer() for branch in branches]
     if not any(needed):
         return None
     tasks = {}
-    for branch, summarise in zip(branches, needed, strict=True):
-        if summarise is not None:
+    for branch, summarize in zip(branches, needed, strict=True):
+        if summarize is not None:
             uses_target = _uses_target(branch.transformer, branch.table.source)
-            tasks[branch.name] = summarise, branch.table.columns, uses_target
+            tasks[branch.name] = summarize, branch.table.columns, uses_target
         elif branch.keeps_surrogate:
-            tasks[branch.name] = make_summariser(branch.table, False), branch.table.columns, False
-    return partial(_summarise, tasks)
+            tasks[branch.name] = make_summarizer(branch.table, False), branch.table.columns, False
+    return partial(_summarize, tasks)
 
 
-def _summarise(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _Summary:
+def _summarize(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _Summary:
     summaries = {
-        name: summarise(part[columns], number, y=y if uses_target else None)
-        for name, (summarise, columns, uses_target) in tasks.items()
+        name: summarize(part[columns], number, y=y if uses_target else None)
+        for name, (summarize, columns, uses_target) in tasks.items()
     }
     ranks = rank_rows(np.arange(len(part)), seed=number)
     rows = _draw_rows(ranks, part.shape[1])

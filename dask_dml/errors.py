@@ -21,7 +21,7 @@ users would already catch for the same mistake::
     ├── BudgetError (ValueError)          too little is left of a privacy budget
     ├── LedgerError (ValueError)          a privacy ledger that is damaged, or of another budget
     ├── StaleRunError (RuntimeError)      a message from another run
-    ├── MessageError (ValueError)         a truncated, corrupt or unrecognised message
+    ├── MessageError (ValueError)         a truncated, corrupt or unrecognized message
     └── FitError (RuntimeError)           a fit that started but could not finish
 """
 
@@ -327,7 +327,7 @@ class FitError(DaskDMLError, RuntimeError):
         Identifier of the run.
     round : int
         Index of the round that failed, as in ``history_``. It is -1 if the failure was outside the
-        solver's rounds: in the first pass, which summarises the data, or in a pass after the last
+        solver's rounds: in the first pass, which summarizes the data, or in a pass after the last
         round.
     blocks : tuple of int
         Indices of the blocks of data that produced no result.

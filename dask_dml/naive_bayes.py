@@ -27,7 +27,7 @@ from dask_dml._data.dask_arrays import refuse_extra_dimensions
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarise_block
+from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
@@ -49,7 +49,7 @@ class ClassSums(Payload):
     """Statistics of some rows: an overall `DataSummary`, and the sums for each class label."""
 
     summary: DataSummary
-    by_label: dict[Any, Any]  # maps each label to its result from `ClassQuery.summarise_class`
+    by_label: dict[Any, Any]  # maps each label to its result from `ClassQuery.summarize_class`
 
     def __add__(self, other: Self) -> Self:
         by_label = dict(self.by_label)
@@ -64,7 +64,7 @@ class ClassQuery(Query[ClassSums]):
 
     feature_names: tuple[str, ...]
     # Maps the rows and sample weights of one class to a result that supports ``+``.
-    summarise_class: Callable[[BlockMatrix, Array | None], Any]
+    summarize_class: Callable[[BlockMatrix, Array | None], Any]
     # If True, protect private data: raise an error when a block has so few rows of a class that
     # their sums would reveal the individual rows.
     is_aggregate: bool
@@ -72,7 +72,7 @@ class ClassQuery(Query[ClassSums]):
     reads = frozenset({"X", "y", "sample_weight"})
 
     def __call__(self, block: Block) -> ClassSums:
-        summary = summarise_block(TargetKind.CLASSES, self.feature_names, *block[:4])
+        summary = summarize_block(TargetKind.CLASSES, self.feature_names, *block[:4])
         weight = aligned_weight(block.sample_weight)
         by_label = {}
         for label in summary.classes.tolist():
@@ -85,7 +85,7 @@ class ClassQuery(Query[ClassSums]):
                     f"{block.number}. They must stay with their party, and their sums would reveal "
                     "them: write the store with larger chunks, or merge rare classes"
                 )
-            by_label[label] = self.summarise_class(take_rows(block.X, rows), class_weights)
+            by_label[label] = self.summarize_class(take_rows(block.X, rows), class_weights)
         return ClassSums(summary, by_label)
 
 
@@ -129,7 +129,7 @@ class _NaiveBayes(Estimator):
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows) as opened:
             names = opened.source.feature_names
-            query = ClassQuery(names, self._summarise_class, is_aggregate=rows.is_pinned)
+            query = ClassQuery(names, self._summarize_class, is_aggregate=rows.is_pinned)
             class_sums = opened.executor.run_round(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
@@ -156,7 +156,7 @@ class _NaiveBayes(Estimator):
         return self
 
     @staticmethod
-    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Any:
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Any:
         """Compute the sufficient statistics of X, which holds one block's rows of one class."""
         raise NotImplementedError
 
@@ -214,7 +214,7 @@ class _NaiveBayes(Estimator):
     def predict_log_proba(self, X: Any) -> Any:
         """Predict class log-probabilities, shape (n_samples, n_classes)."""
         check_is_fitted(self)
-        return self._map(_normalise, X, self._result_dtype(X), len(self.classes_))
+        return self._map(_normalize, X, self._result_dtype(X), len(self.classes_))
 
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n_samples, n_classes)."""
@@ -243,10 +243,10 @@ def _predict_labels(classes: NDArray[Any], joint: Array) -> NDArray[Any]:
 
 
 def _compute_probabilities(joint: Array) -> Array:
-    return np.exp(_normalise(joint))
+    return np.exp(_normalize(joint))
 
 
-def _normalise(joint: Array) -> Array:
+def _normalize(joint: Array) -> Array:
     return np.asarray(joint - logsumexp(joint, axis=1, keepdims=True))
 
 
@@ -283,7 +283,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     _fitted_numbers = ("epsilon", "n_passes")
 
     @staticmethod
-    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Moments:
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Moments:
         moments = compute_moments(X, weight)
         # Leave out the minimum and maximum, because they would reveal values from private rows.
         return Moments(moments.weight, moments.mean, moments.scatter)
@@ -308,7 +308,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         )
         scales = np.log(2.0 * np.pi * variances).sum(axis=1)
         return ColumnSum(
-            contribution=_sum_standardised_squares,
+            contribution=_sum_standardized_squares,
             parameters={"means": means, "variances": variances},
             names=self._column_names(),
             n_sums=len(means),
@@ -316,7 +316,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         )
 
 
-def _sum_standardised_squares(X: Any, means: Array, variances: Array) -> Array:
+def _sum_standardized_squares(X: Any, means: Array, variances: Array) -> Array:
     X = expand_codes(X)
     if isinstance(X, np.ndarray):
         pairs = zip(means, variances, strict=True)
@@ -360,7 +360,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     _fitted_numbers = ("n_passes",)
 
     @staticmethod
-    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Array:
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Array:
         return sum_columns(X, weight).sums
 
     def _learn(self, classes: Sequence[Array], summary: DataSummary, dtype: Any) -> None:

@@ -1,6 +1,6 @@
 """Synthetic data as dask arrays of any size, with the parameters of scikit-learn's generators.
 
-Each generator first draws the parameters that all samples share, such as the cluster centres, and
+Each generator first draws the parameters that all samples share, such as the cluster centers, and
 returns a function that draws samples. Every task repeats that first step with the same seed, so the
 graph contains no data. As in `synthetic`, samples are drawn in segments, so their values do not
 depend on the chunking or on the workers.
@@ -36,7 +36,7 @@ class _Problem(NamedTuple):
 
     - ``shape``: the shape of X.
     - ``draw(rng, rows)``: returns X and y for the given row indices.
-    - ``extras``: arrays to return after X and y, such as the cluster centres.
+    - ``extras``: arrays to return after X and y, such as the cluster centers.
     """
 
     shape: tuple[int, int]
@@ -119,7 +119,7 @@ def make_blobs(
     X, y : dask arrays of shape (n, p) and (n,)
         The samples and their cluster labels.
     centers : ndarray of shape (k, p)
-        The cluster centres. Only returned if ``return_centers=True``.
+        The cluster centers. Only returned if ``return_centers=True``.
 
     Raises
     ------
@@ -137,7 +137,7 @@ def make_blobs(
         n_centers = 3 if centers is None else centers if np.ndim(centers) == 0 else len(centers)
         n_samples = _compute_group_sizes(n_samples, np.full(n_centers, 1.0 / n_centers))
         centers = None if np.ndim(centers) == 0 else centers
-    # scikit-learn checks the arguments, and draws the centres.
+    # scikit-learn checks the arguments, and draws the centers.
     *_, centers = sklearn.datasets.make_blobs(
         [1] * len(n_samples),
         n_features,

@@ -101,7 +101,7 @@ def encoded_orders(
     """Generate the table already encoded, with 14 numeric features and 6 categorical features.
 
     Returns the dask arrays X and y. The chunks of X are `CategoricalBlock` objects, which store the
-    categories as codes. The numeric features are standardised float32, with 0 for missing values. A
+    categories as codes. The numeric features are standardized float32, with 0 for missing values. A
     missing category is treated as a category of its own.
 
     Examples
@@ -169,16 +169,16 @@ def _encoded(
 
 
 def _features(rows: _Orders) -> list[NDArray[np.float64]]:
-    """Return the standardised numeric features, with 0 for missing values."""
-    standardised = []
+    """Return the standardized numeric features, with 0 for missing values."""
+    standardized = []
     for name, (is_log, mean, spread, _) in _NUMBERS.items():
         values = np.log1p(rows.numbers[name]) if is_log else rows.numbers[name]
-        standardised.append(np.nan_to_num((values - mean) / spread))
+        standardized.append(np.nan_to_num((values - mean) / spread))
     day = rows.time * N_DAYS
     # Day 0 is a Sunday, so the weekend is days 0 and 6 of each week.
     is_weekend = np.floor(day) % 7 % 6 == 0
     return [
-        *standardised,
+        *standardized,
         np.isnan(rows.numbers["age"]) - 0.22,
         3.5 * (rows.time - 0.5),
         1.4 * np.cos(2.0 * np.pi * day / 365.25),

@@ -4,7 +4,7 @@ PYTHONPATH=CHECKOUT python tests/fingerprints.py [PART_OF_A_NAME ...]
 
 A hash covers the public fitted attributes, the rounds of ``history_``, and the model's output for
 its training data. The cases use only the public API, so that they run against other commits too.
-Most come from the fuzzer's catalogue, which a test keeps complete.
+Most come from the fuzzer's catalog, which a test keeps complete.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import numpy as np
 import pandas as pd
 import scipy.sparse
 from distributed import Client
-from fuzzing.programs.catalogue import FEATURES, MODELS, OURS, SEARCHES, build
+from fuzzing.programs.catalog import FEATURES, MODELS, OURS, SEARCHES, build
 from fuzzing.programs.tables import NUMBERS, make_table
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.pipeline import Pipeline
@@ -40,26 +40,26 @@ OF_THE_RUN = ("environment_", "faults_")
 N_PARTITIONS = 11
 
 
-def serialise(value):
+def serialize(value):
     """Yield the bytes of the data in a value, without the names of any classes."""
     if dask.is_dask_collection(value):
-        yield from serialise(value.compute())
+        yield from serialize(value.compute())
     elif isinstance(value, Pipeline):
-        yield from serialise(value.steps)
+        yield from serialize(value.steps)
     elif isinstance(value, BaseEstimator):
-        yield from serialise(get_fitted_attributes(value))
+        yield from serialize(get_fitted_attributes(value))
     elif isinstance(value, dict | pd.DataFrame):
         names = [name for name in sorted(value, key=str) if "_time" not in str(name)]
-        yield from serialise([(name, value[name]) for name in names])
+        yield from serialize([(name, value[name]) for name in names])
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from serialise(item)
+            yield from serialize(item)
     elif scipy.sparse.issparse(value):
-        yield from serialise(value.toarray())
+        yield from serialize(value.toarray())
     elif (array := np.asarray(value)).dtype != object:
         yield f"{array.dtype}{array.shape}".encode() + array.tobytes()
     elif array.ndim:
-        yield from serialise(array.tolist())
+        yield from serialize(array.tolist())
     # Other objects are internals. They count through the model's output.
 
 
@@ -72,7 +72,7 @@ def get_fitted_attributes(model):
 
 
 def fingerprint(result) -> str:
-    return hashlib.sha256(b"".join(serialise(result))).hexdigest()[:16]
+    return hashlib.sha256(b"".join(serialize(result))).hexdigest()[:16]
 
 
 def fit(model, X, *y, **options):

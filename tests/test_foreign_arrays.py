@@ -36,7 +36,7 @@ METHODS = (
 )  # fmt: skip
 
 
-def labelled(coordinates=STATIONS):
+def labeled(coordinates=STATIONS):
     return xr.DataArray(VALUES, {"station": coordinates}, ("time", "station"))
 
 
@@ -90,7 +90,7 @@ def call(model, method, X):
 @each_model
 @each_form
 def test_every_method_refuses_other_coordinates_and_packed_values(name, is_lazy, tmp_path):
-    X = labelled().chunk(time=30) if is_lazy else labelled()
+    X = labeled().chunk(time=30) if is_lazy else labeled()
     model = clone(MODELS[name]()).fit(X, Y)
     for method in list_methods(model):
         call(model, method, X)
@@ -157,12 +157,12 @@ DAYS = pd.date_range("2024-01-01", periods=4)
     ],
 )
 def test_coordinates_are_compared_by_value(fitted, equal):
-    scaler = StandardScaler().fit(labelled(fitted))
-    assert_array_equal(scaler.transform(labelled(equal)), scaler.transform(VALUES))
+    scaler = StandardScaler().fit(labeled(fitted))
+    assert_array_equal(scaler.transform(labeled(equal)), scaler.transform(VALUES))
     with pytest.raises(DataError, match="another order"):
-        scaler.transform(labelled(equal)[:, ::-1])
+        scaler.transform(labeled(equal)[:, ::-1])
     with pytest.raises(DataError, match="3 features instead of 4"):
-        scaler.transform(labelled(equal)[:, 1:])
+        scaler.transform(labeled(equal)[:, 1:])
 
 
 def test_a_square_grid_must_be_stacked_in_the_same_order():
@@ -178,13 +178,13 @@ def test_a_square_grid_must_be_stacked_in_the_same_order():
 @pytest.mark.parametrize("coordinates", [[*"abca"], [1, np.nan, 2, np.nan], ["a", None, None, "b"]])
 def test_coordinates_that_do_not_identify_the_columns_are_refused(coordinates):
     with pytest.raises(DataError, match=r"2 columns of X .* along 'station'"):
-        Ridge().fit(labelled(coordinates), Y)
+        Ridge().fit(labeled(coordinates), Y)
 
 
 @pytest.mark.slow
 @each_form
 def test_coordinates_survive_splits_searches_and_stores(is_lazy, tmp_path):
-    X = labelled().chunk(time=30) if is_lazy else labelled()
+    X = labeled().chunk(time=30) if is_lazy else labeled()
     train, _, first_column, _ = train_test_split(X, VALUES[:, 0])
     assert_array_equal(train.sel(station="pier"), first_column)
     swapped = X.sortby("station")
@@ -205,7 +205,7 @@ def test_coordinates_survive_splits_searches_and_stores(is_lazy, tmp_path):
 
 @pytest.mark.slow
 def test_a_pipeline_moves_between_an_array_and_its_store_without_warnings(tmp_path):
-    X = labelled().chunk(time=30)
+    X = labeled().chunk(time=30)
     stored = dml.write_dataset(tmp_path / "rain", X, Y)
     model = make_pipeline(dml.impute.SimpleImputer(), StandardScaler(), Ridge())
     expected = model.fit(VALUES, Y).predict(VALUES)
@@ -218,7 +218,7 @@ def test_a_pipeline_moves_between_an_array_and_its_store_without_warnings(tmp_pa
 @pytest.mark.slow
 @each_form
 def test_functions_that_pair_columns_compare_their_coordinates(is_lazy, tmp_path):
-    X = labelled().chunk(time=30) if is_lazy else labelled()
+    X = labeled().chunk(time=30) if is_lazy else labeled()
     model = MODELS["pipeline"]().fit(X, Y)
     trees = partial(dml.ensemble.HistGradientBoostingRegressor, max_iter=1)
     for function in (

@@ -75,8 +75,8 @@ def test_an_argument_with_another_meaning_is_refused_with_advice(function, optio
 
 
 def test_unknown_arguments_stay_errors():
-    with pytest.raises(TypeError, match="colour"):
-        LinearRegression(colour=1)
+    with pytest.raises(TypeError, match="color"):
+        LinearRegression(color=1)
 
 
 def test_names_that_are_left_out_say_what_to_use():

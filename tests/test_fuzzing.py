@@ -11,7 +11,7 @@ from pkgutil import iter_modules
 
 import numpy as np
 import pytest
-from fuzzing.programs import Program, catalogue
+from fuzzing.programs import Program, catalog
 from sklearn.base import BaseEstimator
 
 import dask_dml
@@ -39,7 +39,7 @@ def test_a_random_program_agrees_with_pandas_and_scikit_learn(seed, tmp_path):
 
 def list_public_names():
     """Yield the estimators, transformers, splitters and metrics of the public modules."""
-    for name in catalogue.MODULES:
+    for name in catalog.MODULES:
         module = import_module(f"dask_dml.{name}")
         for each in getattr(module, "__all__", dir(module)):
             value = getattr(module, each)
@@ -58,7 +58,7 @@ def test_every_estimator_transformer_splitter_and_metric_takes_part_in_the_progr
 
 
 def test_the_programs_know_every_module_that_exports_an_estimator():
-    known = {getattr(catalogue.OURS, name) for name in list_public_names()}
+    known = {getattr(catalog.OURS, name) for name in list_public_names()}
     # core has the base class. The others have no counterpart in scikit-learn, the programs' oracle.
     exempt = ("core", "neural_network", "optimize", "privacy", "recommendation")
     for each in iter_modules(dask_dml.__path__, "dask_dml."):

@@ -1,4 +1,4 @@
-"""Lazy results belong to the fit at the time of their call, whatever is learnt later."""
+"""Lazy results belong to the fit at the time of their call, whatever is learned later."""
 
 from __future__ import annotations
 

@@ -156,8 +156,8 @@ def test_the_default_score_is_the_estimators_own(rows, model):
 
 @pytest.mark.slow
 def test_a_model_of_categories_needs_no_example(rows):
-    frame = pd.DataFrame({"colour": np.where(rows[1] == "yes", "red", "blue"), "n": rows[0][:, 0]})
-    encoder = make_column_transformer((OneHotEncoder(), ["colour"]), remainder="passthrough")
+    frame = pd.DataFrame({"color": np.where(rows[1] == "yes", "red", "blue"), "n": rows[0][:, 0]})
+    encoder = make_column_transformer((OneHotEncoder(), ["color"]), remainder="passthrough")
     for last, y in ((LinearRegression(), rows[0][:, 1]), (LogisticRegression(), rows[1])):
         pipeline = make_pipeline(encoder, last).fit(frame, y)
         found = ParallelPostFit(pipeline).predict(dd.from_pandas(frame, npartitions=3))

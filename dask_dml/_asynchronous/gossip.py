@@ -1,4 +1,4 @@
-"""Communication in peer-to-peer training, where each peer averages arrays with its neighbours."""
+"""Communication in peer-to-peer training, where each peer averages arrays with its neighbors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registratio
 from dask_dml._asynchronous.topology import (
     arrange_groups,
     check_n_peers,
-    list_neighbours,
+    list_neighbors,
     mixing_weights,
 )
 from dask_dml._asynchronous.transport.message import Message
@@ -91,9 +91,9 @@ class Exchange:
 
 
 class Gossip:
-    """One peer's group and neighbours during one generation of the membership.
+    """One peer's group and neighbors during one generation of the membership.
 
-    A group has a single worker, except in the hybrid topology. Only its leader has neighbours, and
+    A group has a single worker, except in the hybrid topology. Only its leader has neighbors, and
     the other members are its followers. All methods that wait may raise `GenerationEndedError`.
     """
 
@@ -109,9 +109,9 @@ class Gossip:
         self.leader, *self._followers = groups[rank]
         self.is_leader = self.own == self.leader
         self.matrix = mixing_weights(mixing, len(groups))
-        linked = list_neighbours(self.matrix, rank)
-        self.neighbours = [leaders[other] for other in linked]  # including this group's leader
-        self.weights = self.matrix[rank, linked]  # one for each neighbour
+        linked = list_neighbors(self.matrix, rank)
+        self.neighbors = [leaders[other] for other in linked]  # including this group's leader
+        self.weights = self.matrix[rank, linked]  # one for each neighbor
         self.n_swaps = 0
         self._n_sums = 0
         self._is_reporter = self.own.number == min(leader.number for leader in leaders)
@@ -129,16 +129,16 @@ class Gossip:
         return array
 
     def swap(self, array: Array) -> Program[Array]:
-        """Send a vector to the neighbours, and return theirs as the rows of a matrix."""
+        """Send a vector to the neighbors, and return theirs as the rows of a matrix."""
         self.n_swaps += 1
         self.exchange.publish("swap", self.n_swaps, array)
-        swapped = np.empty((len(self.neighbours), len(array)))
-        for row, neighbour in zip(swapped, self.neighbours, strict=True):
-            row[:] = yield from self.exchange.fetch("swap", self.n_swaps, neighbour)
+        swapped = np.empty((len(self.neighbors), len(array)))
+        for row, neighbor in zip(swapped, self.neighbors, strict=True):
+            row[:] = yield from self.exchange.fetch("swap", self.n_swaps, neighbor)
         return swapped
 
     def mix(self, array: Array, n_times: int) -> Program[Array]:
-        """Replace a vector by the weighted mean of the neighbours' vectors, ``n_times`` times."""
+        """Replace a vector by the weighted mean of the neighbors' vectors, ``n_times`` times."""
         for _ in range(n_times):
             array = self.weights @ (yield from self.swap(array))
         return array

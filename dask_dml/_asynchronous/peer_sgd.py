@@ -1,7 +1,7 @@
-"""Decentralised local SGD, in which peers average their parameters with their neighbours.
+"""Decentralized local SGD, in which peers average their parameters with their neighbors.
 
 In each round, every peer takes SGD steps on its own blocks. The peers then approximate the mean of
-their results by gossip. No process sees the updates of more than its neighbours. The first peer
+their results by gossip. No process sees the updates of more than its neighbors. The first peer
 that meets the stopping criterion ends the fit with its own parameters.
 
 See Koloskova et al. 2020, "A unified theory of decentralized SGD with changing topology and local

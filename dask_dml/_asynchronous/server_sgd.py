@@ -8,7 +8,7 @@ their rows.
 
 An update may be sent as a UDP datagram. The server's next reply says whether it arrived. If it was
 lost, the worker adds it to the block's next update, so every update is applied exactly once.
-Updates that are quantised to one byte per value work the same way: the quantisation error is added
+Updates that are quantized to one byte per value work the same way: the quantization error is added
 to the next update (error feedback).
 
 The parameters of a large model are sharded into *key ranges*, which are slices of consecutive
@@ -62,7 +62,7 @@ class AsynchronousDescent:
     # How many more updates a block may have sent than the slowest block; None means no limit.
     staleness: int | None = None
     has_datagrams: bool = False
-    is_quantised: bool = False  # whether updates are quantised from eight bytes per value to one
+    is_quantized: bool = False  # whether updates are quantized from eight bytes per value to one
     # Maximum number of coefficients on one parameter server. Larger models use several servers.
     max_range_size: int = _MAX_RANGE_SIZE
 
@@ -126,7 +126,7 @@ class AsynchronousDescent:
             yield from registration.wait_for_peers(len(self.fractions))
         link, *others = (ServerClient(registration, n) for n in range(len(self.key_ranges)))
         # `last` maps each block to its latest update, as the pair (exact values, values as sent).
-        # The two differ only if updates are quantised.
+        # The two differ only if updates are quantized.
         zeros: Array = np.zeros(self.descent.query.state.shape)
         last = dict.fromkeys(registration.blocks, (zeros, zeros))
         kind = "next"
@@ -153,11 +153,11 @@ class AsynchronousDescent:
             sums = yield from take_steps(query, block, registration.worker)
             n_rows = max(sums.n_rows, 1)
             change, sent = last[block]
-            # Error feedback: carry over whatever was lost to quantisation or in transit.
+            # Error feedback: carry over whatever was lost to quantization or in transit.
             carried = change - sent if values["has_arrived"] else change
             change = carried + (sums.state / n_rows - state)
             payload, scales = (
-                _quantise(change) if self.is_quantised else (change, np.ones(len(change)))
+                _quantize(change) if self.is_quantized else (change, np.ones(len(change)))
             )
             last[block] = change, payload * scales[:, None, None]
             report = {name: values[name] for name in ("block", "number", "clock", "weight")}
@@ -182,8 +182,8 @@ class AsynchronousDescent:
         return answer
 
 
-def _quantise(change: Array) -> tuple[NDArray[np.int8], Array]:
-    """Quantise an update to int8; return the integers and one scale for each ``change[i]``."""
+def _quantize(change: Array) -> tuple[NDArray[np.int8], Array]:
+    """Quantize an update to int8; return the integers and one scale for each ``change[i]``."""
     scales = np.abs(change).max(axis=(1, 2)) / np.iinfo(np.int8).max
     sizes = np.where(scales > 0.0, scales, 1.0)[:, None, None]
     return np.rint(change / sizes).astype(np.int8), scales

@@ -42,9 +42,9 @@ def run_sgd_on_workers(
     if plan.has_server:
         fractions = np.array(executor.source.row_chunks) / run.n_rows
         has_datagrams = plan.transport == "udp" and start.parameters.size <= _MAX_DATAGRAM_VALUES
-        is_quantised = plan.compression == "int8"
+        is_quantized = plan.compression == "int8"
         trainer = AsynchronousDescent(
-            descent, fractions, plan.staleness, has_datagrams, is_quantised
+            descent, fractions, plan.staleness, has_datagrams, is_quantized
         )
     else:
         trainer = PeerDescent(descent, plan.mixing, plan.grouping)

@@ -16,7 +16,7 @@ def take_steps(query: LocalSteps, block: int, worker: str) -> Program[StepSums]:
     if not is_finite and np.isfinite(query.state).all():
         raise FitError(
             f"SGD on worker {worker} gave NaN or infinite values for block {block} in epoch "
-            f"{query.part.epoch + 1}: standardise the features, or use a smaller learning rate. "
+            f"{query.part.epoch + 1}: standardize the features, or use a smaller learning rate. "
             "If the fit succeeds without this worker, check its memory and libraries",
             worker=worker,
             blocks=(block,),

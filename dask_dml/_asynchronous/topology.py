@@ -1,7 +1,7 @@
 """The topology and consistency model of a fit, as configured through `Runtime`.
 
 In peer-to-peer training, N peers average their values using a mixing matrix w of shape (N, N): in
-each round, peer i takes the mean of its neighbours' values, weighted by ``w[i]``. In the hybrid
+each round, peer i takes the mean of its neighbors' values, weighted by ``w[i]``. In the hybrid
 topology, only the leader of each synchronous group takes part in this averaging.
 
 References
@@ -133,7 +133,7 @@ def _check_option(name: str, value: str | None, allowed: Any, given: str = "") -
 _SLOW_CONTRACTION = 0.9
 # Tolerance on row sums, column sums and the contraction factor, to allow for float32 rounding.
 _TOLERANCE = 1e-6
-# Number of Sinkhorn iterations, which normalise rows and columns in turn so that both sum to 1.
+# Number of Sinkhorn iterations, which normalize rows and columns in turn so that both sum to 1.
 _SWEEPS = 50
 # Gradient tracking requires that averaging leaves at most this fraction of the difference between
 # the peers' values at each step.
@@ -169,7 +169,7 @@ def check_mixing(mixing: Any, rule: str) -> str | Array | None:
                 f"{name} must have {line}s that sum to 1 for rule={rule!r}, but {line} {worst} "
                 f"sums to {sums[worst]:.6g}"
             )
-    # The matrix is renormalised, since small errors in its sums would accumulate over the rounds.
+    # The matrix is renormalized, since small errors in its sums would accumulate over the rounds.
     for _ in range(_SWEEPS):
         weights /= weights.sum(axis=1, keepdims=True)
         if rule != "plain":
@@ -212,7 +212,7 @@ def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
     distance = np.minimum(distance, n_peers - distance)
     # `d & (d - 1) == 0` holds if d is a power of two or zero. Distance zero is the peer itself.
     is_linked = distance <= 1 if isinstance(mixing, str) else distance & (distance - 1) == 0
-    # Every peer has the same number of neighbours, so the Metropolis-Hastings weights are uniform.
+    # Every peer has the same number of neighbors, so the Metropolis-Hastings weights are uniform.
     weights: Array = is_linked / is_linked.sum(axis=1, keepdims=True)
     return weights
 
@@ -223,7 +223,7 @@ def diameter(weights: Array) -> int:
     return max(int(links.max()), 1)
 
 
-def list_neighbours(weights: Array, rank: int) -> list[int]:
+def list_neighbors(weights: Array, rank: int) -> list[int]:
     """Return the peers that peer ``rank`` exchanges messages with, including itself.
 
     Messages go in both directions, even if only one of two peers gives the other a nonzero weight.

@@ -681,7 +681,7 @@ def _is_function(value: Any) -> bool:
 
 
 def _as_plain(value: Any) -> Any:
-    """Normalise a value: NumPy types become Python types, tuples become lists, dicts are sorted.
+    """Normalize a value: NumPy types become Python types, tuples become lists, dicts are sorted.
 
     A checkpoint identifies its fit by the parameters, so equal values must be stored identically.
     """

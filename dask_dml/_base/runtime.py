@@ -48,7 +48,7 @@ class Runtime:
         default one, overrides that of an enclosing `supervise`.
     topology : {"master-worker", "peer-to-peer", "hybrid"}
         The communication pattern. "master-worker" sums the gradients centrally. In "peer-to-peer",
-        every worker has its own copy of the parameters and exchanges it with a few neighbours. In
+        every worker has its own copy of the parameters and exchanges it with a few neighbors. In
         "hybrid", each group of workers sums its gradients, and the groups act as peers.
     consistency : {"sync", "bounded", "async"}
         "sync": all workers finish a round before the next one starts. "async": workers never wait,
@@ -66,7 +66,7 @@ class Runtime:
         The update rule of the peers. Only "tracking" (gradient tracking) reaches the optimum when
         the data is not identically distributed across workers.
     mixing : None, "metropolis" or array-like of shape (n_peers, n_peers), optional
-        The mixing matrix: the weights with which each peer averages its neighbours' values. By
+        The mixing matrix: the weights with which each peer averages its neighbors' values. By
         default, peers form a ring, and each is linked to those at distances 1, 2, 4, and so on.
     groups : list of lists of str, optional
         The workers in each group of the "hybrid" topology. By default, each host forms a group.

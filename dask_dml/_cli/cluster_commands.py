@@ -46,7 +46,7 @@ from dask_dml.linear_model import LinearRegression, LogisticRegression
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
 _CONNECT_S = 3.0
 # Each worker tests its connection to this many other workers.
-_NEIGHBOURS = 3
+_NEIGHBORS = 3
 # Clocks may differ by at most this much, because event timestamps are compared across machines.
 _MAX_CLOCK_SKEW_S = 1.0
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
@@ -171,7 +171,7 @@ async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> li
     """Try to connect to the next few workers in the list, and return those that are unreachable."""
     own = addresses.index(dask_worker.address)
     missed = []
-    for address in [*addresses[own + 1 :], *addresses[:own]][:_NEIGHBOURS]:
+    for address in [*addresses[own + 1 :], *addresses[:own]][:_NEIGHBORS]:
         options = dask_worker.security.get_connection_args("worker")
         try:
             comm = await asyncio.wait_for(connect(address, **options), _CONNECT_S)
@@ -204,7 +204,7 @@ def _check_clocks(client: Client) -> Finding:
         if skew_s > _MAX_CLOCK_SKEW_S:
             remedy = "run a time service such as chrony on each machine"
             return f"the clock of {worker} is {skew_s:.1f} s off", remedy
-    return "synchronised to within a second", ""
+    return "synchronized to within a second", ""
 
 
 def _check_memory(client: Client) -> Finding:

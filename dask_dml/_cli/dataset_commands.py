@@ -242,7 +242,7 @@ def _save_plot(result: Profile | Drift, path: str | None) -> None:
 @cluster_options
 @json_option
 def profile_command(store: str, plot: str | None) -> None:
-    """Summarise the columns and blocks of a dataset, or of CSV or Parquet files.
+    """Summarize the columns and blocks of a dataset, or of CSV or Parquet files.
 
     This computes the counts, moments and quantiles of numbers, the most frequent categories, the
     range of times and the class proportions, and detects outlier blocks. --json also includes the

@@ -18,7 +18,7 @@ from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._jobs.api import attach, jobs
 from dask_dml._jobs.estimators import get_saved_part
 from dask_dml._jobs.handle import Job
-from dask_dml._jobs.messages import summarise_error
+from dask_dml._jobs.messages import summarize_error
 from dask_dml._utils.paths import as_local_path, without_secrets
 from dask_dml.errors import DaskDMLError, FitError, StoreError
 
@@ -108,10 +108,10 @@ def attach_command(name: str, model: str | None, scheduler: str, overwrite: bool
 
 
 def _is_output(location: str, job: Job) -> bool:
-    return job.output is not None and _normalise(location) == _normalise(job.output)
+    return job.output is not None and _normalize(location) == _normalize(job.output)
 
 
-def _normalise(location: str) -> str:
+def _normalize(location: str) -> str:
     path = as_local_path(location)
     return without_secrets(location).rstrip("/") if path is None else str(path.resolve())
 
@@ -124,7 +124,7 @@ def _wait_for_model(job: Job) -> BaseEstimator:
         raise
     except BaseException as error:  # A job runs its owner's code, which may even call sys.exit.
         raise FitError(
-            f"job {job.name!r} raised {summarise_error(error)}; see `dask dml logs`"
+            f"job {job.name!r} raised {summarize_error(error)}; see `dask dml logs`"
         ) from error
 
 

@@ -81,8 +81,8 @@ _NOT_NEGATIVE = click.FloatRange(min=0.0)
 _FRACTION = click.FloatRange(0.0, 1.0)
 # Options of `fit` that only some estimators accept, as {parameter: (option type, help text)}.
 PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
-    "C": (_POSITIVE, "Inverse regularisation strength of classifiers and linear-svr, usually 1."),
-    "alpha": (_NOT_NEGATIVE, "Regularisation strength; for logistic-regression, it is 1 / C."),
+    "C": (_POSITIVE, "Inverse regularization strength of classifiers and linear-svr, usually 1."),
+    "alpha": (_NOT_NEGATIVE, "Regularization strength; for logistic-regression, it is 1 / C."),
     "l1_ratio": (_FRACTION, "Fraction of the L1 norm in the elastic net penalty."),
     "quantile": (_FRACTION, "Quantile that quantile-regression predicts; by default the median."),
     "power": (click.FLOAT, "Variance power for tweedie-regression."),
@@ -622,7 +622,7 @@ def predict_command(
 
 
 def _read_once(rows: Any) -> Any:
-    """Optimise the graph now, so that predictions and probabilities share one read of the files."""
+    """Optimize the graph now, so that predictions and probabilities share one read of the files."""
     if isinstance(rows, EncodedRows):
         return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
     if not is_dask_frame(rows):

@@ -1,7 +1,7 @@
 """Uses Dask's DataFrame internals, mainly to *freeze* a frame: to fix its partitions and row order.
 
 Dask plans every computation of a frame from scratch, and the plan depends on the requested result.
-The optimiser fuses Parquet reads if few columns are selected, skips files that a filter excludes,
+The optimizer fuses Parquet reads if few columns are selected, skips files that a filter excludes,
 and repartitions by the size of the selected columns. A disk-based shuffle writes rows in whatever
 order its threads finish. A row's position can therefore vary until the frame is frozen.
 
@@ -37,7 +37,7 @@ from dask.utils import get_default_shuffle_method
 # The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
 # takes seconds if it has thousands of columns.
 UNUSED_META = (None, object)
-# Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
+# Subclasses of Dask's Parquet readers that keep their partitions: the optimizer may still select
 # columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
 # pickled by value, which means that dask_dml need not be installed on the scheduler.
 _READERS: dict[Any, Any] = {
@@ -50,7 +50,7 @@ _READERS: dict[Any, Any] = {
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
-# Subclasses of Dask's sorts that the optimiser does not move a filter past. It does so only in some
+# Subclasses of Dask's sorts that the optimizer does not move a filter past. It does so only in some
 # computations, and the sort then cuts its partitions at the quantiles of different rows.
 _SORTS: dict[Any, Any] = {
     sort: type(
@@ -65,7 +65,7 @@ def _freeze_sort(sort: Any) -> Any:
 
     A sort cuts its partitions at quantiles of its input. Dask moves filters and repartitioning past
     it in some computations only, which changes those quantiles. The quantiles are also estimated
-    from a sample that is seeded with the name of the optimised input, and after a merge that name
+    from a sample that is seeded with the name of the optimized input, and after a merge that name
     depends on the selected columns. So only column selections may pass, and only to simple inputs.
     """
 
@@ -95,7 +95,7 @@ def freeze_partitions(*frames: Any) -> list[Any]:
         return [*frames]
     if any(type(node) is ReadParquetPyarrowFS for node in nodes):
         together = together.simplify()  # Push filters into this reader, once for all frames.
-    # Run the optimiser's "tune" pass now, since it sets the number of partitions of a groupby.
+    # Run the optimizer's "tune" pass now, since it sets the number of partitions of a groupby.
     together = _freeze_expression(together, {}).rewrite("tune", {})
     return [new_collection(each) for each in together.args]
 
@@ -115,7 +115,7 @@ def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
         # and measuring the size with all columns would mean reading the whole frame.
         return _freeze_expression(node.frame, frozen)
     if type(node) is Categorize and node.operand("index") is None:
-        # Replace `categorize` with the equivalent `astype`. Dask's optimiser fails if two column
+        # Replace `categorize` with the equivalent `astype`. Dask's optimizer fails if two column
         # selections share one `categorize` expression.
         dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
         return _freeze_expression(node.frame.astype(dtypes), frozen)
@@ -159,7 +159,7 @@ def extract_tasks(frame: dd.DataFrame | dd.Series) -> dict[Key, object]:
     """Return the tasks of a frame, in a form that the graph of a dask array can include.
 
     When a frame depends on a Delayed, Dask files that task under a new key, but the task itself
-    keeps the old one. The array optimiser relies on the two being equal when it fuses a chain of
+    keeps the old one. The array optimizer relies on the two being equal when it fuses a chain of
     tasks, as it does for a frame with one partition.
     """
     tasks = dict(frame.__dask_graph__())
@@ -175,7 +175,7 @@ def map_to_delayed(
 ) -> list[Delayed]:
     """Like ``map_partitions`` on frozen frames, for a function whose results are not frames."""
     # A name of its own keeps Dask from reusing the results of an earlier call.
-    name = f"summarise-{uuid.uuid4().hex}"
+    name = f"summarize-{uuid.uuid4().hex}"
     mapped = dd.map_partitions(
         call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
     ).optimize()
@@ -195,7 +195,7 @@ def has_arbitrary_order(frame: Any) -> bool:
         node = nodes.pop()
         inputs = node.dependencies()
         if node._name in seen or any(type(each) is _PerPartition for each in inputs):
-            # Stop at the output of a train/test split (recognised by its `_PerPartition` input),
+            # Stop at the output of a train/test split (recognized by its `_PerPartition` input),
             # because its row order is already fixed.
             continue
         seen.add(node._name)
@@ -225,7 +225,7 @@ def have_same_rows(frames: Sequence[Any]) -> bool:
     """Whether frames from `freeze_partitions` have the same rows even if computed separately.
 
     This holds for columns of the same frame, unless the frame was shuffled or sorted. Dask's
-    optimiser may move a filter past a sort, which changes the partition boundaries of the sort.
+    optimizer may move a filter past a sort, which changes the partition boundaries of the sort.
     """
     sources = {}
     for frame in frames:
@@ -275,7 +275,7 @@ def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> A
     """Call ``function(partition, index, n_partitions)`` lazily on each partition of a frame.
 
     The function must return the same columns and rows as it receives. ``index`` and
-    ``n_partitions`` describe the partitions after Dask has optimised the frame, so there is no need
+    ``n_partitions`` describe the partitions after Dask has optimized the frame, so there is no need
     to call `freeze_partitions` first. The result stays aligned with ``frame``.
     """
     return new_collection(_WithPosition(frame.expr, function))

@@ -176,7 +176,7 @@ async def run_on_worker(
     if reply["status"] != "OK":
         return RuntimeError(reply["exception_text"])
     result = reply["result"]
-    # The scheduler's connections leave results serialised, or wrapped if they stay in its process.
+    # The scheduler's connections leave results serialized, or wrapped if they stay in its process.
     if isinstance(result, Serialized):
         return deserialize(result.header, result.frames)
     return result.data if isinstance(result, Serialize) else result

@@ -90,15 +90,15 @@ class Columns:
         )
 
 
-def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
+def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
     """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
     row_chunks, column_chunks = values.chunks
     n_sampled = min(max(_SAMPLE_VALUES // max(column_chunks), _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
     sample = draw_sample(row_chunks, n_sampled)
     starts = np.cumsum((0, *row_chunks)).tolist()
-    summarise_later = delayed(summarise_block, nout=2, pure=False)
+    summarize_later = delayed(summarize_block, nout=2, pure=False)
     parts = [
-        [summarise_later(block, start, len(drawn)) for block in row]
+        [summarize_later(block, start, len(drawn)) for block in row]
         for row, start, drawn in zip(values.to_delayed(), starts, sample, strict=False)
     ]
     summaries = [[summary for summary, _ in row] for row in parts]
@@ -136,7 +136,7 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
     return quantiles, Quantiles(n_rare, rare_values)
 
 
-def summarise_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
+def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
     """Return a block's column statistics, and a random sample of ``n_sampled`` of its rows.
 
     The samples of all blocks are combined to estimate the quantiles of the whole table.

@@ -1,4 +1,4 @@
-"""Recognise arrays that store codes instead of values, following the CF conventions of netCDF.
+"""Recognize arrays that store codes instead of values, following the CF conventions of netCDF.
 
 Such an array holds scaled integers, or marks gaps with a number such as -9999. Decoding is left to
 xarray, so we refuse the array and show how to open it.

@@ -157,7 +157,7 @@ def make_grid(
 
 
 def _chunk_sizes(chunks: Any) -> Any:
-    """Normalise the ``chunks`` argument to a pair (rows, columns)."""
+    """Normalize the ``chunks`` argument to a pair (rows, columns)."""
     sizes = chunks
     if isinstance(chunks, int | np.integer) and not isinstance(chunks, bool):
         sizes = (chunks, None)
@@ -270,7 +270,7 @@ class Overview:
     def of_blocks(
         cls, grid: BlockGrid, layout: Layout, row_nbytes: Sequence[int], workers: Sequence[Worker]
     ) -> Overview:
-        """Summarise the block sizes; see `advise` for the parameters."""
+        """Summarize the block sizes; see `advise` for the parameters."""
         sizes = block_sizes(grid, row_nbytes)
         loads = balanced_loads(sizes, len(workers))
         return cls(

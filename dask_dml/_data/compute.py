@@ -94,7 +94,7 @@ def run(tasks: list[Any], is_local: bool) -> list[Any]:
 def compute(*values: Any) -> tuple[Any, ...]:
     """Compute those of ``values`` that are Dask collections, in a supervised scope.
 
-    Unlike `run`, this leaves it to Dask to optimise their graphs, which DataFrames need.
+    Unlike `run`, this leaves it to Dask to optimize their graphs, which DataFrames need.
     """
     if not any(map(is_dask_collection, values)):
         return values

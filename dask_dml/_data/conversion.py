@@ -58,7 +58,7 @@ from dask_dml.errors import DataError
 
 
 def unwrap_array(values: Any, argument: str) -> Any:
-    """Normalise the many supported input types to the few that the rest of this module accepts.
+    """Normalize the many supported input types to the few that the rest of this module accepts.
 
     - An xarray DataArray is replaced by its underlying array.
     - Zarr, HDF5 and other chunked arrays become dask arrays aligned with their chunks.

@@ -81,8 +81,8 @@ def format_label(value: object) -> str:
 
 def check_same_coordinates(**arrays: object) -> None:
     """Raise DataError if DataArrays, whose columns will be paired, label them differently."""
-    labelled = [(name, own) for name, X in arrays.items() if (own := read_coordinates(X, name))]
-    for (reference, expected), (argument, given) in pairwise(labelled):
+    labeled = [(name, own) for name, X in arrays.items() if (own := read_coordinates(X, name))]
+    for (reference, expected), (argument, given) in pairwise(labeled):
         compare_labels(given, expected, argument=argument, reference=reference)
 
 

@@ -316,8 +316,8 @@ def known_lengths(rows: Any) -> tuple[int, ...] | None:
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
     """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
 
-    If the arrays share tasks, we skip graph optimisation so that those tasks run only once. Dask
-    optimises each array separately, which would duplicate them. A non-deterministic source could
+    If the arrays share tasks, we skip graph optimization so that those tasks run only once. Dask
+    optimizes each array separately, which would duplicate them. A non-deterministic source could
     then give each array different rows.
     """
     layers = [name for array in arrays for name in array.dask.layers]

@@ -42,12 +42,12 @@ def is_dask_frame(values: Any) -> bool:
 
 
 def freeze_frames(*frames: Any) -> list[Any]:
-    """Return equivalent dask frames whose partitioning Dask's optimiser can no longer change.
+    """Return equivalent dask frames whose partitioning Dask's optimizer can no longer change.
 
     Call this before indexing or counting partitions; `dask_dml._compat.dask` explains why.
 
     Do not use the returned frames to build a result that users may assign to their own frame, as in
-    ``frame["prediction"] = result``. Dask would not recognise that the two are aligned.
+    ``frame["prediction"] = result``. Dask would not recognize that the two are aligned.
     """
     from dask_dml._compat.dask import freeze_partitions
 
@@ -481,8 +481,8 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
             meta=UNUSED_META,
         )
         if len(frames) == 1:
-            # We optimise the graph only if there is a single group of frames. If several groups
-            # were optimised separately, each of them would read their common source again.
+            # We optimize the graph only if there is a single group of frames. If several groups
+            # were optimized separately, each of them would read their common source again.
             joined = joined.optimize()
         tasks |= extract_tasks(joined)
         is_known = lengths is not None and len(lengths) == joined.npartitions

@@ -269,7 +269,7 @@ class Dataset(BaseDataset):
         )
 
     def overview(self) -> Overview:
-        """Summarise the block sizes for the current client's workers, and suggest better ones.
+        """Summarize the block sizes for the current client's workers, and suggest better ones.
 
         Returns
         -------

@@ -42,7 +42,7 @@ def are_numbers(values: Values) -> bool:
     return isinstance(values, np.ndarray) and values.dtype.kind in "biuf"
 
 
-def factorise_values(values: Values) -> tuple[NDArray[np.int32], Values]:
+def factorize_values(values: Values) -> tuple[NDArray[np.int32], Values]:
     """Return the position of each value among the distinct values, and the distinct values."""
     if isinstance(values, pa.Array):
         encoded = values.dictionary_encode()
@@ -72,7 +72,7 @@ class PartialCounts(SizedByAttributes):
     """A sum of `ValueCounts`, in which a value may still occur in several parts.
 
     The parts are merged once they are twice as long as the longest. An addition thus has an
-    amortised cost in proportion to what it adds, and each value is held at most twice on average.
+    amortized cost in proportion to what it adds, and each value is held at most twice on average.
     """
 
     parts: tuple[ValueCounts, ...]
@@ -116,8 +116,8 @@ def _group(parts: Sequence[Values]) -> tuple[Values, NDArray[np.intp], NDArray[n
     is_first = np.ones(len(values), bool)
     for start in range(1, len(values), _COMPARED_VALUES):
         stop = start + _COMPARED_VALUES
-        neighbours = values.take(order[start - 1 : stop])
-        is_first[start:stop] = np.asarray(not_equal(neighbours[1:], neighbours[:-1]))
+        neighbors = values.take(order[start - 1 : stop])
+        is_first[start:stop] = np.asarray(not_equal(neighbors[1:], neighbors[:-1]))
     return values.take(order[is_first]), order, np.flatnonzero(is_first)
 
 

@@ -251,7 +251,7 @@ def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDA
     if not is_sparse and all(isinstance(d, np.dtype) and d.kind in "biuf" for d in frame.dtypes):
         block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
         for j in (j for j, each in enumerate(frame.dtypes) if each.kind == "i"):
-            if (block[:, j] == R_MISSING_INTEGER).any():  # In float32, its neighbours match too.
+            if (block[:, j] == R_MISSING_INTEGER).any():  # In float32, its neighbors match too.
                 block = np.require(block, requirements="W")
                 block[:, j] = _mask_missing_integers(frame.iloc[:, j])
         return block
@@ -444,7 +444,7 @@ def _is_text(series: pd.Series[Any]) -> bool:
 
 def _read_text(text: Any, form: NumberFormat) -> NDArray[np.float64]:
     if form == ANY_FORM:
-        detected = parse_text.infer_number_format(parse_text.summarise_text(text), NEARLY_ALL)
+        detected = parse_text.infer_number_format(parse_text.summarize_text(text), NEARLY_ALL)
         form = detected if detected and not detected.unit else form
     floats = parse_text.read_numbers(text, form)
     is_unparsed = np.isnan(floats) & text.is_valid().to_numpy(zero_copy_only=False)
@@ -511,7 +511,7 @@ def cast_categories(names: Sequence[str] | pa.Array, dtype: Any) -> NDArray[Any]
 
 
 def plain_name(text: str) -> str:
-    """Normalise a number or boolean written as text: "1.10" gives "1.1", "01067" gives "1067"."""
+    """Normalize a number or boolean written as text: "1.10" gives "1.1", "01067" gives "1067"."""
     if text in BOOLEANS:
         return str(BOOLEANS[text])
     text = text.strip()
@@ -536,7 +536,7 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
     return plain
 
 
-def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
+def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     """Return each row's category code (-1 if missing) and the array of categories."""
     import pandas as pd
 
@@ -561,7 +561,7 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
 
     if isinstance(column.array, pd.arrays.ArrowStringArray):
         return _encode_names(column.array.__arrow_array__())
-    codes, categories = factorise(column)
+    codes, categories = factorize(column)
     if isinstance(column.dtype, pd.CategoricalDtype):  # It may list those of all partitions.
         used = np.flatnonzero(np.bincount(codes + 1)[1:])
     else:
@@ -658,12 +658,12 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
             second = ISO
             if form == ISO:  # Other values in the column may disambiguate day and month.
                 form = second = (
-                    parse_text.infer_time_format(parse_text.summarise_text(text), NEARLY_ALL) or ISO
+                    parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
                 )
             times = np.where(np.isnat(times), parse_text.read_times(text, second, zone), times)
         is_read = ~np.isnat(times)
     if not is_read.all():
-        codes, values = factorise(series[~is_read])
+        codes, values = factorize(series[~is_read])
         by_value: Times = np.array([*(_read_time(v, zone, form) for v in values), "NaT"], "M8[us]")
         times[~is_read] = by_value[codes]
     return times
@@ -700,8 +700,8 @@ def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
         return read_floats
     if kind == TIME:
         return partial(read_times, zone=None)
-    names = as_text(factorise(column)[1])
-    summary = parse_text.summarise_text(names)
+    names = as_text(factorize(column)[1])
+    summary = parse_text.summarize_text(names)
     time_form = parse_text.infer_time_format(summary, 0.5)
     if time_form is not None:
         return partial(read_times, zone=None, form=time_form) if time_form else None

@@ -55,7 +55,7 @@ def _flatten(value: object) -> Iterator[object]:
 def _list_parts(values: Any) -> list[Delayed]:
     if isinstance(values, Delayed):
         return [values]
-    # The graphs are left unoptimised, so that a task shared by X and y runs only once.
+    # The graphs are left unoptimized, so that a task shared by X and y runs only once.
     return [*np.array(values.to_delayed(optimize_graph=False)).ravel()]
 
 

@@ -95,7 +95,7 @@ def open_rows(
         from dask_dml._data.io.read_frame import are_table_files, read_frame
 
         X = read_frame(X) if are_table_files(X) else X
-    # We recognise zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
     # object with a shape is an array of features rather than a store.
     is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
     if isinstance(X, str | os.PathLike) or is_store:

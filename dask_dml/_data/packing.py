@@ -27,7 +27,7 @@ C = TypeVar("C")
 _PACKAGE = __name__.partition(".")[0].encode()
 # Before a worker thread runs one of our tasks, it imports these modules in this order. If two
 # threads imported them in different orders they could deadlock, and Python would resolve that by
-# giving one thread a partially initialised module.
+# giving one thread a partially initialized module.
 FIRST_IMPORTED = (
     "dask_dml",
     "dask_dml._base.runtime",
@@ -115,7 +115,7 @@ def packed_tasks(collections: Sequence[C]) -> list[C]:
     graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
     tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
     keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
-    # An optimised graph omits the keys of persisted data, since the scheduler already has them.
+    # An optimized graph omits the keys of persisted data, since the scheduler already has them.
     needed, _ = cull(tasks, [key for key in keys if key in tasks])
     packed = {key: _pack_task(key, task) for key, task in needed.items()}
     rebuilt = []

@@ -27,7 +27,7 @@ from dask_dml._compat.distributed import (
     runs_its_workers,
 )
 
-# A link with a longer round trip is slow. Within a data centre, a round trip takes under 2 ms.
+# A link with a longer round trip is slow. Within a data center, a round trip takes under 2 ms.
 _NEAR_S = 0.005
 # A port that does not accept a connection within this time is closed.
 _CONNECT_S = 0.5

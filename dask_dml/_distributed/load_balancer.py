@@ -177,7 +177,7 @@ def _find_best_move(
 ) -> tuple[int, str] | None:
     """Search for the best block to move off the busiest worker, and for its destination.
 
-    The best move minimises the larger of the two workers' run times. Returns None if no move helps.
+    The best move minimizes the larger of the two workers' run times. Returns None if no move helps.
     """
     moves = [(b, w) for b, at in placed.items() if at == busiest for w in capacity if w != busiest]
 

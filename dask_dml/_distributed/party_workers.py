@@ -177,7 +177,7 @@ class PartyWorkers(PartyReader):
                 workers = self._registry.workers_of(party)[:max_workers]
                 run = partial(client.run, workers=workers, on_error="return")
                 # A new worker may still be importing this package in another thread. Importing Zarr
-                # at the same time could see a partially initialised module, so we wait for that.
+                # at the same time could see a partially initialized module, so we wait for that.
                 ready = _drop_lost(run(asyncio.to_thread, pickle.loads, packed_function(int)))
                 if not ready:
                     continue

@@ -89,7 +89,7 @@ class ClusterRound(Generic[A]):
     """One round of a fit: the evaluation of a query on every block. Always call `close`.
 
     - ``serial``: a counter that makes the task keys unique. It counts every round of the fit,
-      including repeated rounds and the initial pass that summarises the data.
+      including repeated rounds and the initial pass that summarizes the data.
     - ``number``: the round's number in the training history, used in error messages. It is -1 for
       the initial pass over the data and for any passes after training.
     - ``is_large``: whether the results are so large that they should be summed on the workers, so

@@ -1,6 +1,6 @@
 """Submits tasks to the workers that a fit may use.
 
-Tasks are serialised with `dask_dml._data.packing`, because this package may not be installed on the
+Tasks are serialized with `dask_dml._data.packing`, because this package may not be installed on the
 scheduler.
 
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers

@@ -669,7 +669,7 @@ def describe_fit(
 
     ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
     ``get_state`` converts a parameter that is an object into a dict of its fields; see `encode`.
-    The values of the returned dict are JSON-serialisable, and its keys appear in error messages.
+    The values of the returned dict are JSON-serializable, and its keys appear in error messages.
     """
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"

@@ -296,7 +296,7 @@ class DataSummaryQuery(Query[DataSummary]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
-        return summarise_block(self.kind, self.feature_names, *block[:4])
+        return summarize_block(self.kind, self.feature_names, *block[:4])
 
     @property
     def label(self) -> str:
@@ -306,7 +306,7 @@ class DataSummaryQuery(Query[DataSummary]):
         return DataSummaryPhases(self.kind, self.feature_names, edges)
 
 
-def summarise_block(
+def summarize_block(
     kind: TargetKind,
     feature_names: tuple[str, ...],
     block: int,
@@ -314,7 +314,7 @@ def summarise_block(
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
 ) -> DataSummary:
-    """Validate and summarise one block. ``block`` is its index, for use in error messages."""
+    """Validate and summarize one block. ``block`` is its index, for use in error messages."""
     n_columns = X.shape[1]
     if n_columns != len(feature_names):
         raise DataError(
@@ -361,7 +361,7 @@ class DataSummaryPhases:
 
 @dataclass(frozen=True, slots=True)
 class FeatureSummaryPhase(Phase):
-    """Validates and summarises a range of columns of one block, starting at column ``first``."""
+    """Validates and summarizes a range of columns of one block, starting at column ``first``."""
 
     feature_names: tuple[str, ...]
     first: int
@@ -416,9 +416,9 @@ class FeatureSummaryPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class TargetSummaryPhase(Phase):
-    """Validates and summarises y and the sample weights of one block.
+    """Validates and summarizes y and the sample weights of one block.
 
-    The result also includes the weights themselves, which are needed to summarise the features.
+    The result also includes the weights themselves, which are needed to summarize the features.
     """
 
     kind: TargetKind
@@ -456,7 +456,7 @@ def _add_numbers(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
     columns = y.T if y.ndim == 2 else [y]
-    targets = tuple(_summarise_target(column, weight, block) for column in columns)
+    targets = tuple(_summarize_target(column, weight, block) for column in columns)
     row = int(np.argmin(columns[0])) if summary.n_rows else -1
     return replace(
         summary,
@@ -466,7 +466,7 @@ def _add_numbers(
     )
 
 
-def _summarise_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Moments:
+def _summarize_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Moments:
     """Validate one column of y, and return its moments as scalars."""
     try:
         moments = compute_moments(y[:, None], weight)

@@ -161,7 +161,7 @@ class Receipt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ShardResult(Payload, Generic[A]):
-    """The partial sums of a query over one shard, which is a group of neighbouring blocks."""
+    """The partial sums of a query over one shard, which is a group of neighboring blocks."""
 
     nodes: list[tuple[Node, A]]  # partial sums, as nodes of a `TreeSum`
     busy_s: float

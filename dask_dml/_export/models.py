@@ -99,7 +99,7 @@ def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
 
 
 def _score_clusters(model: KMeans, features: Features) -> list[Expression]:
-    """Return scores that are highest for the nearest centre."""
+    """Return scores that are highest for the nearest center."""
     mean = model.cluster_centers_.mean(axis=0, dtype=np.float64)
     centers = model.cluster_centers_ - mean
     products = multiply_centered(features, mean, centers)

@@ -158,7 +158,7 @@ class _Job:
         self.log.extend(as_log_lines(text))
         self.post(dumps([dumps(LogMessage(__name__, logging.WARNING, text))]))
 
-    def summarise(self) -> JobSummary:
+    def summarize(self) -> JobSummary:
         return JobSummary(
             name=self.listed_name or self.name,
             token=self.settings.token,
@@ -323,7 +323,7 @@ class JobBoard(SchedulerPlugin):
 
     def dml_job_list(self) -> list[JobSummary]:
         """Return the latest job of each name and those with an unsaved model, oldest first."""
-        return [job.summarise() for job in self._jobs.values() if job.listed_name]
+        return [job.summarize() for job in self._jobs.values() if job.listed_name]
 
     async def dml_job_poll(
         self, token: str, first: int | None, wait_s: float
@@ -359,7 +359,7 @@ class JobBoard(SchedulerPlugin):
             return None
         self._cancel(job)
         await job.wait_until(lambda: job.is_cleaned_up)
-        return job.summarise()
+        return job.summarize()
 
     async def dml_job_withdraw(self, token: str, wait_s: float) -> None:
         """Undo a submission, and wait up to ``wait_s`` seconds for its driver to stop."""

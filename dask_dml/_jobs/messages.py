@@ -84,7 +84,7 @@ class Outcome(NamedTuple):
         with suppress(Exception):  # Objects that cannot be pickled raise all kinds of errors.
             pickled = cloudpickle.dumps(error)
         content = pickle.dumps((pickled, "".join(traceback.format_exception(error))))
-        return cls(FAILED, content, summarise_error(error))
+        return cls(FAILED, content, summarize_error(error))
 
     def rebuild_error(self) -> BaseException:
         """Invert `of_error`. An error that cannot be rebuilt becomes a ClusterError."""
@@ -100,7 +100,7 @@ class DriverTracebackError(Exception):
     """The traceback of an error in a driver, which the client shows as the error's cause."""
 
 
-def summarise_error(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Return an error's type and message in one line."""
     words = f"{type(error).__name__}: {error}".split()
     return without_secrets(" ".join(words)[:MAX_LINE_LENGTH])

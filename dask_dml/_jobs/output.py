@@ -62,7 +62,7 @@ from dask_dml._jobs.messages import (
     Assignment,
     Outcome,
     as_log_lines,
-    summarise_error,
+    summarize_error,
 )
 from dask_dml._jobs.outbox import Outbox
 from dask_dml._jobs.pickling import RANDOM_STATE_KEY
@@ -410,7 +410,7 @@ class OutputWriter:
         except Exception as error:  # noqa: BLE001 - no error may cost the fitted model
             return (
                 f"the model could not be written to {self._location.url} "
-                f"({summarise_error(error)}), and is only on the cluster: collect it and save it "
+                f"({summarize_error(error)}), and is only on the cluster: collect it and save it "
                 "elsewhere, or remove the cause and submit the job again"
             )
         return ""

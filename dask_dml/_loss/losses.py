@@ -68,7 +68,7 @@ class Loss:
     - ``hessian_bound``: an upper bound on the eigenvalues of the pointwise hessian; inf if they are
       unbounded.
     - ``self_concordance``: the smallest M with ``|D3 f[u, u, v]| <= M |v|_2 D2 f[u, u]``
-      (generalised self-concordance, Bach 2010; Sun & Tran-Dinh 2019). It is 0 for quadratic losses,
+      (generalized self-concordance, Bach 2010; Sun & Tran-Dinh 2019). It is 0 for quadratic losses,
       and inf if no such M exists.
     - ``shift_invariant``: whether the loss is unchanged when the same constant is added to all raw
       predictions of a sample.
@@ -77,7 +77,7 @@ class Loss:
     - ``has_relative_hessian``: whether the size of the hessians depends on the unit of the target,
       so that limits on them should be relative to their mean.
     - ``has_width``: whether the loss has a width (scale) parameter; see `LossTerms.width_column`.
-    - ``family``: the distribution whose likelihood the loss maximises, or None if standard errors
+    - ``family``: the distribution whose likelihood the loss maximizes, or None if standard errors
       are not available.
     - ``has_dispersion``: whether that distribution has a dispersion that must be estimated.
     """
@@ -103,7 +103,7 @@ class Loss:
 
     @property
     def quantile(self) -> float | None:
-        """The quantile of the target that minimises a pinball loss; None for other losses.
+        """The quantile of the target that minimizes a pinball loss; None for other losses.
 
         A pinball loss has no curvature for a Newton step, so trees set each leaf's value to this
         quantile of the leaf's residuals.

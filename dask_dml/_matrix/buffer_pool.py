@@ -26,7 +26,7 @@ class BufferPool:
         self._free: list[memoryview] = []
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
-        """Return an uninitialised array, like `numpy.empty`."""
+        """Return an uninitialized array, like `numpy.empty`."""
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
         if n_bytes < _SMALL_BYTES:

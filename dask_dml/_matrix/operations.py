@@ -230,13 +230,13 @@ class ImplicitRows(Protocol):
     The block is never densified, so the cost is proportional to the number of stored values. Every
     sum has a fixed order.
 
-    Centring would destroy sparsity, so the sums are corrected afterwards instead. With a centre c,
+    Centering would destroy sparsity, so the sums are corrected afterwards instead. With a center c,
     coefficients w and residuals r, the raw predictions are ``x w - c w`` and the gradients are
     ``sum r x - c sum r``. The Gram matrix is corrected by outer products with c.
 
     This loses precision only if a column's mean is large relative to its standard deviation. In a
     column of m rows with at least one zero, the mean is at most ``sqrt(m)`` times the standard
-    deviation. Columns without zeros have no such bound, so their values are centred one by one.
+    deviation. Columns without zeros have no such bound, so their values are centered one by one.
 
     The methods accumulate into arrays that the caller provides. `shift` is subtracted from the
     stored values; it has shape (p,), or (0,) for no shift.
@@ -271,9 +271,9 @@ class ImplicitRows(Protocol):
         """Add the outer products of the rows, weighted by `hessians` (n,), to the accumulator."""
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
-        """Return the Gram matrix of the centred columns and a column of ones, (p + 1, p + 1).
+        """Return the Gram matrix of the centered columns and a column of ones, (p + 1, p + 1).
 
-        The columns are centred by ``shift + center`` in total. `add_gram` has already subtracted
+        The columns are centered by ``shift + center`` in total. `add_gram` has already subtracted
         `shift` while accumulating `sums`, and this method subtracts `center`. It may overwrite
         `sums`.
         """
@@ -315,7 +315,7 @@ def subblock_rows(n_outputs: int) -> int:
 
 
 def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
-    """Decide which columns are centred value by value, and which by correcting their sums.
+    """Decide which columns are centered value by value, and which by correcting their sums.
 
     Returns two vectors, ``(shift, implicit)``, that add up to ``center``:
 
@@ -355,7 +355,7 @@ def scratch_rows(n_terms: int) -> int:
 
 
 def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterator[Array]:
-    """Yield sub-blocks of the design matrix: the centred columns and an optional column of ones.
+    """Yield sub-blocks of the design matrix: the centered columns and an optional column of ones.
 
     Each sub-block is a float64 array of shape (m, n_terms), where `n_terms` is p, or p + 1 to
     append the column of ones. All sub-blocks use the same buffer, so the caller may modify one but
@@ -379,7 +379,7 @@ def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterato
 def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[slice, Array]]:
     """Compute the raw predictions of M linear models, one batch of rows at a time.
 
-    `theta` has shape (M, q) and holds the coefficients of the centred columns, followed by the
+    `theta` has shape (M, q) and holds the coefficients of the centered columns, followed by the
     intercept if there is one. For each batch of m rows, this yields its row slice and its raw
     predictions of shape (m, M). The next iteration may overwrite the predictions.
     """

@@ -4,7 +4,7 @@
 the mean and merges them with the formulas of Chan, Golub & LeVeque (1983), so columns with a large
 offset lose no precision.
 
-Two functions summarise a block. `compute_moments` is used by fits: it takes sample weights, expects
+Two functions summarize a block. `compute_moments` is used by fits: it takes sample weights, expects
 finite values and runs compiled kernels. `column_statistics` is used by data profiles and
 transformers: it counts and skips missing values, and needs no compilation.
 """
@@ -39,7 +39,7 @@ Counts = NDArray[np.int64]
 _TILE_VALUES = 2**16
 _TILE_ROWS = 16
 # If a column's sum of squared deviations from the mean is below this fraction of its raw sum of
-# squares, three digits were lost to cancellation. We then recompute it from centred values.
+# squares, three digits were lost to cancellation. We then recompute it from centered values.
 _CANCELLATION = 1e-3
 # A sum of squared deviations below this fraction of the sum of squares is rounding error, and is
 # set to 0.

@@ -112,7 +112,7 @@ class ProgressBar:
         from tqdm import tqdm
 
         self._bar = tqdm(total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, file=_stream())
-        # If `close` is never called, this finaliser stops the redraw thread and restores logging.
+        # If `close` is never called, this finalizer stops the redraw thread and restores logging.
         self._end = weakref.finalize(self, _BarHandler(self._bar).end)
 
     def _start(self, bar: tqdm[Any], run: RunSpec) -> None:

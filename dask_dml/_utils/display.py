@@ -43,7 +43,7 @@ class Printed:
 
 
 def plain_json(value: Any) -> Any:
-    """Convert a value to JSON-serialisable types; NaN and infinity become None."""
+    """Convert a value to JSON-serializable types; NaN and infinity become None."""
     if isinstance(value, dict):
         return {str(name): plain_json(item) for name, item in value.items()}
     if isinstance(value, np.ndarray | np.generic):

@@ -1,4 +1,4 @@
-"""Serialisation of nested values, dataclasses and named tuples as JSON plus named arrays.
+"""Serialization of nested values, dataclasses and named tuples as JSON plus named arrays.
 
 Saved models, checkpoints and the parameter server's snapshots all use this format. Decoded values
 have their original types and are bit-for-bit identical, except that a NaN written in the JSON loses

@@ -1,4 +1,4 @@
-"""Numba kernels that assign samples to their nearest centres.
+"""Numba kernels that assign samples to their nearest centers.
 
 They follow the conventions described in `_matrix.kernels`.
 """
@@ -26,11 +26,11 @@ _MAX_SQUARE = 1e30
 
 
 class _Centers(NamedTuple):
-    """The cluster centres in the layouts that the kernel needs, with `origin` subtracted."""
+    """The cluster centers in the layouts that the kernel needs, with `origin` subtracted."""
 
-    exact: Array  # one row per centre, padded with zeros to a multiple of eight features
-    squares: Array  # the squared norm of each centre
-    # The negated centres in float32, and half their squared norms; see `find_two_lowest_scores`.
+    exact: Array  # one row per center, padded with zeros to a multiple of eight features
+    squares: Array  # the squared norm of each center
+    # The negated centers in float32, and half their squared norms; see `find_two_lowest_scores`.
     panels: NDArray[np.float32]
     half_squares: NDArray[np.float32]
 
@@ -40,8 +40,8 @@ class _Assignment(NamedTuple):
 
     weights: Array  # total sample weight of each cluster, shape (k,)
     sums: Array  # weighted sum of each cluster's samples, shape (k, p)
-    labels: NDArray[np.int32]  # index of each sample's nearest centre, shape (n,)
-    distance2: Array  # squared distance from each sample to that centre, shape (n,)
+    labels: NDArray[np.int32]  # index of each sample's nearest center, shape (n,)
+    distance2: Array  # squared distance from each sample to that center, shape (n,)
 
 
 _ASSIGNMENT = record(
@@ -61,12 +61,12 @@ def assign_rows(
     labels: NDArray[np.int32],
     distance2: Array,
 ) -> tuple[Array, Array]:
-    """Write each sample's nearest centre to ``labels`` and the squared distance to ``distance2``.
+    """Write each sample's nearest center to ``labels`` and the squared distance to ``distance2``.
 
-    Ties go to the centre with the lowest index.
+    Ties go to the center with the lowest index.
 
     - ``X`` has shape (n, p), and ``centers`` has shape (k, p).
-    - ``origin`` (p,) is subtracted from the samples and the centres, to preserve precision.
+    - ``origin`` (p,) is subtracted from the samples and the centers, to preserve precision.
     - ``weight``, ``labels`` and ``distance2`` have shape (n,).
 
     Returns the total weight of each cluster, shape (k,), and the weighted sum of its samples
@@ -108,7 +108,7 @@ def _kernel(dtype: Any) -> Any:
 
 
 def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assignment) -> None:
-    """Find the nearest centres in float32, and check close calls in float64.
+    """Find the nearest centers in float32, and check close calls in float64.
 
     We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, and call the last two terms the score.
     Scores in float32 are fast, but their rounding differs between CPUs. They decide only if the
@@ -146,7 +146,7 @@ def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assi
             nearest = np.int64(best[r])
             i = start + r
             row_square = 1.0 * found[2, r]
-            # A centre that is nearer than the best one cannot have a larger squared norm than this.
+            # A center that is nearer than the best one cannot have a larger squared norm than this.
             bound = row_square + min(largest, 8.0 * row_square + 2.0 * squares[nearest])
             is_clear = found[1, r] - found[0, r] > tolerance * bound
             least = _compute_distance2(rows, r, centers, nearest)
@@ -239,9 +239,9 @@ def _assign_sparse(
             if scores[c] < scores[nearest]:
                 nearest = c
         w = weight[i] if len(weight) > 0 else 1.0
-        # `covered` is the centre's squared norm over the columns stored in this row. It is
+        # `covered` is the center's squared norm over the columns stored in this row. It is
         # summed in the same order as the full norm in `squares`, so the two cancel exactly
-        # if the row equals its centre, and the distance is 0.
+        # if the row equals its center, and the distance is 0.
         sum_squares = 0.0
         covered = 0.0
         for at in range(indptr[i], indptr[i + 1]):

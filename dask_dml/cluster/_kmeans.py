@@ -51,12 +51,12 @@ _PIECE_VALUES = 2**21  # Labels are predicted on several threads, this many valu
 class KMeans(
     RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransformer, ClusterMixin, Estimator
 ):
-    """K-means clustering: finds centres that minimise the squared distances to the samples.
+    """K-means clustering: finds centers that minimize the squared distances to the samples.
 
     Each iteration makes one pass over the data, which is never gathered in one place. Labels and
     distances are lazy if the input is lazy, and sparse input is never densified.
 
-    With federated data, individual samples never leave their party. The initial centres are
+    With federated data, individual samples never leave their party. The initial centers are
     therefore found by repeatedly splitting clusters. If a block of data has fewer than three
     samples in a cluster, it does not report their sum.
 
@@ -64,13 +64,13 @@ class KMeans(
     ----------
     n_clusters : int
     init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
-        Initialisation method:
+        Initialization method:
 
         - "k-means||" and "k-means++" both run k-means||, the scalable variant of k-means++. It
-          clusters a random subsample, to which it adds samples that are far from the centres.
-        - "random" picks the centres at random from a subsample.
-        - A callable ``init(sample, n_clusters, random_state)`` must return the centres.
-        - An array gives the initial centres.
+          clusters a random subsample, to which it adds samples that are far from the centers.
+        - "random" picks the centers at random from a subsample.
+        - A callable ``init(sample, n_clusters, random_state)`` must return the centers.
+        - An array gives the initial centers.
     n_init : int or "auto"
         Number of times that k-means is run on a subsample, with different seeds. The best result is
         then refined on the full data. "auto" means 1 for "k-means++", as in scikit-learn, and 10
@@ -79,23 +79,23 @@ class KMeans(
     max_iter : int
         Maximum number of iterations.
     tol : float
-        Relative tolerance. The fit has converged when the total squared shift of the centres is at
+        Relative tolerance. The fit has converged when the total squared shift of the centers is at
         most ``tol`` times the mean variance of the features.
     random_state : int, RandomState or None
-        Seed for the initialisation. None is the same as 0, so fits are deterministic by default.
+        Seed for the initialization. None is the same as 0, so fits are deterministic by default.
     algorithm : {"lloyd", "elkan", "full", "auto"}
         Accepted for compatibility with scikit-learn and dask-ml. Lloyd's algorithm is always used.
 
     Attributes
     ----------
     cluster_centers_ : ndarray of shape (n_clusters, p)
-        The centres. They are float32 for float32 input, although sums always use float64.
+        The centers. They are float32 for float32 input, although sums always use float64.
     labels_ : ndarray, dask Series or dask array of shape (n,)
         Cluster index of each training sample, as returned by `predict`. Labels are not stored in a
         saved model. If they are a Dask collection, they are also left out when the model is
         pickled, since they refer to the training data.
     inertia_ : float
-        Weighted sum of the squared distances from the samples to their nearest centres.
+        Weighted sum of the squared distances from the samples to their nearest centers.
 
     References
     ----------
@@ -124,7 +124,7 @@ class KMeans(
     _fitted_numbers = ("inertia", "n_iter", "n_passes")
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Compute the cluster centres.
+        """Compute the cluster centers.
 
         Parameters
         ----------
@@ -146,7 +146,7 @@ class KMeans(
         self._check_arguments()
         rows = open_rows(X, None, sample_weight)
         with self._open_run(rows) as run:
-            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             solver = self._make_solver(rows.is_pinned, summary.total)
             state, passes = run.train(solver, run.describe(type(self).__name__), summary)
         self.n_iter_ = state.n_iter
@@ -167,7 +167,7 @@ class KMeans(
         return self
 
     def predict(self, X: Any) -> Any:
-        """Return the index of each sample's nearest centre, shape (n,); lazy if X is lazy."""
+        """Return the index of each sample's nearest center, shape (n,); lazy if X is lazy."""
         check_is_fitted(self)
         assign = self._sum_distances(_select_nearest)
         by_rows = partial(_predict_labels, centers=self.cluster_centers_, names=assign.names)
@@ -175,7 +175,7 @@ class KMeans(
         return as_predictions(self._map_rows(assign, X, np.int32))
 
     def transform(self, X: Any) -> Any:
-        """Return the distances to all centres, shape (n, n_clusters); lazy if X is lazy."""
+        """Return the distances to all centers, shape (n, n_clusters); lazy if X is lazy."""
         check_is_fitted(self)
         centers = self.cluster_centers_
         dtype = np.result_type(open_rows(X).dtype, centers.dtype)
@@ -199,7 +199,7 @@ class KMeans(
         return -float(compute(inertias.sum())[0])
 
     def _sum_distances(self, finish: Callable[[Array], NDArray[Any]]) -> ColumnSum:
-        """Return a function that applies ``finish`` to the squared distances to all centres."""
+        """Return a function that applies ``finish`` to the squared distances to all centers."""
         return ColumnSum(
             contribution=compute_squared_distances,
             parameters={"centers": self.cluster_centers_},

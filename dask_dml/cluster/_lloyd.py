@@ -1,7 +1,7 @@
 """Lloyd's algorithm for k-means, and the computations that it runs on each block of data.
 
-Each iteration assigns every sample to its nearest centre, and then moves every centre to the mean
-of its samples. Products and sums are computed relative to an origin near the centres, so features
+Each iteration assigns every sample to its nearest center, and then moves every center to the mean
+of its samples. Products and sums are computed relative to an origin near the centers, so features
 with a large offset, such as timestamps, lose no precision.
 """
 
@@ -32,7 +32,7 @@ _ROWS = frozenset({"X", "sample_weight"})
 
 
 def choose_origin(centers: Array) -> Array:
-    """Return a reference point to subtract from the data: the feature-wise median of the centres.
+    """Return a reference point to subtract from the data: the feature-wise median of the centers.
 
     Unlike a mean, the median has no rounding error, so a constant feature becomes exactly zero.
     """
@@ -57,14 +57,14 @@ def _dense_or_csr(X: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSums(SumRecord):
-    """Per-cluster sums over the assigned samples, from which the new centres are computed."""
+    """Per-cluster sums over the assigned samples, from which the new centers are computed."""
 
     weight: Array  # total sample weight of each cluster, shape (k,)
     sums: Array  # weighted sums of the samples relative to an origin, shape (k, p)
-    inertia: float  # weighted sum of the squared distances to the centres
+    inertia: float  # weighted sum of the squared distances to the centers
 
     def means(self, centers: Array, origin: Array) -> Array:
-        """Return the mean of each cluster. An empty cluster keeps its current centre."""
+        """Return the mean of each cluster. An empty cluster keeps its current center."""
         is_empty = self.weight == 0.0
         means = self.sums / np.where(is_empty, 1.0, self.weight)[:, None]
         means += origin
@@ -73,10 +73,10 @@ class ClusterSums(SumRecord):
 
 
 class Nearest:
-    """Assigns each sample of X (n, p) to its nearest centre; ties go to the lowest index.
+    """Assigns each sample of X (n, p) to its nearest center; ties go to the lowest index.
 
-    - ``labels`` (n,): the index of each sample's nearest centre.
-    - ``distance2`` (n,): the squared distance to that centre.
+    - ``labels`` (n,): the index of each sample's nearest center.
+    - ``distance2`` (n,): the squared distance to that center.
     - ``sums``: the total weight and the weighted sum of each cluster's samples, as `ClusterSums`.
       ``origin`` is subtracted from the samples first, and defaults to ``choose_origin(centers)``.
     """
@@ -90,7 +90,7 @@ class Nearest:
         centers = np.asarray(centers, np.float64)
         if centers.shape[1:] != (n_columns,) or not len(centers):  # Kernels do not check bounds.
             raise DataError(
-                f"X has {n_columns} columns, but the centres have shape {centers.shape}"
+                f"X has {n_columns} columns, but the centers have shape {centers.shape}"
             )
         # We copy the origin because the kernel requires an aligned array.
         origin = choose_origin(centers) if origin is None else origin.copy()
@@ -106,14 +106,14 @@ class Nearest:
 
 
 def compute_squared_distances(X: Any, centers: Array) -> Array:
-    """Return the squared distance from each sample to each centre, shape (n, k)."""
+    """Return the squared distance from each sample to each center, shape (n, k)."""
     X = _dense_or_csr(X)
     return np.stack([Nearest(X, center[None]).distance2 for center in centers], axis=1)
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment(Query[ClusterSums]):
-    """Assigns all samples to their nearest centres (k, p), and returns the per-cluster sums."""
+    """Assigns all samples to their nearest centers (k, p), and returns the per-cluster sums."""
 
     centers: Array
     origin: Array
@@ -162,7 +162,7 @@ class PartyAssignment(Query[PartySums]):
 
 @dataclass(frozen=True, slots=True)
 class Inertia(Query[np.float64]):
-    """Sums the weighted squared distances from all samples to their nearest centres (k, p)."""
+    """Sums the weighted squared distances from all samples to their nearest centers (k, p)."""
 
     centers: Array
 
@@ -184,7 +184,7 @@ class SelectedRows:
     keys: Array
     rows: Any  # the samples as float64, shape (m, p); dense for dense input, and CSR otherwise
     weight: Array  # their sample weights, shape (m,)
-    # Sum of the unnormalised sampling probabilities of all samples, whether selected or not.
+    # Sum of the unnormalized sampling probabilities of all samples, whether selected or not.
     total: float
 
     def __add__(self, other: Self) -> Self:
@@ -203,13 +203,13 @@ class SelectedRows:
 
 @dataclass(frozen=True, slots=True)
 class SelectDistantRows(Query[SelectedRows]):
-    """Selects samples that are far from their nearest centre.
+    """Selects samples that are far from their nearest center.
 
     - If ``seed`` is None, the ``n_rows`` farthest samples are selected.
     - Otherwise, ``n_rows`` samples are drawn at random, with probability proportional to weight
-      times squared distance, or to weight alone if there are no centres.
+      times squared distance, or to weight alone if there are no centers.
 
-    Samples with zero weight and samples that coincide with a centre are never selected.
+    Samples with zero weight and samples that coincide with a center are never selected.
 
     References
     ----------
@@ -259,8 +259,8 @@ class LloydState(State):
     """State of `Lloyd`."""
 
     centers: Array  # shape (k, p)
-    # Why the iteration stopped, or "" while the centres may still move. After it is set, one more
-    # pass over the data computes the inertia of the final centres.
+    # Why the iteration stopped, or "" while the centers may still move. After it is set, one more
+    # pass over the data computes the inertia of the final centers.
     ending: str = ""
     n_filled: int = 0  # number of non-empty clusters in the last assignment
     # If the last pass left some clusters empty, its per-cluster sums are kept here while an extra
@@ -269,14 +269,14 @@ class LloydState(State):
 
 
 class Lloyd(Solver[LloydState]):
-    """Runs Lloyd's algorithm until the centres' total squared shift is <= ``center_shift_tol``."""
+    """Runs Lloyd's algorithm until the centers' total squared shift is <= ``center_shift_tol``."""
 
     def __init__(self, initial_centers: Array, max_iter: int, center_shift_tol: float) -> None:
         self._initial_centers = initial_centers
         self._max_iter = max_iter
         self._center_shift_tol = center_shift_tol
         # Sums are computed relative to this point. It never changes, so that the same cluster
-        # assignment always gives bit-for-bit identical centres.
+        # assignment always gives bit-for-bit identical centers.
         self._origin = choose_origin(initial_centers)
 
     def start(self) -> LloydState:
@@ -313,7 +313,7 @@ class Lloyd(Solver[LloydState]):
             centers=centers,
             n_iter=n_iter,
             ending=ending,
-            # If the centres did not move, their inertia is already known and we can stop now.
+            # If the centers did not move, their inertia is already known and we can stop now.
             reason=ending if center_shift == 0.0 else "",
             is_between=False,
         )
@@ -322,7 +322,7 @@ class Lloyd(Solver[LloydState]):
 class PartyLloyd(Lloyd):
     """Lloyd's algorithm for federated data, where only per-cluster sums may be shared.
 
-    An empty cluster keeps its centre, because moving it onto a sample would reveal that sample.
+    An empty cluster keeps its center, because moving it onto a sample would reveal that sample.
     """
 
     def ask(self, state: LloydState) -> Query[Any]:

@@ -1,7 +1,7 @@
-"""Initialisation of k-means: the best of several runs on a small, weighted set of points.
+"""Initialization of k-means: the best of several runs on a small, weighted set of points.
 
 Normally, the points are a random subsample of the data, to which k-means|| adds samples that are
-far from the current centres. Federated data must not be sampled. In that case, the points are the
+far from the current centers. Federated data must not be sampled. In that case, the points are the
 means of many small clusters, which are obtained by repeatedly splitting larger ones.
 
 References
@@ -41,20 +41,20 @@ from dask_dml.cluster._lloyd import (
 from dask_dml.errors import DataError
 
 # Number of sampling passes ("draws") that k-means|| makes. The first is an ordinary random sample.
-# Later ones favour samples that are far from the centres and from the samples added since.
+# Later ones favor samples that are far from the centers and from the samples added since.
 _N_DRAWS = 3
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
 _MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each k-means run on the subsample
 # Federated data is first divided into this many small clusters for each cluster requested.
 _POINTS_PER_CENTER = 4
-# To split a cluster, we place two new centres on opposite sides of its mean. Their distance from
+# To split a cluster, we place two new centers on opposite sides of its mean. Their distance from
 # the mean is this fraction of the cluster's radius.
 _SPLIT_OFFSET = 1e-3
 
 
 def check_centers(given: Any, n_clusters: int, n_features: int) -> Array:
-    """Validate the user's initial centres, and return them as a float64 array."""
+    """Validate the user's initial centers, and return them as a float64 array."""
     centers = dense(given) if scipy.sparse.issparse(given) else np.array(given, np.float64)
     if centers.shape != (n_clusters, n_features):
         is_count_right = centers.shape[:1] == (n_clusters,)
@@ -77,10 +77,10 @@ class Starts:
     n_init: int
     max_iter: int
     seed: int
-    swaps_per_center: int = 3  # Local search tries this many centre replacements per cluster.
+    swaps_per_center: int = 3  # Local search tries this many center replacements per cluster.
 
     def best(self, points: Any, weight: Array) -> Array:
-        """Cluster the points ``n_init`` times, and return the centres with the lowest inertia.
+        """Cluster the points ``n_init`` times, and return the centers with the lowest inertia.
 
         ``points`` may be dense or CSR. The result has shape (k, p).
         """
@@ -90,7 +90,7 @@ class Starts:
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
-        # Skip features that are zero in all points, because the centres are zero there too. With
+        # Skip features that are zero in all points, because the centers are zero there too. With
         # hashed text, this applies to most features.
         used = np.union1d(points.indices, [0])
         centers = np.zeros((k, n_features))
@@ -144,9 +144,9 @@ def _shift_to_origin(points: Any) -> Any:
 
 
 def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: int) -> Array:
-    """Improve the centres by local search.
+    """Improve the centers by local search.
 
-    Each step replaces the least useful centre with a distant sample, if that lowers the inertia.
+    Each step replaces the least useful center with a distant sample, if that lowers the inertia.
     """
     centers = centers.copy()
     generator = np.random.default_rng(seed)
@@ -182,7 +182,7 @@ def _find_two_nearest(distance2: Array) -> tuple[NDArray[np.intp], Array, Array]
     return first, distance2[every, first], others.min(axis=1)
 
 
-# -- initialisation from a subsample --------------------------------------------------------------
+# -- initialization from a subsample --------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -212,21 +212,21 @@ class StoredRows:
 class SeedingState(State):
     """State of `Seeding`."""
 
-    # This is empty until the first sampling pass, and then holds the centres (k, p) fitted to that
+    # This is empty until the first sampling pass, and then holds the centers (k, p) fitted to that
     # subsample. At the end, they are refitted to the samples from all passes.
     centers: Array
     sample: StoredRows  # all samples drawn so far
     # Both arrays have one entry per sampling pass: the number of samples drawn, and the sum of the
-    # unnormalised sampling probabilities over the whole dataset.
+    # unnormalized sampling probabilities over the whole dataset.
     n_drawn: Array
     totals: Array
 
 
 class Seeding(Solver[SeedingState]):
-    """Computes initial centres from a subsample of the data.
+    """Computes initial centers from a subsample of the data.
 
     The first pass draws a random subsample. For k-means||, each later pass adds ``2 * n_clusters``
-    samples, favouring those that are far from all centres. All the drawn samples are then clustered
+    samples, favoring those that are far from all centers. All the drawn samples are then clustered
     together, with importance weights that correct for this bias.
     """
 
@@ -271,7 +271,7 @@ class Seeding(Solver[SeedingState]):
             weight = result.weight if has_all else np.ones(n_new)
             if has_all or starts.init not in ("k-means||", "k-means++"):
                 return replace(state, centers=starts.best(rows, weight), reason=CONVERGED)
-            # Rough centres are enough to tell which samples are far from them.
+            # Rough centers are enough to tell which samples are far from them.
             rough = replace(starts, n_init=1, swaps_per_center=0)
             return replace(state, centers=rough.best(rows, weight))
         if n_draws < _N_DRAWS and not has_all:
@@ -282,7 +282,7 @@ class Seeding(Solver[SeedingState]):
     def _seeds(self, state: SeedingState, n_draws: int) -> Array:
         """Return the reference points for sampling pass number ``n_draws``, counting from 0.
 
-        That pass favours samples that are far from these points. They are the centres fitted after
+        That pass favors samples that are far from these points. They are the centers fitted after
         pass 0, followed by the samples drawn in passes 1 to ``n_draws - 1``.
         """
         start = state.n_drawn[:1].sum()
@@ -301,23 +301,23 @@ class Seeding(Solver[SeedingState]):
         return np.asarray(1.0 / sampling_weight)
 
 
-# -- initialisation from per-cluster sums, for federated data -------------------------------------
+# -- initialization from per-cluster sums, for federated data -------------------------------------
 
 
 @dataclass(frozen=True, kw_only=True)
 class SplittingState(State):
     """State of `Splitting`."""
 
-    # While clusters are being split, this holds their centres, shape (m, p). In the final state, it
-    # holds the initial centres for k-means, shape (k, p).
+    # While clusters are being split, this holds their centers, shape (m, p). In the final state, it
+    # holds the initial centers for k-means, shape (k, p).
     centers: Array
     n_rounds: int = 0
 
 
 class Splitting(Solver[SplittingState]):
-    """Computes initial centres from per-cluster sums only, without seeing any sample.
+    """Computes initial centers from per-cluster sums only, without seeing any sample.
 
-    It starts with a single cluster, and every round moves each centre to the mean of its cluster.
+    It starts with a single cluster, and every round moves each center to the mean of its cluster.
     In every second round, the clusters with the highest inertia are also split in two along a
     random direction.
     """

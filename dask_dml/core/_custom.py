@@ -103,7 +103,7 @@ def _train(
     form: BlockFormat,
 ) -> S:
     with estimator._open_run(rows) as run:
-        summary = run.summarise(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
+        summary = run.summarize(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
         solver = make_solver(summary.total)
         spec = run.describe(type(estimator).__name__)
         guarded = replace(run, executor=_GuardedExecutor(run.executor, form))
@@ -262,7 +262,7 @@ def read_only(value: T) -> T:
     """Return a copy of nested containers and objects, with read-only views of their arrays."""
     given: Any = value
     if isinstance(given, np.ndarray):
-        result: Any = _normalise_memory(given).view()
+        result: Any = _normalize_memory(given).view()
         result.flags.writeable = False
     elif type(given) is dict:
         result = {key: read_only(item) for key, item in given.items()}
@@ -278,7 +278,7 @@ def read_only(value: T) -> T:
     return protected
 
 
-def _normalise_memory(array: NDArray[Any]) -> NDArray[Any]:
+def _normalize_memory(array: NDArray[Any]) -> NDArray[Any]:
     """Return an array whose sums do not depend on whether it has been sent to another worker.
 
     Dask delivers arrays unaligned and contiguous, which changes the order in which NumPy adds.

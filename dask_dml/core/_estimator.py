@@ -112,7 +112,7 @@ class Run:
         self.history.add_faults(result.faults, len(self.history.rows) - 1)
         return result.total
 
-    def summarise(self, query: DataSummaryQuery) -> RoundResult[Any]:
+    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
         """Compute summary statistics of the data, such as the mean and variance of each feature.
 
         If there is a checkpoint, they are used to check that it was written for the same data.

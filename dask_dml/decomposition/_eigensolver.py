@@ -56,7 +56,7 @@ class ProjectedSums(SumRecord):
 
 @dataclass(frozen=True, slots=True)
 class Projection(Query[ProjectedSums]):
-    """Centres the samples with ``mean`` (p,), and projects them onto ``vectors`` (l, p)."""
+    """Centers the samples with ``mean`` (p,), and projects them onto ``vectors`` (l, p)."""
 
     vectors: Array
     mean: Array
@@ -130,9 +130,9 @@ class Eigensolver(Solver[EigensolverState]):
 
     mean: Array  # mean of each feature, shape (p,)
     total: float  # total sum of squares, which is the trace of the matrix
-    scale: float  # factor that normalises weighted sums to a mean sample weight of 1
-    # An extra row, shape (p,), that is appended to the centred data. It is zero for PCA. For an
-    # uncentred SVD it is ``sqrt(n) * mean``, which turns the scatter matrix into ``X.T @ X``.
+    scale: float  # factor that normalizes weighted sums to a mean sample weight of 1
+    # An extra row, shape (p,), that is appended to the centered data. It is zero for PCA. For an
+    # uncentered SVD it is ``sqrt(n) * mean``, which turns the scatter matrix into ``X.T @ X``.
     offset: Array
     n_wanted: int
     # Number of vectors to project onto in each pass. If it equals the number of features, the first
@@ -207,13 +207,13 @@ def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
 
 
 def _extend_basis(vectors: Array, basis: Array) -> Array:
-    """Orthonormalise ``vectors`` against ``basis``, and return only the new directions.
+    """Orthonormalize ``vectors`` against ``basis``, and return only the new directions.
 
     The result is empty if the vectors lie in the span of the basis, up to rounding error.
     """
     if len(basis) == basis.shape[1]:
         return np.empty((0, len(basis)))
-    # We orthogonalise twice, because a single Gram-Schmidt pass is inaccurate for vectors that lie
+    # We orthogonalize twice, because a single Gram-Schmidt pass is inaccurate for vectors that lie
     # almost in the span of the basis.
     for _ in range(2):
         vectors = vectors - (vectors @ basis.T) @ basis

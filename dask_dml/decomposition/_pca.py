@@ -124,7 +124,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Training data of shape (n, p). If a dataset has sample weights, they are normalised to a
+            Training data of shape (n, p). If a dataset has sample weights, they are normalized to a
             mean of 1 and applied.
         y : None
             Not used; present for compatibility with scikit-learn pipelines.
@@ -244,8 +244,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 self._check_width(n_columns)
             has_scatter = n_columns <= MAX_GRAM_FEATURES
             query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
-            summarised = opened.summarise(query)
-            summary = summarised.total
+            summarized = opened.summarize(query)
+            summary = summarized.total
             n_rows = summary.n_rows
             scale = summary.n_rows / summary.weight
             n_wanted = min(n_known, n_rows) or self._resolve_n_components(n_rows, n_columns)
@@ -262,7 +262,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
                 if isinstance(self.n_components, float):
                     n_wanted = 0
-                executor = PrecomputedSums(opened.executor, Projection, known, summarised)
+                executor = PrecomputedSums(opened.executor, Projection, known, summarized)
                 opened = replace(opened, executor=executor)
             elif n_vectors > MAX_GRAM_FEATURES:
                 raise IncompatibleError(
@@ -276,7 +276,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             kept = slice(None) if used is None else used
             limits = n_wanted, n_vectors, self._max_iter, self.tol
             solver = Eigensolver(mean[kept], total, scale, offset[kept], *limits, seed, used)
-            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarised)
+            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarized)
         self.n_iter_ = state.n_iter
         columns = Moments(n_rows, mean, scatters)
         vectors = np.zeros((len(state.vectors), n_columns))
@@ -288,7 +288,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         wanted = self.n_components
         norms = self.singular_values_
         rank = np.count_nonzero(norms > _NO_VARIANCE * norms.max(initial=0.0))
-        # Centred data has a rank of at most n_rows - 1.
+        # Centered data has a rank of at most n_rows - 1.
         most = n_rows - 1 if self._is_centered else wanted
         if isinstance(wanted, Integral) and rank < min(int(wanted), most):
             warnings.warn(
@@ -597,7 +597,7 @@ class IncrementalPCA(PCA):
 
 @with_parameters
 class TruncatedSVD(_Decomposition):
-    """Dimensionality reduction by truncated SVD, which unlike PCA does not centre the data.
+    """Dimensionality reduction by truncated SVD, which unlike PCA does not center the data.
 
     It is well suited to sparse data such as word counts, which it reduces to a few dense features
     (latent semantic analysis). It makes the same number of passes over the data as `PCA`.

@@ -137,7 +137,7 @@ class TreeEstimator(RunParameters, Estimator):
     _has_offset = False  # whether the model was fitted with an offset
 
     def _get_loss(self) -> Loss:
-        """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
+        """Return the loss to minimize. In a classifier, `classes_` is set before this is called."""
         raise NotImplementedError
 
     @property
@@ -243,7 +243,7 @@ class TreeEstimator(RunParameters, Estimator):
                 ) as opened,
                 closing(HelperThreads()) as helpers,
             ):
-                summary = opened.summarise(
+                summary = opened.summarize(
                     BinnedSummaryQuery(self._target_kind, binned.feature_names)
                 )
                 setup = TrainingSetup(summary.total, initial, int(seed), helpers, opened.executor)

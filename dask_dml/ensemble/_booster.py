@@ -67,7 +67,7 @@ class BoostingSettings:
 
 
 class _BaselineSearch:
-    """Finds the constant that minimises a loss with one output, from its gradients alone.
+    """Finds the constant that minimizes a loss with one output, from its gradients alone.
 
     This is Newton's method, made safe by bisection and by a limit on the step that doubles.
     """

@@ -118,8 +118,8 @@ class BlockScorer:
         metric = Metric(function, [*inspect.signature(function).parameters][:2], options)
         return cls(scorer, model, SinglePass.of(metric, examples), sign)
 
-    def summarise(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
-        """Summarise a block's training and validation samples. Add these by `add_summaries`."""
+    def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
+        """Summarize a block's training and validation samples. Add these by `add_summaries`."""
         summaries: dict[int, Any] = {}
         for part, indices in enumerate(select_scored_rows(samples)):
             if not len(indices):
@@ -132,7 +132,7 @@ class BlockScorer:
                 summaries[part] = [ScoredSamples(y, raw, weight)]
             else:
                 rows = _capture_arguments(self.scorer, self.model, raw, y)[0]
-                summaries[part] = self.reduction.summarise(rows._replace(sample_weight=weight))
+                summaries[part] = self.reduction.summarize(rows._replace(sample_weight=weight))
         return summaries
 
     def finish(self, summary: Any) -> float:

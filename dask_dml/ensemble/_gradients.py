@@ -40,7 +40,7 @@ _MAX_LOG_LOSS_HESSIAN = 0.25
 
 
 class BoostingObjective(NamedTuple):
-    """The loss that the next trees minimise, and the settings for subsampling."""
+    """The loss that the next trees minimize, and the settings for subsampling."""
 
     loss: Loss
     baseline: Array  # raw prediction before the first tree, shape (K,)
@@ -60,7 +60,7 @@ class LossSums:
     magnitudes: NDArray[
         np.float32
     ]  # absolute gradients and hessians of a few samples, shape (m, 2)
-    scores: Any = None  # the result of `BlockScorer.summarise`
+    scores: Any = None  # the result of `BlockScorer.summarize`
 
     def __add__(self, other: Self) -> Self:
         stats = GradientStats(*self.gradient_stats).merge(GradientStats(*other.gradient_stats))
@@ -117,7 +117,7 @@ class BoostingBlockState(TreeBlockState):
     """
 
     _is_quantized = False
-    _seed = 0  # of the random numbers for quantisation
+    _seed = 0  # of the random numbers for quantization
 
     def _reset_raw_predictions(self, objective: BoostingObjective) -> Array:
         target = self.samples.target
@@ -162,7 +162,7 @@ class BoostingBlockState(TreeBlockState):
             add_losses(terms.loss, weight, samples.is_validation, start, totals[0], totals[1])
         scorer = objective.scorer
         magnitudes = self._sample_magnitudes(objective.loss)
-        scores = None if scorer is None else scorer.summarise(samples, self.raw_predictions)
+        scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
         return LossSums(totals[0], totals[1], stats, magnitudes, scores), is_drawn[None]
 
     def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:

@@ -193,7 +193,7 @@ class Model:
             self._tokenizer.encode(text).ids if text.strip() else [] for text in plain
         ]
         lengths = np.array([*map(len, tokens)], np.intp)
-        # Sorting by length minimises the padding within each batch. Empty texts are skipped.
+        # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
         order = np.argsort(lengths, kind="stable")[np.count_nonzero(lengths == 0) :]
         batches = [order[at : at + _BATCH_SIZE] for at in range(0, len(order), _BATCH_SIZE)]
         vectors = np.zeros((len(texts), self.width), np.float32)

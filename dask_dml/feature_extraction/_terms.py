@@ -19,12 +19,12 @@ from dask_dml._data.distinct_values import (
     CodeLookup,
     PartialCounts,
     Values,
-    factorise_values,
+    factorize_values,
     pack_values,
 )
 from dask_dml._utils.sizes import SizedByAttributes
 
-TokenisedDocuments: TypeAlias = Iterable[Iterable[Hashable]]
+TokenizedDocuments: TypeAlias = Iterable[Iterable[Hashable]]
 
 # A batch ends with the document that brings it to this many tokens, which take about 10 MB.
 _BATCH_TOKENS = 2**17
@@ -63,12 +63,12 @@ class PartialTermCounts(SizedByAttributes):
         return TermCounts(self.lengths, total.values, documents, occurrences)
 
 
-def count_terms(documents: TokenisedDocuments) -> PartialTermCounts:
+def count_terms(documents: TokenizedDocuments) -> PartialTermCounts:
     """Count all terms of a partition."""
     total = PartialCounts(())
     n_documents = 0
     for tokens, offsets in _read_batches(documents):
-        columns, terms = factorise_values(tokens)
+        columns, terms = factorize_values(tokens)
         matrix = _to_matrix(columns, offsets, len(terms))
         total += PartialCounts.of(terms, np.bincount(matrix.indices), np.bincount(columns))
         n_documents += matrix.shape[0]
@@ -81,11 +81,11 @@ def count_columns(block: csr_matrix | NDArray[np.number]) -> PartialTermCounts:
     return PartialTermCounts((block.shape[0],), PartialCounts.of(columns, documents, documents))
 
 
-def encode_terms(documents: TokenisedDocuments, vocabulary: CodeLookup) -> csr_matrix:
+def encode_terms(documents: TokenizedDocuments, vocabulary: CodeLookup) -> csr_matrix:
     """Return how often each term of the vocabulary occurs in each document."""
     blocks = []
     for tokens, offsets in _read_batches(documents):
-        positions, terms = factorise_values(tokens)
+        positions, terms = factorize_values(tokens)
         columns = vocabulary.get_codes(terms)[positions]
         known = np.flatnonzero(columns != ABSENT)
         blocks.append(
@@ -95,7 +95,7 @@ def encode_terms(documents: TokenisedDocuments, vocabulary: CodeLookup) -> csr_m
     return counts
 
 
-def _read_batches(documents: TokenisedDocuments) -> Iterator[tuple[Values, list[int]]]:
+def _read_batches(documents: TokenizedDocuments) -> Iterator[tuple[Values, list[int]]]:
     """Yield the tokens of n documents and their n + 1 offsets. There is at least one batch."""
     tokens: list[Hashable] = []
     offsets = [0]

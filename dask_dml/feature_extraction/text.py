@@ -1,7 +1,7 @@
 """Bag-of-words features and pretrained embeddings for text collections of any size.
 
 The vectorizers extend the scikit-learn classes of the same name. In-memory text is handled entirely
-by scikit-learn. Lazy text, meaning text in a Dask collection, is tokenised by scikit-learn, one
+by scikit-learn. Lazy text, meaning text in a Dask collection, is tokenized by scikit-learn, one
 partition at a time, and its terms are counted and looked up in arrays; see `_terms`.
 """
 
@@ -33,7 +33,7 @@ from dask_dml._compat.sklearn import (
     set_tfidf_transformer,
     validate_params,
 )
-from dask_dml._data.columns.summarise import sum_partitions
+from dask_dml._data.columns.summarize import sum_partitions
 from dask_dml._data.compute import run_sum
 from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
@@ -46,7 +46,7 @@ from dask_dml.feature_extraction._embedding import TextEmbedder
 from dask_dml.feature_extraction._terms import (
     PartialTermCounts,
     TermCounts,
-    TokenisedDocuments,
+    TokenizedDocuments,
     count_columns,
     count_terms,
     encode_terms,
@@ -158,7 +158,7 @@ class _WordCounter(_Vectorizer):
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
         counts = documents.surrogate
-        if (count := self._summariser(documents)) is None:
+        if (count := self._summarizer(documents)) is None:
             return documents
         if not isinstance(counts, TermCounts):
             counts = sum_partitions(count, documents.frame)
@@ -172,7 +172,7 @@ class _WordCounter(_Vectorizer):
         self._fit_idf(frequencies, sum(counts.lengths))
         return replace(documents, lengths=counts.lengths)
 
-    def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
         """Return a function that counts the words in a partition.
 
         Returns None if no counts are needed, because the vocabulary is fixed and there are no IDF
@@ -198,15 +198,15 @@ class _WordCounter(_Vectorizer):
             plain.__dict__.pop("vocabulary_", None)
         return plain
 
-    def _tokenise(self, part: pd.DataFrame) -> TokenisedDocuments:
+    def _tokenize(self, part: pd.DataFrame) -> TokenizedDocuments:
         return map(self.build_analyzer(), read_documents(part.iloc[:, 0], self._kinds))
 
     def _count_partition(
         self, vocabulary: CodeLookup | None, part: pd.DataFrame, number: int, y: object
     ) -> PartialTermCounts:
         if vocabulary is None:
-            return count_terms(self._tokenise(part))
-        return count_columns(encode_terms(self._tokenise(part), vocabulary))
+            return count_terms(self._tokenize(part))
+        return count_columns(encode_terms(self._tokenize(part), vocabulary))
 
     def _encode(self, documents: FrameEncoding) -> Any:
         empty = self._empty_block()
@@ -215,7 +215,7 @@ class _WordCounter(_Vectorizer):
         return encode_blocks(documents, encode, empty)
 
     def _apply_vocabulary(self, vocabulary: CodeLookup, part: pd.DataFrame) -> csr_matrix:
-        counts = encode_terms(self._tokenise(part), vocabulary)
+        counts = encode_terms(self._tokenize(part), vocabulary)
         if self.binary:
             counts.data.fill(1)
         counts.data = counts.data.astype(self.dtype, copy=False)

@@ -22,7 +22,7 @@ _PER_ROW = 3
 _N_BINS = 16
 _N_CATEGORIES = 8
 _LABEL_LENGTH = 24
-_COLOURS = LINE, FAULT
+_COLORS = LINE, FAULT
 
 
 def plot_columns(profiles: Mapping[str, Profile], titles: Mapping[str, str]) -> Figure:
@@ -51,35 +51,33 @@ def plot_columns(profiles: Mapping[str, Profile], titles: Mapping[str, str]) -> 
 
 
 def _draw_column(ax: Any, name: str, profiles: Mapping[str, Profile]) -> None:
-    series: dict[tuple[str, str], Profile] = {}  # by legend entry and colour
-    for (label, profile), colour in zip(profiles.items(), _COLOURS, strict=False):
+    series: dict[tuple[str, str], Profile] = {}  # by legend entry and color
+    for (label, profile), color in zip(profiles.items(), _COLORS, strict=False):
         if name in profile.features.names:
             missing = profile.columns["missing"][name] / profile.n_rows
-            series[", ".join(filter(None, [label, f"{missing:.1%} missing"])), colour] = profile
+            series[", ".join(filter(None, [label, f"{missing:.1%} missing"])), color] = profile
     columns = {key: profile.get_raw_column(name) for key, profile in series.items()}
     family = next((c.family for c in columns.values() if c.kind != "empty"), "empty")
-    for label, colour in series:
-        ax.fill_between([], [], color=colour, alpha=0.6, label=label)
+    for label, color in series:
+        ax.fill_between([], [], color=color, alpha=0.6, label=label)
     ax.legend(frameon=False, fontsize="small")
     columns = {key: column for key, column in columns.items() if column.family == family}
     if family == "category":
-        counts = {colour: column.counts for (_, colour), column in columns.items()}
-        shares = pd.DataFrame({colour: n / n.sum() for colour, n in counts.items()}).fillna(0.0)
+        counts = {color: column.counts for (_, color), column in columns.items()}
+        shares = pd.DataFrame({color: n / n.sum() for color, n in counts.items()}).fillna(0.0)
         largest = shares.max(axis=1).nlargest(_N_CATEGORIES).index
         rest = shares.drop(largest).sum().to_frame("(others)").T
         _draw_bars(ax, pd.concat([shares.loc[largest], rest[rest.any(axis=1)]]))
     elif family == "time":
-        _draw_times(ax, {colour: column for (_, colour), column in columns.items()})
+        _draw_times(ax, {color: column for (_, color), column in columns.items()})
     elif family == "number":
-        features = {
-            colour: series[label, colour].features.select([name]) for label, colour in columns
-        }
+        features = {color: series[label, color].features.select([name]) for label, color in columns}
         _draw_histograms(ax, {c: each.quantiles.values[2:-2, 0] for c, each in features.items()})
 
 
 def _draw_times(ax: Any, columns: Mapping[str, Any]) -> None:
     """Draw the weekdays or hours if they have changed, and otherwise the dates."""
-    cycles = {colour: column.count_cycles(columns.values()) for colour, column in columns.items()}
+    cycles = {color: column.count_cycles(columns.values()) for color, column in columns.items()}
     for cycle in ("weekday", "hour"):
         counts = pd.DataFrame({c: each[cycle] for c, each in cycles.items() if cycle in each})
         if counts.shape[1] == 2 and stability_index(*counts.to_numpy().T)[0] >= STABILITY[0]:
@@ -92,33 +90,31 @@ def _draw_times(ax: Any, columns: Mapping[str, Any]) -> None:
     from matplotlib.dates import AutoDateLocator, ConciseDateFormatter
 
     # Days since 1970 are also matplotlib's unit for dates.
-    _draw_histograms(ax, {colour: column.sampled_days for colour, column in columns.items()})
+    _draw_histograms(ax, {color: column.sampled_days for color, column in columns.items()})
     ax.xaxis.set_major_locator(locator := AutoDateLocator(minticks=2, maxticks=6))
     ax.xaxis.set_major_formatter(ConciseDateFormatter(locator))
 
 
 def _draw_histograms(ax: Any, samples: Mapping[str, Array]) -> None:
-    samples = {colour: sample[np.isfinite(sample)] for colour, sample in samples.items()}
+    samples = {color: sample[np.isfinite(sample)] for color, sample in samples.items()}
     edges = np.histogram_bin_edges(np.concatenate([*samples.values()]), _N_BINS)
     _draw_steps(ax, edges, {c: np.histogram(each, edges)[0] for c, each in samples.items()})
 
 
 def _draw_steps(ax: Any, edges: Array, counts: Mapping[str, Any]) -> None:
-    for colour, n in counts.items():
-        ax.stairs(100 * n / max(n.sum(), 1), edges, color=colour, alpha=0.6, fill=True)
+    for color, n in counts.items():
+        ax.stairs(100 * n / max(n.sum(), 1), edges, color=color, alpha=0.6, fill=True)
     ax.set_xlim(edges[0], edges[-1])
     ax.set_ylim(0.0, 1.3 * ax.get_ylim()[1])  # room for the legend
     ax.set_ylabel("% of the values")
 
 
 def _draw_bars(ax: Any, shares: pd.DataFrame) -> None:
-    """Draw a group of bars for each row of ``shares``, whose columns are named by colour."""
+    """Draw a group of bars for each row of ``shares``, whose columns are named by color."""
     rows = np.arange(len(shares))
     height = 0.8 / shares.shape[1]
-    for k, (colour, values) in enumerate(shares.items()):
-        ax.barh(
-            rows - 0.4 + k * height, 100 * values, height, align="edge", color=colour, alpha=0.6
-        )
+    for k, (color, values) in enumerate(shares.items()):
+        ax.barh(rows - 0.4 + k * height, 100 * values, height, align="edge", color=color, alpha=0.6)
     ax.set_yticks(rows, [str(label)[:_LABEL_LENGTH] for label in shares.index])
     ax.set_ylim(1.3 * len(shares), -0.6)  # room for the legend
     ax.set_xlabel("% of the values")

@@ -15,7 +15,7 @@ from dask_dml._utils.typing import Array
 
 SEVERITIES = np.array(["none", "small", "moderate", "large"], dtype=object)
 # The effect sizes from which a difference is rated "small", "moderate" and "large". They apply to
-# standardised mean differences and to Cohen's h (Cohen 1988, where "moderate" is called "medium").
+# standardized mean differences and to Cohen's h (Cohen 1988, where "moderate" is called "medium").
 COHEN = (0.2, 0.5, 0.8)
 # The values from which a population stability index is rated "small", "moderate" and "large"
 # (Siddiqi 2006). The first two are equal because this index is never rated "small".
@@ -43,7 +43,7 @@ class Effect(NamedTuple):
 
 
 def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return each column's standardised mean difference, ``other`` minus ``one``, and its p-value.
+    """Return each column's standardized mean difference, ``other`` minus ``one``, and its p-value.
 
     The difference is divided by the square root of the average of the two variances (Austin 2009).
     """

@@ -42,7 +42,7 @@ _METRICS = {
     "balanced_accuracy": ("balanced accuracy", "accuracy with equal weight for each class"),
     "roc_auc": ("AUC", "how often a positive row outranks a negative one; 0.5 is chance"),
     "average_precision": ("average precision", "precision over all thresholds; 1 is best"),
-    "log_loss": ("log loss", "penalises confident but wrong predictions; 0 is best"),
+    "log_loss": ("log loss", "penalizes confident but wrong predictions; 0 is best"),
     "brier": ("Brier score", "mean squared error of the probabilities; 0 is best"),
     "pinball_loss": ("pinball loss", "the error of a quantile, in the target's units; 0 is best"),
     "coverage": ("coverage", "fraction of targets at or below the prediction"),
@@ -53,7 +53,7 @@ _METRICS = {
 _PROBABILITY_METRICS = ("log_loss", "brier")
 
 
-def analyse_predictions(
+def analyze_predictions(
     plan: Plan, blocks: list[Any], outputs: Outputs, overview: Any, target: str
 ) -> Any:
     """Compute the test set results that `report.html` displays, except for feature importance.
@@ -123,7 +123,7 @@ def _describe_metrics(
     return {
         "target": target,
         "answer": _name_predicted_quantity(outputs, target),
-        "summary": _summarise(metrics, baseline, totals["n_rows"], outputs),
+        "summary": _summarize(metrics, baseline, totals["n_rows"], outputs),
         "statistic": _name_statistic(outputs),
         "metrics": metrics,
         "constant": baseline,
@@ -215,8 +215,8 @@ def _format(number: float) -> str:
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
-def _summarise(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs) -> str:
-    """Summarise the model's performance against the baseline in words."""
+def _summarize(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs) -> str:
+    """Summarize the model's performance against the baseline in words."""
     name, _, own, other = metrics[0]
     if name == "accuracy":
         return (

@@ -35,7 +35,7 @@ from dask_dml._data.dtypes import (
     TIME,
     category_name,
     default_names,
-    factorise,
+    factorize,
     kind_of,
     plain_values,
     read_floats,
@@ -51,7 +51,7 @@ from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
-from dask_dml.inspection._error_analysis import analyse_predictions, has_one_target
+from dask_dml.inspection._error_analysis import analyze_predictions, has_one_target
 from dask_dml.inspection._group_errors import compute_terms
 from dask_dml.metrics._evaluate import (
     compute_scores,
@@ -148,7 +148,7 @@ class EvaluationSample(NamedTuple):
 
 
 class EvaluationData(NamedTuple):
-    """The results of `analyse_predictions`, and a sample of the rows for feature importance."""
+    """The results of `analyze_predictions`, and a sample of the rows for feature importance."""
 
     results: dict[str, Any]
     sample: EvaluationSample | None
@@ -228,13 +228,13 @@ def run_test_pass(
     blocks = plan.map(getitem, outcomes, 0)
     summary = plan.sum(plan.map(getitem, outcomes, 1))
     overview = plan.call(_unwrap_tables, summary)
-    results = analyse_predictions(plan, blocks, steps.outputs, overview, target_name)
+    results = analyze_predictions(plan, blocks, steps.outputs, overview, target_name)
     results, sample = plan.compute(plan.call(_finish, results, summary, steps.outputs, names))
     return EvaluationData(results | {"is_weighted": weight is not None}, sample)
 
 
 def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
-    """Return the overview that `analyse_predictions` takes."""
+    """Return the overview that `analyze_predictions` takes."""
     overview = {name: summary[name] for name in ("missing", "unknown")}
     overview["uncompared"] = summary.get("uncompared", 0)
     for name in summary.keys() & {"groups", "times"}:
@@ -367,7 +367,7 @@ def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
     is_number = kind_of(column) == NUMBER
     if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
         return None
-    codes, categories = factorise(column)
+    codes, categories = factorize(column)
     if len(categories) > (_MAX_NUMERIC_VALUES if is_number else _MAX_CATEGORIES):
         return None
     sums: pd.DataFrame = add(codes + 1, [MISSING, *map(category_name, categories)])

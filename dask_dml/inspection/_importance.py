@@ -22,7 +22,7 @@ from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._data.dtypes import category_name, default_names, factorise
+from dask_dml._data.dtypes import category_name, default_names, factorize
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
 from dask_dml.metrics._evaluate import compute_scores
@@ -141,7 +141,7 @@ def _correlate(column: pd.Series[Any], predicted: Array) -> float:
     The rows are binned by the column's value. The result is the between-bin sum of squares of
     ``predicted``.
     """
-    codes, categories = factorise(column)
+    codes, categories = factorize(column)
     if len(categories) > _MAX_CATEGORIES:
         if column.dtype.kind in "iuf":
             codes = np.argsort(np.argsort(column.to_numpy(np.float64, na_value=np.nan)))
@@ -196,7 +196,7 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
     if times is not None:
         yield from _build_time_grids(base, times)
         return
-    codes, categories = factorise(column)
+    codes, categories = factorize(column)
     numbers = steps.read_numbers(column)
     n_more = 0
     if numbers is not None and len(categories) > _MAX_CATEGORIES:

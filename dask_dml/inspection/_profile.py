@@ -16,7 +16,7 @@ from dask_dml._data.block_statistics import (
     Columns,
     Summary,
     count_classes,
-    summarise,
+    summarize,
 )
 from dask_dml._data.dataset import open_dataset
 from dask_dml._data.inputs import open_rows
@@ -249,10 +249,10 @@ def profile(data: Any) -> Profile:
     if dataset is None:
         numbers, raw_columns = read_raw_table(rows.X) if is_raw_table(rows.X) else (rows.X, None)
         given = read_rows(numbers, "data", feature_names=rows.coordinates)
-        columns = summarise(given.X, given.names, given.is_local)
+        columns = summarize(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)
-    features = summarise(rows.collections("profile").X, dataset.feature_names)
+    features = summarize(rows.collections("profile").X, dataset.feature_names)
     response = counts = None
     y = dataset.y
     classes = dataset.classes
@@ -261,7 +261,7 @@ def profile(data: Any) -> Profile:
         counts = pd.DataFrame(count_classes(y, classes.tolist()), columns=labels)
         counts = counts.rename_axis("block")
     elif y is not None:
-        response = summarise(y[:, None], [dataset.target or "y"])
+        response = summarize(y[:, None], [dataset.target or "y"])
     return Profile(dataset.url, features, response, counts)
 
 
@@ -341,7 +341,7 @@ def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]
     means = np.where(is_known, [own.mean for own in blocks], np.nan)
     means[:, ~is_known.any(axis=0)] = 0.0
     distances = np.abs(means - np.nanmedian(means, axis=0))
-    # Sorting the reversed array breaks ties in favour of the later block. So of two blocks equally
+    # Sorting the reversed array breaks ties in favor of the later block. So of two blocks equally
     # far from the median, it is the earlier one that may be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
     is_core: NDArray[np.bool_] = np.argsort(order, axis=0) < -(-is_known.sum(axis=0) // 2)

@@ -26,7 +26,7 @@ from dask_dml._data.columns.select_encoder import (
     resembles_row_numbers,
 )
 from dask_dml._data.columns.summaries import TableSummary
-from dask_dml._data.columns.summarise import summarise_table
+from dask_dml._data.columns.summarize import summarize_table
 from dask_dml._data.conversion import column_names, is_frame
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import ANY_FORM, plain_column, plain_name, read_floats, read_times
@@ -107,7 +107,7 @@ def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
     In the converted table, a category or time is 0, or NaN if it is missing.
     """
     column_names(table)  # raises on duplicate column names
-    summary = summarise_table(table)
+    summary = summarize_table(table)
     columns = {each.column: _describe(each, summary) for each in choose_encoders(summary, _OPTIONS)}
     convert = partial(_as_numbers, {name: (c.family, c.form) for name, c in columns.items()})
     if is_dask_frame(table):

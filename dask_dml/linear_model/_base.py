@@ -1,4 +1,4 @@
-"""Base classes for the linear estimators. Each subclass defines its own optimisation problem."""
+"""Base classes for the linear estimators. Each subclass defines its own optimization problem."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     tol : float
         Tolerance on the relative optimality gap, (objective - optimum) / objective.
     max_iter : int
-        Maximum number of iterations. If ``solver="auto"`` chooses L-BFGS for a large penalised
+        Maximum number of iterations. If ``solver="auto"`` chooses L-BFGS for a large penalized
         model, the default value of 100 is raised to 1,000.
 
     Attributes
@@ -109,7 +109,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     # Whether a y of shape (n, 1) gives `coef_` the shape (1, p) rather than (p,).
     _keeps_column: ClassVar[bool] = False
-    # Whether to initialise the solver by first fitting a random subsample.
+    # Whether to initialize the solver by first fitting a random subsample.
     _starts_from_sample: ClassVar[bool] = True
     # Whether the estimator always needs all the columns of a row on the same worker.
     _needs_whole_rows: ClassVar[bool] = False
@@ -157,7 +157,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         stays_for = "" if needs_rows or is_auto else f"solver={self.solver!r}"
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows, needs_rows, stays_for, may_fetch=lambda _: is_auto) as run:
-            outcomes = self._minimise(run)
+            outcomes = self._minimize(run)
         self._set_solutions(outcomes)
         source = run.source
         bounded = [bound_rounding(outcome, source.feature_names) for outcome in outcomes]
@@ -238,19 +238,19 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     # -- solving ----------------------------------------------------------------------------
 
-    def _minimise(self, run: Run) -> list[Outcome]:
-        """Summarise the data, then solve the optimisation problem for each column of y."""
+    def _minimize(self, run: Run) -> list[Outcome]:
+        """Summarize the data, then solve the optimization problem for each column of y."""
         source = run.source
         plan = run.plan
         has_whole_rows = source.columns.n_parts == 1
-        # Initialise from a fit to a subsample, unless a warm start provides a better initial point.
+        # Initialize from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
         fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
         has_moments = len(source.feature_names) <= self._max_moment_features()
         with_moments = has_whole_rows and plan.is_synchronous and has_moments
         is_wide = len(source.feature_names) > PRECONDITIONED_FEATURES
         with_predecessors = is_wide and has_whole_rows and not self._needs_newton
-        summary = self._summarise_data(run, fraction, with_moments, with_predecessors)
+        summary = self._summarize_data(run, fraction, with_moments, with_predecessors)
         outcomes: list[Outcome] = []
         for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
@@ -275,7 +275,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
         return outcomes
 
-    def _summarise_data(
+    def _summarize_data(
         self,
         run: Run,
         fraction: float = 0.0,
@@ -284,7 +284,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     ) -> RoundResult[LinearDataSummary]:
         kind = self._target_kind
         names = run.source.feature_names
-        return run.summarise(
+        return run.summarize(
             LinearDataSummaryQuery(kind, names, fraction, with_moments, with_predecessors)
         )
 
@@ -326,7 +326,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     # -- the objective, which subclasses define ---------------------------------------------
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        """Build the optimisation problem from the statistics gathered in the first pass."""
+        """Build the optimization problem from the statistics gathered in the first pass."""
         raise NotImplementedError
 
     def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:

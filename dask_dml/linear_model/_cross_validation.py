@@ -23,7 +23,7 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import Minimisation, Outcome, recheck_certificate
+from dask_dml.linear_model._solvers.minimize import Minimization, Outcome, recheck_certificate
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal
 from dask_dml.linear_model._solvers.proximal import ProximalNewton
@@ -94,10 +94,10 @@ class JointlySolved(CrossValidated):
         """Set the cross-validation attributes from each target's solver and final state."""
         raise NotImplementedError
 
-    def _minimise(self, run: Run) -> list[Outcome]:
+    def _minimize(self, run: Run) -> list[Outcome]:
         fraction = self._choose_sample_fraction(run.source)
         passes = 1.0
-        summary = self._summarise_data(run, fraction)
+        summary = self._summarize_data(run, fraction)
         encoded = [self._encode_target(total) for total in summary.total.split_targets()]
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         solvers: list[JointNewton] = []
@@ -130,7 +130,7 @@ class JointlySolved(CrossValidated):
         ):
             hessian = getattr(refitted, "last_hessian", ())
             outcome = Outcome(solver.problems[grid.best], last.solver, passes, *hessian)
-            if not outcome.state.gap <= self.tol and isinstance(refitted, Minimisation):
+            if not outcome.state.gap <= self.tol and isinstance(refitted, Minimization):
                 run.executor.derive(solver.encoder)
                 outcome = recheck_certificate(run.executor, outcome, self.tol)
             if grid.reason != CONVERGED:
@@ -183,7 +183,7 @@ class JointlySolved(CrossValidated):
             method = replace(proximal, fractions=(1.0,))
         else:
             method = Newton(Goal.from_problem(problem, self.tol, self._max_iter))
-        return Minimisation(problem, method, solver.best_point(state), steps=(solver.encoder,))
+        return Minimization(problem, method, solver.best_point(state), steps=(solver.encoder,))
 
 
 def _chain_solvers(

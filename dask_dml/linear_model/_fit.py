@@ -1,4 +1,4 @@
-"""Solves an estimator's optimisation problem, optionally starting with a random subsample.
+"""Solves an estimator's optimization problem, optionally starting with a random subsample.
 
 The subsample is copied to this process during the first pass over the data. Its optimum only
 approximates the optimum of the full data, so there is no point in solving it more precisely than
@@ -47,7 +47,7 @@ from dask_dml.linear_model._solvers.executor_wrappers import (
 from dask_dml.linear_model._solvers.minimize import (
     Outcome,
     certify_perfect_fit,
-    minimise,
+    minimize,
     recheck_certificate,
     with_likelihood,
 )
@@ -146,7 +146,7 @@ def solve_sample(
         tol = 0.1 * problem.n_coordinates / (sample.fraction * n_rows)
         solver = Newton(Goal.from_problem(problem, tol, _MAX_ITER))
         run = RunSpec("sample", solver.name, "", n_rows, 0, _N_BLOCKS, _MAX_ITER, tol)
-        outcome = minimise(problem, solver, start, sample.executor, run, summary, (), 0.0)
+        outcome = minimize(problem, solver, start, sample.executor, run, summary, (), 0.0)
     return outcome.state.point, 1.0 + outcome.passes * sample.fraction
 
 
@@ -188,11 +188,11 @@ def solve(
         kept_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
         if not plan.is_synchronous:
-            from dask_dml.linear_model._asynchronous.minimize import minimise_asynchronously
+            from dask_dml.linear_model._asynchronous.minimize import minimize_asynchronously
 
             problem.check_hessian_fits(problem.n_coordinates)
             spec = run.describe(plan.name, loss, _REQUESTED)
-            outcome = minimise_asynchronously(
+            outcome = minimize_asynchronously(
                 plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
             )
             return recheck_certificate(executor, outcome, run.tol)
@@ -210,7 +210,7 @@ def solve(
         else:
             widths = [stop - start for start, stop in pairwise(columns.edges)]
             solver, why = choose_for_grid(method, *goal, widths)
-        outcome = minimise(
+        outcome = minimize(
             problem,
             solver,
             start,

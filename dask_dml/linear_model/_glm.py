@@ -1,4 +1,4 @@
-"""Generalised linear models, robust and quantile regression, and linear SVMs."""
+"""Generalized linear models, robust and quantile regression, and linear SVMs."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ _CONVEX_SOLVERS = ("newton", "block-newton", "gd", "sgd")
 
 
 @with_parameters
-class _GeneralisedLinear(SolverParameters, LinearRegressor):
-    """Base class for GLMs, which minimise half the mean unit deviance plus a penalty.
+class _GeneralizedLinear(SolverParameters, LinearRegressor):
+    """Base class for GLMs, which minimize half the mean unit deviance plus a penalty.
 
     Parameters
     ----------
@@ -142,12 +142,12 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
 
 
 @with_parameters
-class PoissonRegressor(_GeneralisedLinear):
+class PoissonRegressor(_GeneralizedLinear):
     r"""Poisson regression with a log link and an L2, L1 or elastic-net penalty.
 
-    Minimises ``sum_i s_i * (exp(z_i) - y_i z_i + y_i log(y_i) - y_i) / sum_i s_i + alpha *
+    Minimizes ``sum_i s_i * (exp(z_i) - y_i z_i + y_i log(y_i) - y_i) / sum_i s_i + alpha *
     penalty``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
-    prediction. The intercept is not penalised.
+    prediction. The intercept is not penalized.
 
     Examples
     --------
@@ -169,7 +169,7 @@ class PoissonRegression(PoissonRegressor):
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive. Give either `C` or `alpha`.
+        Inverse of the regularization strength. Must be positive. Give either `C` or `alpha`.
 
     Examples
     --------
@@ -195,12 +195,12 @@ class PoissonRegression(PoissonRegressor):
 
 
 @with_parameters
-class GammaRegressor(_GeneralisedLinear):
+class GammaRegressor(_GeneralizedLinear):
     r"""Gamma regression with a log link and an L2, L1 or elastic-net penalty.
 
-    Minimises ``sum_i s_i * (z_i + y_i exp(-z_i) - log(y_i) - 1) / sum_i s_i + alpha *
+    Minimizes ``sum_i s_i * (z_i + y_i exp(-z_i) - log(y_i) - 1) / sum_i s_i + alpha *
     penalty``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
-    prediction. The intercept is not penalised.
+    prediction. The intercept is not penalized.
 
     Examples
     --------
@@ -215,10 +215,10 @@ class GammaRegressor(_GeneralisedLinear):
 
 
 @with_parameters
-class TweedieRegressor(_GeneralisedLinear):
-    r"""Generalised linear model with a Tweedie distribution and an L2, L1 or elastic-net penalty.
+class TweedieRegressor(_GeneralizedLinear):
+    r"""Generalized linear model with a Tweedie distribution and an L2, L1 or elastic-net penalty.
 
-    Minimises half the mean unit deviance plus ``alpha * penalty``; the intercept is not penalised.
+    Minimizes half the mean unit deviance plus ``alpha * penalty``; the intercept is not penalized.
 
     Parameters
     ----------
@@ -269,15 +269,15 @@ class TweedieRegressor(_GeneralisedLinear):
 class HuberRegressor(SolverParameters, LinearRegressor):
     r"""Robust linear regression with the Huber loss, which also estimates the error scale.
 
-    Minimises ``sum_i s_i * (scale + H((y_i - z_i) / scale) * scale) + alpha * |coef|^2`` over the
+    Minimizes ``sum_i s_i * (scale + H((y_i - z_i) / scale) * scale) + alpha * |coef|^2`` over the
     coefficients, intercept and scale. Here ``s_i`` is the sample weight, ``z_i`` is the prediction,
     and ``H(u)`` is ``u^2`` for ``|u| <= epsilon`` and ``2 * epsilon * |u| - epsilon^2`` otherwise.
-    The intercept is not penalised. This is the same objective as in scikit-learn.
+    The intercept is not penalized. This is the same objective as in scikit-learn.
 
     Parameters
     ----------
     epsilon : float
-        Residuals larger than ``epsilon * scale`` are penalised linearly. Must be at least 1.
+        Residuals larger than ``epsilon * scale`` are penalized linearly. Must be at least 1.
     alpha : float
         Strength of the L2 penalty. Must be non-negative.
     solver : {"auto", "newton"}
@@ -345,9 +345,9 @@ class HuberRegressor(SolverParameters, LinearRegressor):
 class QuantileRegressor(SolverParameters, LinearRegressor):
     r"""Linear quantile regression with an L1 penalty.
 
-    Minimises ``sum_i s_i * pinball(y_i - z_i) / sum_i s_i + alpha * |coef|_1``. Here ``s_i`` is the
+    Minimizes ``sum_i s_i * pinball(y_i - z_i) / sum_i s_i + alpha * |coef|_1``. Here ``s_i`` is the
     sample weight, ``z_i`` is the prediction, and ``pinball(r)`` is ``quantile * r`` for positive
-    residuals and ``(quantile - 1) * r`` otherwise. The intercept is not penalised. This is the same
+    residuals and ``(quantile - 1) * r`` otherwise. The intercept is not penalized. This is the same
     objective as in scikit-learn.
 
     Parameters
@@ -412,7 +412,7 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive.
+        Inverse of the regularization strength. Must be positive.
     intercept_scaling : float
         Larger values reduce the penalty on the intercept. Must be positive.
     """
@@ -440,9 +440,9 @@ class _SupportVectors(SolverParameters, LinearEstimator):
 class LinearSVC(_SupportVectors, LinearClassifier):
     """Linear support vector classification with the squared hinge loss, one-vs-rest.
 
-    For each class, minimises ``C * sum_i s_i * max(0, 1 - y_i z_i)^2 + 0.5 * |coef|^2 + 0.5 *
+    For each class, minimizes ``C * sum_i s_i * max(0, 1 - y_i z_i)^2 + 0.5 * |coef|^2 + 0.5 *
     (intercept / intercept_scaling)^2``, where ``s_i`` is the sample weight and ``z_i`` is the
-    decision function. As in scikit-learn, the intercept is penalised.
+    decision function. As in scikit-learn, the intercept is penalized.
 
     Parameters
     ----------
@@ -470,7 +470,7 @@ class LinearSVC(_SupportVectors, LinearClassifier):
 class LinearSVR(_SupportVectors, LinearRegressor):
     """Linear support vector regression with the squared epsilon-insensitive loss.
 
-    Minimises ``C * sum_i s_i * max(0, |y_i - z_i| - epsilon)^2 + 0.5 * |coef|^2 + 0.5 * (intercept
+    Minimizes ``C * sum_i s_i * max(0, |y_i - z_i| - epsilon)^2 + 0.5 * |coef|^2 + 0.5 * (intercept
     / intercept_scaling)^2``, where ``s_i`` is the sample weight and ``z_i`` is the prediction. This
     matches scikit-learn's ``LinearSVR(loss="squared_epsilon_insensitive")``.
 

@@ -1,4 +1,4 @@
-"""Standard errors and hypothesis tests for unpenalised models, like R's `summary` and `anova`.
+"""Standard errors and hypothesis tests for unpenalized models, like R's `summary` and `anova`.
 
 Sample weights are treated as frequency weights: a sample with weight 2 counts as two observations,
 and the number of observations is the sum of the weights. If the dispersion is not fixed, it is
@@ -31,7 +31,7 @@ _ALIASED = 1e-9
 # the deviance. It is about the relative rounding error of a sum over all rows.
 _ROUNDING = 1e-14
 # A feature is constant if its variance is below this fraction of its mean square. That is a
-# standard deviation of 1e-11 times its magnitude, well above the rounding error of centring.
+# standard deviation of 1e-11 times its magnitude, well above the rounding error of centering.
 _CONSTANT = 1e-22
 # Two sums over the same rows may differ by this relative amount due to rounding.
 _SUM_RTOL = 1e-9
@@ -230,7 +230,7 @@ def compute_inference_summary(
 
 
 def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
-    """Compare two nested, unpenalised models with a likelihood-ratio test.
+    """Compare two nested, unpenalized models with a likelihood-ratio test.
 
     Parameters
     ----------
@@ -279,7 +279,7 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
 
 
 def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
-    """Return the estimates and their covariance in terms of the original, uncentred features.
+    """Return the estimates and their covariance in terms of the original, uncentered features.
 
     The intercept comes first, and collinear features get NaN. For a multiclass model, the
     coefficients are relative to the first class.
@@ -321,7 +321,7 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     covariance = np.full((size, size), np.nan)
     covariance[np.ix_(kept, kept)] = solve(np.eye(len(kept)))
     if n_terms > n_columns:
-        # Convert the intercept from centred features back to the original ones.
+        # Convert the intercept from centered features back to the original ones.
         for start in kept[kept % n_terms == 0]:
             slopes = kept[(kept > start) & (kept < start + n_terms)]
             center = likelihood.center[slopes - start - 1]
@@ -354,7 +354,7 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
     Collinearity is detected during a Cholesky decomposition of ``matrix``.
 
     - ``matrix``: the Fisher information.
-    - ``squared_norms``: the squared norm of each column before centring, used to detect constants.
+    - ``squared_norms``: the squared norm of each column before centering, used to detect constants.
     - ``explained``: the estimated fraction of the null deviance that each column explains.
 
     A nearly collinear column is kept if dropping it would change the deviance. If such a column is

@@ -46,7 +46,7 @@ from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.gap import is_unresolved
-from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimisation, Outcome
+from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Outcome
 from dask_dml.linear_model._solvers.protocol import SolverState
 from dask_dml.linear_model._solvers.proximal import (
     NARROW_TERMS,
@@ -101,8 +101,8 @@ class _LeastSquares(SolverParameters, LinearRegressor):
         # Without a penalty, the solution may not be unique. Solvers work on rescaled features and
         # return the minimum-norm solution for those. With `isotropic`, all features are rescaled by
         # the same factor, so the original coefficients have minimum norm too.
-        is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
-        is_isotropic = is_unpenalised and self._method in ("auto", "newton")
+        is_unpenalized = penalty.strength == 0.0 and penalty.is_smooth
+        is_isotropic = is_unpenalized and self._method in ("auto", "newton")
         return Problem(
             SquaredLoss(), penalty, 2.0, summary, self.fit_intercept, isotropic=is_isotropic
         )
@@ -112,7 +112,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 class LinearRegression(_LeastSquares):
     """Ordinary least squares.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2``, where ``s_i`` is the sample weight. If
+    Minimizes ``sum_i s_i * (y_i - x_i coef - intercept)^2``, where ``s_i`` is the sample weight. If
     the solution is not unique, the minimum-norm solution is returned. If y has shape (n_samples,
     n_targets), each target is fitted separately and `gap_` is the largest of their gaps.
 
@@ -132,8 +132,8 @@ class LinearRegression(_LeastSquares):
 class Ridge(_LeastSquares):
     """Least squares with an L2 penalty.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 + alpha * |coef|^2``, where ``s_i`` is
-    the sample weight. The intercept is not penalised.
+    Minimizes ``sum_i s_i * (y_i - x_i coef - intercept)^2 + alpha * |coef|^2``, where ``s_i`` is
+    the sample weight. The intercept is not penalized.
 
     Parameters
     ----------
@@ -178,8 +178,8 @@ class Ridge(_LeastSquares):
 class Lasso(_LeastSquares):
     """Least squares with an L1 penalty.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * |coef|_1``,
-    where ``s_i`` is the sample weight. The intercept is not penalised.
+    Minimizes ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * |coef|_1``,
+    where ``s_i`` is the sample weight. The intercept is not penalized.
 
     Parameters
     ----------
@@ -229,9 +229,9 @@ class Lasso(_LeastSquares):
 class ElasticNet(Lasso):
     """Least squares with combined L1 and L2 penalties.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * (l1_ratio *
+    Minimizes ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * (l1_ratio *
     |coef|_1 + (1 - l1_ratio) / 2 * |coef|^2)``, where ``s_i`` is the sample weight. The intercept
-    is not penalised.
+    is not penalized.
 
     Parameters
     ----------
@@ -257,7 +257,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
     """Ridge regression whose `alpha` is chosen by cross-validation.
 
     The fit takes three passes over the data, regardless of the number of alphas and folds. The
-    first summarises the features, the second computes the Gram matrix of each fold, and the third
+    first summarizes the features, the second computes the Gram matrix of each fold, and the third
     computes the validation scores.
 
     Parameters
@@ -407,7 +407,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
 class LassoCV(CrossValidated, LinearRegressor):
     """Lasso whose penalty is chosen by cross-validation.
 
-    A single pass over the data computes the Gram matrix of each fold. The regularisation paths of
+    A single pass over the data computes the Gram matrix of each fold. The regularization paths of
     all folds are solved from these matrices. The model is then refitted on all samples, using the
     penalty with the lowest mean squared error over the folds. See `Lasso` for the objective.
 
@@ -462,8 +462,8 @@ class LassoCV(CrossValidated, LinearRegressor):
         super()._check_arguments()
         read_penalties(type(self).__name__, "alphas", self.alphas, allow_zero=True)
 
-    def _minimise(self, run: Run) -> list[Outcome]:
-        summary = self._summarise_data(run)
+    def _minimize(self, run: Run) -> list[Outcome]:
+        summary = self._summarize_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         name = type(self).__name__
         n_columns = len(run.source.feature_names)
@@ -567,7 +567,7 @@ class PathState(State):
 
 @dataclass(frozen=True, eq=False)
 class PathSolver(Solver[PathState]):
-    """Computes the regularisation paths of all folds from a single pass over the data."""
+    """Computes the regularization paths of all folds from a single pass over the data."""
 
     problem: Problem  # the least-squares objective, without any penalty
     encoder: folds.FoldEncoder
@@ -659,4 +659,4 @@ class PathSolver(Solver[PathState]):
         """
         if state.told.reason:
             return KnownMinimum(state.told)
-        return Minimisation(*self.make_best_problem(state), state.told.trial)
+        return Minimization(*self.make_best_problem(state), state.told.trial)

@@ -81,17 +81,17 @@ class LogisticClassifier(LinearClassifier):
 class LogisticRegression(SolverParameters, LogisticClassifier):
     r"""Binary or multinomial logistic regression with an L2, L1 or elastic-net penalty.
 
-    Minimises ``C * sum_i s_i * log_loss_i + 0.5 * |coef|^2``, where ``s_i`` is the sample weight
-    times the class weight. The intercept is not penalised. This is the same objective as in
+    Minimizes ``C * sum_i s_i * log_loss_i + 0.5 * |coef|^2``, where ``s_i`` is the sample weight
+    times the class weight. The intercept is not penalized. This is the same objective as in
     scikit-learn.
 
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty. Defaults
-        to ``1 / alpha``. scikit-learn 1.10 deprecates `C` in favour of `alpha`; both work here.
+        Inverse of the regularization strength. Must be positive; ``inf`` means no penalty. Defaults
+        to ``1 / alpha``. scikit-learn 1.10 deprecates `C` in favor of `alpha`; both work here.
     alpha : float
-        Regularisation strength, ``1 / C``. Must be non-negative; 0 means no penalty. Give either
+        Regularization strength, ``1 / C``. Must be non-negative; 0 means no penalty. Give either
         `alpha` or `C`.
     l1_ratio : float
         The elastic-net mixing parameter. The penalty is ``l1_ratio * |coef|_1 + (1 - l1_ratio) *
@@ -105,7 +105,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
 
     References
     ----------
-    Newton's method with the bounds of generalised self-concordant functions: Bach 2010,
+    Newton's method with the bounds of generalized self-concordant functions: Bach 2010,
     "Self-concordant analysis for logistic regression"; Sun & Tran-Dinh 2019.
 
     Examples
@@ -154,7 +154,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
 
     @property
     def _given_C(self) -> float:  # noqa: N802
-        """The inverse regularisation strength, whether it was given as `C` or as `alpha`."""
+        """The inverse regularization strength, whether it was given as `C` or as `alpha`."""
         return float(_reciprocal(self.alpha) if self._has_default_C else self.C)
 
     @property
@@ -349,7 +349,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         (solver,) = solvers
         (state,) = states
         paths = state.joint.trial[solver.scored]
-        if self.fit_intercept:  # convert the intercepts from centred to original features
+        if self.fit_intercept:  # convert the intercepts from centered to original features
             coef = paths[..., :-1]
             intercept = paths[..., -1]
             intercept = intercept - coef @ solver.problems[0].center

@@ -45,7 +45,7 @@ _PENALTIES: dict[type, tuple[str, ...]] = {
 # The number of coefficients is limited because a Hessian is stored for every training set and
 # penalty.
 _MAX_COORDINATES = 2000
-# Sums over a subset of the rows are centred on the overall mean, not on the subset's own mean. They
+# Sums over a subset of rows are centered on the overall mean, not on the subset's own mean. They
 # lose too much precision if the subset's standard deviation is below this fraction of the distance
 # between the two means.
 _MIN_VARIATION = 1e-3
@@ -74,11 +74,11 @@ def get_penalty_parameters(model: Any) -> tuple[str, ...]:
     names = _PENALTIES.get(type(model), ())
     if not names or model.warm_start or getattr(model, "positive", False):
         return ()
-    # Unpenalised models are excluded to prevent leakage. All candidates start from coefficients
+    # Unpenalized models are excluded to prevent leakage. All candidates start from coefficients
     # that were fitted on data that includes the test set. Without a penalty, any coefficient that
     # the training set does not determine would keep that initial value.
-    is_penalised = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
-    if not is_penalised or getattr(model, "penalty", "l2") is None:
+    is_penalized = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
+    if not is_penalized or getattr(model, "penalty", "l2") is None:
         return ()
     return names if model._runtime().plan.is_synchronous else ()
 
@@ -162,13 +162,13 @@ def search_penalties(
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         fraction = first._choose_sample_fraction(run.source)
-        summary = first._summarise_data(run, fraction)
+        summary = first._summarize_data(run, fraction)
         passes = 1.0
         total = summary.total
         n_folds = len(splits) + 2
         sets = [*trained, tuple(sorted({k for each in trained for k in each}))]
         set_summaries = [
-            _summarise_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
+            _summarize_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
         ]
         if any((each.class_rows == 0).any() for each in set_summaries):
             raise IncompatibleError("a class is missing from one of the training sets")
@@ -194,7 +194,7 @@ def search_penalties(
         training_sets = []
         for each, (weighted, _), factor in zip(sets, encoded, scales, strict=True):
             pairs = zip(problems, [model._formulate(weighted) for model in models], strict=True)
-            # All training sets must centre and scale the features alike. So copy the common
+            # All training sets must center and scale the features alike. So copy the common
             # problems, and replace only the loss multiplier and penalty with this training set's.
             adapted = [replace(a, multiplier=b.multiplier, penalty=b.penalty) for a, b in pairs]
             training_sets.append(TrainingSet(each, adapted, factor))
@@ -241,7 +241,7 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
     return True
 
 
-def _summarise_subset(
+def _summarize_subset(
     summary: DataSummary, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
 ) -> DataSummary:
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""

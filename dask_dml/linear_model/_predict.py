@@ -132,7 +132,7 @@ class FittedLinearModel(Estimator):
         -------
         float
             Classifiers return the accuracy. Regressors return R2, the fraction of variance
-            explained, averaged over the targets. Generalised linear models return D2, the fraction
+            explained, averaged over the targets. Generalized linear models return D2, the fraction
             of deviance explained.
         """
         return self._score(*self._rows_to_score(X, y, sample_weight))
@@ -189,7 +189,7 @@ class FittedLinearModel(Estimator):
         Raises
         ------
         IncompatibleError
-            If standard errors are unavailable because the model is penalised, is not a generalised
+            If standard errors are unavailable because the model is penalized, is not a generalized
             linear model, has not converged, has more than 2,000 coefficients, or was loaded from
             storage.
         sklearn.exceptions.NotFittedError

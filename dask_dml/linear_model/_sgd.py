@@ -162,7 +162,7 @@ class _StochasticDescent(LinearEstimator):
         with self._open_run(
             rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if self.shuffle else None
         ) as run:
-            summary = self._summarise_data(run)
+            summary = self._summarize_data(run)
             descent = self._make_solver(run, summary.total, seed, coef_init, intercept_init)
             last, progress = self._descend(run, descent, summary)
             outcome = self._measure_outcome(run, summary.total, descent.query, last)
@@ -182,7 +182,7 @@ class _StochasticDescent(LinearEstimator):
         with self._open_run(rows) as run:
             if not is_new:
                 self._check_width(len(run.source.feature_names))
-            summary = self._summarise_data(run)
+            summary = self._summarize_data(run)
             descent = self._make_solver(run, summary.total, seed, coef, intercept, is_partial=True)
             last, progress = self._descend(run, descent, summary)
         self._set_result(descent, last, progress)
@@ -306,7 +306,7 @@ class _StochasticDescent(LinearEstimator):
         if outcome is not None and outcome.is_short_of_minimum:
             return (
                 f"{name} has stopped making progress, but its objective of {outcome.value:.4g} is "
-                "clearly above the minimum. Standardise the features, use "
+                "clearly above the minimum. Standardize the features, use "
                 "learning_rate='adaptive' or a smaller tol, or use an exact model such as "
                 "LogisticRegression, LinearSVC or Ridge"
             )
@@ -393,7 +393,7 @@ def _has_probabilities(model: Any) -> bool:
 class SGDClassifier(_StochasticDescent, LinearClassifier):
     """Linear one-vs-rest classifier fitted by stochastic gradient descent.
 
-    Minimises the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDClassifier`.
+    Minimizes the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDClassifier`.
     Whereas `LogisticRegression` and `LinearSVC` solve to optimality, this estimator takes one step
     per sample. That suits incremental learning, and problems where an approximate solution is
     enough.
@@ -487,7 +487,7 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
 
 
 def _probabilities(loss: str, raw_prediction: Array) -> Array:
-    """Convert raw predictions to normalised one-vs-rest probabilities, as scikit-learn does."""
+    """Convert raw predictions to normalized one-vs-rest probabilities, as scikit-learn does."""
     proba = (
         expit(raw_prediction)
         if loss == "log_loss"
@@ -503,7 +503,7 @@ def _probabilities(loss: str, raw_prediction: Array) -> Array:
 class SGDRegressor(_StochasticDescent, LinearRegressor):
     """Linear regression by stochastic gradient descent.
 
-    Minimises the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDRegressor`.
+    Minimizes the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDRegressor`.
 
     Parameters
     ----------

@@ -85,7 +85,7 @@ def add_summaries(*summaries: Any) -> Any:
 
 
 def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
-    """Divide blocks into groups of neighbours for a shuffle, and return the bounds of each group.
+    """Divide blocks into groups of neighbors for a shuffle, and return the bounds of each group.
 
     A shuffle needs one task for each pair of groups, which comes to about two for each block.
     """
@@ -326,7 +326,7 @@ def reduce_columns(columns: dict[str, Any], reduction: Callable[[Plan, list[Any]
         return plan.compute(reduction(plan, plan.add_samples(columns, assume_aligned)))
 
     # Columns with equally many chunks nearly always come from the same frame. Pairing their chunks
-    # directly avoids a shuffle, and lets Dask release each block as soon as it has been summarised.
+    # directly avoids a shuffle, and lets Dask release each block as soon as it has been summarized.
     try:
         return attempt(assume_aligned=True)
     except _UnalignedError:

@@ -153,7 +153,7 @@ def compute_areas(plan: Plan, tables: Sequence[Any], max_fpr: float | None = Non
     precision is 0 without positive samples. ``max_fpr`` is the argument of `roc_auc_score`.
     """
     sums = _measure_in_order(plan, tables, partial(_sum_areas, max_fpr))
-    return plan.call(_normalise_areas, sums, max_fpr)
+    return plan.call(_normalize_areas, sums, max_fpr)
 
 
 def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Array) -> Array:
@@ -169,7 +169,7 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
     return np.array([trapezoids.sum(), steps.sum(), positive.sum(), negative.sum()])
 
 
-def _normalise_areas(sums: dict[Any, Array], max_fpr: float | None) -> dict[Any, Areas]:
+def _normalize_areas(sums: dict[Any, Array], max_fpr: float | None) -> dict[Any, Areas]:
     areas = {}
     for key, own in sums.items():
         roc, precision, positive, negative = map(float, own)

@@ -432,8 +432,8 @@ class SinglePass:
         reduction = select_reduction(metric, *examples[:2])
         return None if reduction is _gather else cls(metric, examples, reduction)
 
-    def summarise(self, rows: ScoredSamples) -> dict[str, Any]:
-        """Summarise one block."""
+    def summarize(self, rows: ScoredSamples) -> dict[str, Any]:
+        """Summarize one block."""
         metric = self.metric
         if self.reduction is _reduce_labels:
             return {"groups": [_group_block(rows, metric)]}

@@ -83,7 +83,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
     opened = [unfilled_if_persisted(v) if isinstance(v, da.Array) else v for v in opened]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
-    # The inputs' graphs are left unoptimised, so that a task shared by X and y runs only once.
+    # The inputs' graphs are left unoptimized, so that a task shared by X and y runs only once.
     grids = [_to_parts(opened[n]) for n in lazy]
     parts = [part for grid in grids for part in grid.ravel()]
     with using_cluster() as client:

@@ -184,7 +184,7 @@ def _compare(
     folds = pd.concat(succeeded, names=["model", "fold"])
     folds = folds.drop(columns="quantile", errors="ignore")
     main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in folds)
-    return _summarise(folds, splits, main_metric).reindex([*models])
+    return _summarize(folds, splits, main_metric).reindex([*models])
 
 
 def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
@@ -259,7 +259,7 @@ def _fit_and_evaluate(
     return metrics | {"fit_s": seconds}
 
 
-def _summarise(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
+def _summarize(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
     """Build the result table of `compare_models`; ``folds`` has one row per model and fold.
 
     Each model gets the mean and standard error of every metric and of ``<main_metric>_behind``

@@ -1,13 +1,13 @@
 """A joblib backend that shares work between the fits of a hyperparameter search.
 
 scikit-learn submits the fits of a search to joblib. `SharedPasses` collects all of them before it
-runs any, which allows two optimisations:
+runs any, which allows two optimizations:
 
 - Linear models that differ only in their penalties are fitted jointly, in the same data passes.
 - Other candidates that differ only in the last step of a pipeline reuse the output of the preceding
   transformers.
 
-Both optimisations apply only to pipeline steps and scorers for which the results are known to be
+Both optimizations apply only to pipeline steps and scorers for which the results are known to be
 unchanged. All others, including subclasses of known ones, go through scikit-learn's own code.
 """
 

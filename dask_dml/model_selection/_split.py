@@ -31,7 +31,7 @@ from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
-from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
+from dask_dml._data.dtypes import SortKey, category_name, factorize, infer_sort_key
 from dask_dml._data.indexing import take_partitions
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import JoinedDataset
@@ -359,7 +359,7 @@ def _split_frames(
 
 def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
     """Hash each row's group label to a number that is consistent across partitions."""
-    codes, categories = factorise(column)
+    codes, categories = factorize(column)
     names = pd.Series([*map(category_name, categories.tolist()), None], dtype=object)
     # Missing labels have the code -1, which selects the hash of the None appended to `names`.
     hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")

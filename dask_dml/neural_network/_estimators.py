@@ -234,7 +234,7 @@ class _TorchEstimator(RunParameters, Estimator):
             ) as run,
         ):
             start = get_start(run.source)
-            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             recipe = self._make_recipe(start, summary.total)
             schedule = self._make_schedule(run, summary.total, seed, has_own_set=X_val is not None)
             solver = self._make_solver(recipe, schedule, start.module, X_val is not None)
@@ -284,7 +284,7 @@ class _TorchEstimator(RunParameters, Estimator):
             )
         change = f"{type(self).__name__}'s loss went from {first_loss:.4g} to {loss:.4g}"
         if loss > first_loss + MAX_EXCESS * abs(first_loss):
-            return f"{change}: lower learning_rate, or standardise X and y"
+            return f"{change}: lower learning_rate, or standardize X and y"
         last_rate = solver.get_learning_rate(state)
         if last_rate < _DECAYED_FRACTION * self.learning_rate:
             further_loss = measure(extrapolate(first, state.vector))
@@ -642,7 +642,7 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
     """Trains a PyTorch module as a regressor, by default on the squared error.
 
     The module returns one output for each target. As in plain PyTorch, training works best if X and
-    y are standardised. See `TorchClassifier` for the method.
+    y are standardized. See `TorchClassifier` for the method.
 
     Examples
     --------

@@ -125,7 +125,7 @@ class Network:
     def adapt_to(self, module: Module, has_integers: bool, seed: int) -> Network:
         """Check that a module accepts the samples, and return the recipe for the inputs it takes.
 
-        ``has_integers`` is whether X has an integer dtype. This also initialises any lazy layers.
+        ``has_integers`` is whether X has an integer dtype. This also initializes any lazy layers.
         """
         _check_tensors(module)
         # Ids may come as floats, for example from a table that has other numbers too.

@@ -203,7 +203,7 @@ class TrainReplica(LocalSteps):
         n_rows = len(block.y)
         rows = self.schedule.select_rows(block.number, n_rows, self.part)
         before = self.state[0, 0]
-        if len(rows) < 2:  # Batch normalisation fails on a single row.
+        if len(rows) < 2:  # Batch normalization fails on a single row.
             size = len(before) + sum(n_ids for _, n_ids in self.embeddings)
             return StepSums(n_rows, np.zeros(size, before.dtype), np.zeros(1))
         replica = recipe.make_replica(before)

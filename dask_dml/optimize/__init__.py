@@ -1,4 +1,4 @@
-"""Minimisation of custom losses."""
+"""Minimization of custom losses."""
 
 from dask_dml._utils.lazy_import import attach_stub
 

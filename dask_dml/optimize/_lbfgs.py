@@ -28,7 +28,7 @@ class LBFGSState(State):
 
 @dataclass(frozen=True, eq=False)
 class LBFGS(Solver[LBFGSState]):
-    """Minimises the objective. Each trial point of the line search takes one round."""
+    """Minimizes the objective. Each trial point of the line search takes one round."""
 
     objective: Objective
     theta: Array

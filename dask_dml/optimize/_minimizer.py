@@ -1,4 +1,4 @@
-"""`Minimizer`, which minimises a user's loss function over all rows of the data."""
+"""`Minimizer`, which minimizes a user's loss function over all rows of the data."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class _Result(NamedTuple):
 
 @with_parameters
 class Minimizer(RunParameters, Estimator):
-    """Minimises a custom loss that is a sum over rows, given its value and its gradient.
+    """Minimizes a custom loss that is a sum over rows, given its value and its gradient.
 
     Parameters
     ----------
@@ -114,7 +114,7 @@ class Minimizer(RunParameters, Estimator):
 
     Notes
     -----
-    Both solvers converge much faster on standardised features. See Nocedal & Wright 2006,
+    Both solvers converge much faster on standardized features. See Nocedal & Wright 2006,
     algorithm 7.5, and Stich 2019, "Local SGD converges fast and communicates little".
 
     Examples
@@ -176,7 +176,7 @@ class Minimizer(RunParameters, Estimator):
         with self._open_run(
             rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if is_shuffled else None
         ) as run:
-            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             objective = Objective(
                 loss=self.loss,
                 penalty=self.penalty,
@@ -244,7 +244,7 @@ class Minimizer(RunParameters, Estimator):
         spec = run.describe("stochastic gradient descent", "custom", why)
         diverged = FitError(
             f"Minimizer's loss became NaN or enormous during SGD with learning_rate={eta:.3g}: "
-            "pass a smaller one, standardise the features, look for rows that give log(0), and "
+            "pass a smaller one, standardize the features, look for rows that give log(0), and "
             "make sure that the loss has a lower bound"
         )
         try:
@@ -332,7 +332,7 @@ def _describe_early_stop(reason: str) -> str:
         return ""
     advice = "raise max_iter" if reason == MAX_ITER else "check the gradient"
     return (
-        f"Minimizer stopped before it converged ({reason}): standardise the features, or {advice}"
+        f"Minimizer stopped before it converged ({reason}): standardize the features, or {advice}"
     )
 
 

@@ -33,7 +33,7 @@ _POWER_ITERATIONS = 8
 class Objective:
     """A user's loss and penalty, as functions of a flat vector.
 
-    What is minimised is their sum, divided by the total weight of the rows.
+    What is minimized is their sum, divided by the total weight of the rows.
     """
 
     loss: Callable[..., Any]

@@ -41,8 +41,8 @@ from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.columns.summaries import TableSummary
-from dask_dml._data.columns.summarise import sum_partitions
-from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
+from dask_dml._data.columns.summarize import sum_partitions
+from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
 from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
@@ -429,15 +429,15 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         This makes a pass over the data, unless an earlier step has already provided them.
         """
-        if (summarise := self._summariser(table)) is None:
+        if (summarize := self._summarizer(table)) is None:
             return table
         with track_call(self) as call:
             call.begin("learning the columns")
-            summary = sum_partitions(summarise, table.frame, self._get_target(table, y))
+            summary = sum_partitions(summarize, table.frame, self._get_target(table, y))
         return self._with_summary(table, summary)
 
-    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that summarises a partition, or None if no pass is needed.
+    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that summarizes a partition, or None if no pass is needed.
 
         If possible, the summary also covers what the ``later`` pipeline steps need.
         `ColumnTransformer` makes one pass for all of its branches, and hands each branch's summary
@@ -455,7 +455,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if surrogate is not None and self._can_learn_from(surrogate):
             return None
         needs_quantiles = any(getattr(step, "_needs_quantiles", False) for step in (self, *later))
-        return make_summariser(table, self._any_needs_counts(later), needs_quantiles)
+        return make_summarizer(table, self._any_needs_counts(later), needs_quantiles)
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()

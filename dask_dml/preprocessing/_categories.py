@@ -30,7 +30,7 @@ from dask_dml._data.conversion import (
 )
 from dask_dml._data.dask_arrays import delayed_chunks, ravel_column
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
-from dask_dml._data.distinct_values import CodeLookup, PartialCounts, factorise_values, pack_values
+from dask_dml._data.distinct_values import CodeLookup, PartialCounts, factorize_values, pack_values
 from dask_dml._data.dtypes import as_pandas
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._supervision.scope import using_cluster
@@ -366,12 +366,12 @@ def _count_labels(y: NDArray[Any]) -> PartialCounts:
     y = refuse_missing(y, "y")
     if y.dtype != object:
         return PartialCounts.of(*np.unique(y, return_counts=True))
-    positions, labels = factorise_values(pack_values(y))
+    positions, labels = factorize_values(pack_values(y))
     return PartialCounts.of(labels, np.bincount(positions))
 
 
 def _encode_text(classes: CodeLookup, y: NDArray[Any]) -> NDArray[np.intp]:
-    positions, labels = factorise_values(pack_values(y))
+    positions, labels = factorize_values(pack_values(y))
     codes = classes.get_codes(labels)
     unseen = np.flatnonzero(codes == ABSENT)
     if len(unseen):

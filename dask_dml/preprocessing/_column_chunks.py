@@ -20,7 +20,7 @@ from sklearn.utils.validation import validate_data
 from dask_dml._base.coordinates import remember_coordinates
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._data.columns.summaries import SummaryOptions
-from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
+from dask_dml._data.columns.summarize import PartialSummary, summarize_partition
 from dask_dml._data.columns.surrogate import SurrogateSample, choose_options
 from dask_dml._data.compute import add_in_tree, run
 from dask_dml._data.dtypes import float_type
@@ -42,8 +42,8 @@ def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
         if width:
             source = pd.DataFrame(np.empty((0, width), X.dtype))
             options = choose_options(source, step._needs_counts, step._needs_quantiles)
-            summarise = delayed(partial(_summarise_chunk, options), pure=False)
-            summaries = [summarise(chunk, i, starts[i]) for i, chunk in enumerate(chunks)]
+            summarize = delayed(partial(_summarize_chunk, options), pure=False)
+            summaries = [summarize(chunk, i, starts[i]) for i, chunk in enumerate(chunks)]
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
@@ -54,11 +54,11 @@ def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
     validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
 
 
-def _summarise_chunk(
+def _summarize_chunk(
     options: SummaryOptions, chunk: NDArray[Any], number: int, start: int
 ) -> PartialSummary:
     frame = pd.DataFrame(chunk, pd.RangeIndex(start, start + len(chunk)), copy=False)
-    return summarise_partition(frame, number, options=options)
+    return summarize_partition(frame, number, options=options)
 
 
 def _fit_summary(step: LazyTransformer, dtype: DTypeLike, total: PartialSummary) -> LazyTransformer:

@@ -239,7 +239,7 @@ class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
     """
 
     def _fit(self, X: Any, **options: Any) -> Any:
-        if is_frame(X):  # lazy data is checked earlier, in `_summariser`
+        if is_frame(X):  # lazy data is checked earlier, in `_summarizer`
             self._check_types(X)
         return super()._fit(X, **options)
 

@@ -41,8 +41,8 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
 
     _sources = None
 
-    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        super()._summariser(table, later)  # raises on non-numeric columns
+    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        super()._summarizer(table, later)  # raises on non-numeric columns
         return None  # fitting needs only the number of features
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:

@@ -23,7 +23,7 @@ from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.columns.cross_fitting import (
-    summarise_by_random_groups,
+    summarize_by_random_groups,
     with_random_groups,
     with_value_groups,
 )
@@ -49,7 +49,7 @@ from dask_dml._data.columns.schema import (
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarise import has_text_columns, summarise_partition, summarise_table
+from dask_dml._data.columns.summarize import has_text_columns, summarize_partition, summarize_table
 from dask_dml._data.columns.trends import choose_trends
 from dask_dml._data.conversion import (
     column_names,
@@ -374,7 +374,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
             y = self._open_target(table, y)
-            summary = summary or summarise_table(table, self._summary_options, y)
+            summary = summary or summarize_table(table, self._summary_options, y)
             call.size = summary.n_rows, n_columns, len(summary.partitions)
         if summary.n_rows < 2:
             raise DataError(
@@ -395,7 +395,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         choices = choose_encoders(summary, options)
         with_groups = partial(with_value_groups, summary=summary)
         if any(each.target_means and each.target_means.has_clumped_folds for each in choices):
-            summary = summarise_by_random_groups(table, self._summary_options, y)
+            summary = summarize_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)
             with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
         choices, unfollowed_times = choose_trends(choices, summary)
@@ -443,13 +443,13 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             samples_target=not self.for_trees,
         )
 
-    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that summarises one partition.
+    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that summarizes one partition.
 
         `ColumnTransformer` calls it during the single pass that fits all of its transformers.
         """
         self._check_arguments()
-        return partial(summarise_partition, options=self._summary_options, columns=table.columns)
+        return partial(summarize_partition, options=self._summary_options, columns=table.columns)
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()

@@ -41,7 +41,7 @@ class Features:
         return zip(*(field.tolist() for field in fields), strict=True)
 
     def limit(self, reach: float) -> Features:
-        """Shorten the pieces, so that no standardised feature exceeds ``reach`` in magnitude."""
+        """Shorten the pieces, so that no standardized feature exceeds ``reach`` in magnitude."""
         is_piece = self.low < self.high
         width = reach * self.scale
         low = np.where(is_piece, np.maximum(self.low, self.mean - width), self.low)
@@ -56,8 +56,8 @@ class Features:
         indicators = (values == self.low) | (is_missing & np.isnan(self.low))
         return np.where(self.low < self.high, pieces, indicators)
 
-    def standardise(self, X: Array) -> Array:
-        """Return a constant, followed by the centred and scaled features, shape (n, 1 + d)."""
+    def standardize(self, X: Array) -> Array:
+        """Return a constant, followed by the centered and scaled features, shape (n, 1 + d)."""
         return np.column_stack([np.ones(len(X)), (self.compute(X) - self.mean) / self.scale])
 
 
@@ -78,7 +78,7 @@ class NoisyHistogram:
         noisy = np.clip(noisy, 0.0, 1.0)
         fractions = noisy * (noisy > 2.5 * std)
         if isinstance(column, Range):
-            # Keep all bins from the first to the last that is clearly occupied, and its neighbours
+            # Keep all bins from the first to the last that is clearly occupied, and its neighbors
             # for as long as they are probably occupied.
             occupied = np.flatnonzero(noisy[:-1] > 3.0 * std)
             first, last = (occupied[0], occupied[-1]) if len(occupied) else (0, len(noisy) - 2)
@@ -123,7 +123,7 @@ class NoisyHistogram:
 def choose_features(
     columns: Sequence[Column], histograms: Sequence[NoisyHistogram], n_pieces: int
 ) -> tuple[Features, float]:
-    """Return features, and the mean squared norm of a standardised row.
+    """Return features, and the mean squared norm of a standardized row.
 
     Rare categories get no feature. Beyond `MAX_FEATURES`, the rarest of the others are dropped.
     """

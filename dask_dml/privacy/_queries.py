@@ -33,8 +33,8 @@ _TARGET, _WEIGHT = -2, -1  # columns of a block
 # Fixed-point scales: the integers that stand for 1 in features and in coefficients.
 _FEATURE_SCALE = 2**10
 _COEF_SCALE = 2**16
-# The largest magnitudes of a standardised feature, a coefficient and a cached value.
-_MAX_STANDARDISED = 2**21
+# The largest magnitudes of a standardized feature, a coefficient and a cached value.
+_MAX_STANDARDIZED = 2**21
 _MAX_COEF = 2**26
 _MAX_INT16 = 2**15 - 1
 # In `Moments`, a row z adds 17 z_i^2 on the diagonal and 24 z_i z_j above it. Since 24^2 is less
@@ -46,7 +46,7 @@ _MAX_ROW_NORM = math.isqrt(SENSITIVITY // _DIAGONAL)
 NORM_EDGES = 2.0 ** np.arange(-12.0, 8.0, 0.5)
 
 
-def _quantise(values: Any, limit: Any) -> Array:
+def _quantize(values: Any, limit: Any) -> Array:
     """Round to integers of magnitude at most ``limit``. NaN becomes 0."""
     rounded: Array = np.rint(np.clip(np.nan_to_num(values), -np.floor(limit), np.floor(limit)))
     return rounded
@@ -57,10 +57,10 @@ def _sum_squares(rows: Array) -> Array:
     return squares
 
 
-def _standardise(features: Features, X: Array) -> Array:
+def _standardize(features: Features, X: Array) -> Array:
     if len(features) > MAX_FEATURES:
         raise ValueError(f"dot products are exact for at most {MAX_FEATURES} features")
-    return _quantise(features.standardise(X) * _FEATURE_SCALE, _MAX_STANDARDISED)
+    return _quantize(features.standardize(X) * _FEATURE_SCALE, _MAX_STANDARDIZED)
 
 
 def _count(values: Array, edges: Array, weight: Array, scale: int) -> Array:
@@ -117,7 +117,7 @@ class Histograms(BoundedQuery):
 
 @dataclass(frozen=True)
 class Moments(BoundedQuery):
-    """The upper triangle of Z'Z, for standardised rows that are clipped to the norm ``radius``."""
+    """The upper triangle of Z'Z, for standardized rows that are clipped to the norm ``radius``."""
 
     features: Features
     radius: float
@@ -128,7 +128,7 @@ class Moments(BoundedQuery):
         return _OFF_DIAGONAL * (_MAX_ROW_NORM / self.radius) ** 2
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        Z = _standardise(self.features, block.X[rows])
+        Z = _standardize(self.features, block.X[rows])
         weight = block.X[rows, _WEIGHT]
         norms = np.maximum(np.sqrt(_sum_squares(Z)), self.radius * _FEATURE_SCALE)
         Z = np.trunc(Z * np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)[:, None])
@@ -159,16 +159,16 @@ class Whiten(Step):
     name = "whitened"
 
     def __call__(self, block: Block) -> NDArray[np.int16]:
-        matrix = _quantise(self.matrix * _COEF_SCALE, _MAX_COEF)
+        matrix = _quantize(self.matrix * _COEF_SCALE, _MAX_COEF)
         cached = np.empty((len(block.X), matrix.shape[1] + 1), np.int16)
         with np.errstate(all="ignore"):
             for at in range(0, len(cached), _BATCH_ROWS):
                 rows = slice(at, at + _BATCH_ROWS)
-                Z = _standardise(self.features, block.X[rows])
+                Z = _standardize(self.features, block.X[rows])
                 factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
-                cached[rows, -1] = _quantise(factors * _MAX_INT16, _MAX_INT16)
-                Z = _quantise(Z * (cached[rows, -1:] / _MAX_INT16), _MAX_INT16)
-                cached[rows, :-1] = _quantise(Z @ matrix / _COEF_SCALE, _MAX_INT16)
+                cached[rows, -1] = _quantize(factors * _MAX_INT16, _MAX_INT16)
+                Z = _quantize(Z * (cached[rows, -1:] / _MAX_INT16), _MAX_INT16)
+                cached[rows, :-1] = _quantize(Z @ matrix / _COEF_SCALE, _MAX_INT16)
         return cached
 
 
@@ -195,7 +195,7 @@ class Iterate:
         cached = block.kept[Whiten.name][rows]
         U = cached[:, :-1].astype(np.float64)
         factors = cached[:, -1] / _MAX_INT16
-        coef = _quantise(self.coef * _COEF_SCALE, _MAX_COEF)
+        coef = _quantize(self.coef * _COEF_SCALE, _MAX_COEF)
         scores = U @ coef / (_FEATURE_SCALE * _COEF_SCALE) / factors
         y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale
         norms = np.floor(np.sqrt(_sum_squares(U))) + 1.0
@@ -238,7 +238,7 @@ class Gradient(BoundedQuery):
         max_norms = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
         multipliers = factors * residuals * max_norms / (self.clip_norm * _FEATURE_SCALE)
         # A row u adds m u. Limiting |m| to max_norm // |u| is what clips the gradient.
-        return _quantise(multipliers, max_norms // norms) @ U
+        return _quantize(multipliers, max_norms // norms) @ U
 
     def read(self, answer: Sums) -> Array:
         """Convert the fixed-point sum back to a gradient."""
@@ -255,7 +255,7 @@ class Residuals(BoundedQuery):
         residuals = self.iterate.evaluate(block, rows).residuals
         limits = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
         # A row adds one integer, which is clipped to its limit whatever the residual is.
-        return np.array([_quantise(residuals * limits, limits).sum()])
+        return np.array([_quantize(residuals * limits, limits).sum()])
 
     def read(self, answer: Sums) -> float:
         """Convert the fixed-point sum back to a number of people."""

@@ -48,7 +48,7 @@ class Range:
         """Return the clipped values, with NaN for missing ones."""
         if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf":
             with np.errstate(all="ignore"):
-                numbers = column.to_numpy(np.float64) + 0.0  # The addition quiets a signalling NaN.
+                numbers = column.to_numpy(np.float64) + 0.0  # The addition quiets a signaling NaN.
         else:
             numbers = _map_values(column, _read_number, np.float64)
         return np.clip(numbers, self.low, self.high)

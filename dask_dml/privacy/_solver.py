@@ -79,7 +79,7 @@ class PrivateState(State):
     y_std: float = 1.0
     edges: Sequence[Array] = ()  # of the next histogram of each column, including the target
     features: Any = None
-    mean_squared_norm: float = 1.0  # of the standardised rows
+    mean_squared_norm: float = 1.0  # of the standardized rows
     whiten: Any = None
     # The following refer to the whitened features, whose rows have a mean squared norm of 1.
     moments: Any = None  # their second moments

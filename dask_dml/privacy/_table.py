@@ -84,7 +84,7 @@ class PrivateTable:
 
     Notes
     -----
-    Two tables are neighbours if one has a row, or a person, that the other lacks. Fits compose by
+    Two tables are neighbors if one has a row, or a person, that the other lacks. Fits compose by
     zero-concentrated differential privacy (zCDP; Bun & Steinke 2016), so four fits cost only about
     twice the epsilon of one.
 

@@ -1,4 +1,4 @@
-"""`ALS`, which factorises a table of interactions and recommends items."""
+"""`ALS`, which factorizes a table of interactions and recommends items."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ _MAX_PARTS = 512  # A shuffle needs a task for each pair of an input and an outp
 
 @with_parameters
 class ALS(RunParameters, Estimator):
-    """Recommends items by matrix factorisation with alternating least squares.
+    """Recommends items by matrix factorization with alternating least squares.
 
     Parameters
     ----------
@@ -91,8 +91,8 @@ class ALS(RunParameters, Estimator):
     Notes
     -----
     The score of a pair is the dot product of its factors, plus both biases and `mean_`. For
-    implicit feedback, ALS minimises the weighted squared error of all pairs, whose targets are
-    1 or 0 (Hu, Koren & Volinsky 2008). For ratings, it minimises that of the rated pairs (Koren,
+    implicit feedback, ALS minimizes the weighted squared error of all pairs, whose targets are
+    1 or 0 (Hu, Koren & Volinsky 2008). For ratings, it minimizes that of the rated pairs (Koren,
     Bell & Volinsky 2009). The result does not depend on the order or partitioning of the rows.
 
     The first request after fitting or loading indexes the users. The time of later requests for a
@@ -147,7 +147,7 @@ class ALS(RunParameters, Estimator):
         n_users = len(ids.users)
         n_items = len(ids.items)
         with self._open_run(self._stack_sides(frame, ids)) as run:
-            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             objective = self._choose_objective(
                 *run.executor.run_round(RowMoments(range(n_users))).total
             )

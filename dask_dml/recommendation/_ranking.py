@@ -92,7 +92,7 @@ def ranking_metrics(
     -------
     dict of str to float
         ``recall`` is the number of hits over the smaller of k and the number of the user's relevant
-        items. ``precision`` is the number of hits over k. ``ndcg`` is the normalised discounted
+        items. ``precision`` is the number of hits over k. ``ndcg`` is the normalized discounted
         cumulative gain (Järvelin & Kekäläinen 2002), which rewards hits near the top.
 
     Raises

@@ -58,7 +58,7 @@ def test_slow_mixing_warns():
 
 
 @pytest.mark.parametrize("n_peers", [1, 2, 3, 16, 100])
-def test_the_default_graph_mixes_fast_with_few_neighbours(n_peers):
+def test_the_default_graph_mixes_fast_with_few_neighbors(n_peers):
     weights = mixing_weights(None, n_peers)
     np.testing.assert_allclose([weights.sum(axis=0), weights.sum(axis=1)], 1.0)
     assert np.count_nonzero(weights[0]) <= 2 * np.log2(n_peers) + 1

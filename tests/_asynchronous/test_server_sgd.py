@@ -138,12 +138,12 @@ def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
 @pytest.mark.slow
 def test_key_ranges_have_hosts_of_their_own_that_may_be_lost(rows):
     for seed in range(10):
-        faults = {"seed": seed, "strikes": seed % 5, "is_quantised": seed % 2 == 1}
+        faults = {"seed": seed, "strikes": seed % 5, "is_quantized": seed % 2 == 1}
         assert rows.play(**faults, max_range_size=2)[0] < 1e-3, seed
 
 
 @pytest.mark.slow
 def test_rounded_changes_end_as_near_the_optimum(rows):
     for options in ({}, {"has_datagrams": True, "loss": 0.05}):
-        gaps = [rows.play(seed=seed, is_quantised=True, **options)[0] for seed in range(4)]
+        gaps = [rows.play(seed=seed, is_quantized=True, **options)[0] for seed in range(4)]
         assert np.mean(gaps) < 1e-3

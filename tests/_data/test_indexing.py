@@ -22,7 +22,7 @@ def test_chunks_hold_all_selected_rows_and_have_about_the_usual_size(chunks, usu
     joined = choose_row_chunks(np.array(matched), chunks, usual)
     assert sum(joined) == len(matched)
     assert 1 <= min(joined) <= max(joined) <= 1.5 * usual
-    # Neighbours would have been put together if they were small enough.
+    # Neighbors would have been put together if they were small enough.
     assert all(a + b > usual for a, b in pairwise(joined))
 
 

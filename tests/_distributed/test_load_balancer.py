@@ -53,7 +53,7 @@ def test_equal_blocks_are_shared_as_evenly_as_can_be(n_blocks, n_workers):
     placed = assign_blocks([64.0] * n_blocks, capacity, {})
     counts = [list(placed.values()).count(worker) for worker in capacity]
     assert max(counts) <= max(-(-n_blocks // n_workers), TOLERANCE * n_blocks / n_workers)
-    # In runs of neighbours, whose sums add up where they are.
+    # In runs of neighbors, whose sums add up where they are.
     workers = [placed[block] for block in range(n_blocks)]
     assert sum(a != b for a, b in pairwise(workers)) < n_workers
 

@@ -12,7 +12,7 @@ from dask_dml.linear_model import LogisticRegression
 
 @pytest.fixture(scope="module")
 def problem():
-    # Wide enough for BLAS to share a factorisation among threads.
+    # Wide enough for BLAS to share a factorization among threads.
     rng = np.random.default_rng(0)
     X = rng.normal(size=(4_000, 150)) * np.logspace(-2, 2, 150)
     return X, X[:, 0] * 20 + rng.logistic(size=4_000) > 0

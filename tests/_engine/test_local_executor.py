@@ -11,7 +11,7 @@ from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarise_block
+from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarize_block
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum
@@ -22,7 +22,7 @@ from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, con
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Request
-from dask_dml.linear_model._solvers.minimize import minimise
+from dask_dml.linear_model._solvers.minimize import minimize
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal
 
@@ -56,7 +56,7 @@ def by_hand(given, request=REQUEST):
     sums = TreeSum(len(CHUNKS))
     for number, load in enumerate(given.loaders()):
         block = load()
-        surveys.add((0, number), summarise_block(TargetKind.CLASSES, NAMES, number, *block))
+        surveys.add((0, number), summarize_block(TargetKind.CLASSES, NAMES, number, *block))
         target, weight, _ = ENCODER.encode(block.y, block.sample_weight)
         sums.add((0, number), block_statistics(request, block.X, target, weight))
     return surveys.value, sums.value
@@ -161,7 +161,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
             problem = Problem(SquaredLoss(), L2Penalty(1.0), 1e50, survey.total, True)
             run = RunSpec("r7", "newton", "SquaredLoss", 2, 1, 1, 5, 1e-8)
             with pytest.raises(FitError, match=r"objective is inf .*rescale") as caught:
-                minimise(
+                minimize(
                     problem,
                     Newton(Goal.from_problem(problem, 1e-8, 5)),
                     problem.start(),

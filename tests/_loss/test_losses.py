@@ -147,7 +147,7 @@ def test_third_derivative_is_bounded_by_the_self_concordance(loss, data):
 
 
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
-def test_the_best_constant_minimises_the_loss_without_features(loss):
+def test_the_best_constant_minimizes_the_loss_without_features(loss):
     rng = np.random.default_rng(2)
     n = 300
     target = targets_of(loss, rng, n)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.losses import reference_statistics
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, summarise_block
+from dask_dml._engine.data_summary import EncodedBlock, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -42,12 +42,12 @@ LOSSES = [
     order=st.sampled_from([1, 2]),
     loss=st.sampled_from(LOSSES),
     dtype=st.sampled_from(["f4", "f8"]),
-    is_centred=st.booleans(),
+    is_centered=st.booleans(),
     has_intercept=st.booleans(),
     seed=st.integers(0, 2**16),
 )
 def test_sums_are_those_of_the_indicators(
-    n, m, sizes, order, loss, dtype, is_centred, has_intercept, seed
+    n, m, sizes, order, loss, dtype, is_centered, has_intercept, seed
 ):
     rng = np.random.default_rng(seed)
     codes = np.empty((n, len(sizes)), np.int32)
@@ -60,7 +60,7 @@ def test_sums_are_those_of_the_indicators(
     width = isinstance(loss, HuberLoss)
     theta = 0.3 * rng.normal(size=(loss.n_outputs, p + has_intercept))
     theta = np.pad(theta, ((0, 0), (0, int(width))))
-    asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * is_centred, order)
+    asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * is_centered, order)
     mine = block_statistics(asked, block, target, weight)
     theirs = reference_statistics(asked, block.toarray(), target, weight)
     close = {"rtol": 1e-10, "atol": 1e-11 * max(n, 10)}
@@ -71,14 +71,14 @@ def test_sums_are_those_of_the_indicators(
         np.testing.assert_array_equal(mine.gram, mine.gram.T)
 
 
-def test_a_category_that_every_row_has_vanishes_when_it_is_centred():
+def test_a_category_that_every_row_has_vanishes_when_it_is_centered():
     n = 3_000
     rng = np.random.default_rng(0)
     codes = np.stack([np.full(n, 1), rng.integers(0, 3, n)], axis=1).astype(np.int32)
     block = CategoricalBlock(rng.normal(1e6, 1.0, (n, 1)), codes, (2, 3))
     y = rng.integers(0, 2, n)
     weight = rng.uniform(0.1, 1.0, n)
-    survey = summarise_block(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
+    survey = summarize_block(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
     asked = Request(LogisticLoss(), np.zeros((1, 7)), survey.mean, 2)
     found = block_statistics(asked, block, y.astype(np.int32), weight)
     assert np.abs(found.gradient[0, 2]) < 1e-12

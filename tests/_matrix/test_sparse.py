@@ -12,7 +12,7 @@ from support.losses import reference_statistics
 from support.queries import survey_rows
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, summarise_block
+from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -78,14 +78,14 @@ def assert_close(found, expected, size):
     index=st.sampled_from(["i4", "i8"]),
     weighted=st.booleans(),
     with_intercept=st.booleans(),
-    centred=st.booleans(),
+    centered=st.booleans(),
     seed=st.integers(0, 2**16),
 )
 def test_sums_are_those_of_the_dense_block(
-    n, p, density, order, loss, dtype, index, weighted, with_intercept, centred, seed
+    n, p, density, order, loss, dtype, index, weighted, with_intercept, centered, seed
 ):
     X, y, weight = make_block(n, p, density, dtype, seed, index)
-    center = np.linspace(-1.0, 1.0, p) * centred
+    center = np.linspace(-1.0, 1.0, p) * centered
     asked = request(loss, p, order, with_intercept, center, seed)
     target = target_of(loss, y)
     w = weight if weighted else None
@@ -159,7 +159,7 @@ def test_stored_zeros_add_nothing():
 
 
 @pytest.mark.parametrize("loss", [LogisticLoss(), SquaredLoss()], ids=repr)
-def test_a_full_column_far_from_zero_keeps_its_digits_where_it_is_centred(loss):
+def test_a_full_column_far_from_zero_keeps_its_digits_where_it_is_centered(loss):
     X, y, _ = make_block(500, 5)
     X = X.toarray()
     X[:, 2] += 1e9
@@ -174,7 +174,7 @@ def test_a_full_column_far_from_zero_keeps_its_digits_where_it_is_centred(loss):
     assert_close(mine, exact, 1e3)
 
 
-def test_a_column_with_one_zero_keeps_its_digits_where_it_is_centred():
+def test_a_column_with_one_zero_keeps_its_digits_where_it_is_centered():
     n = 400
     x = np.full(n, 1e3)
     x[7] = 0.0
@@ -225,4 +225,4 @@ def test_a_damaged_matrix_is_refused_by_the_survey(name, place, value, said):
     X, y, _ = make_block(50, 4)
     getattr(X, name)[place] = value
     with pytest.raises(DataError, match=f"X of block 3 is not a valid CSR matrix: .*{said}"):
-        summarise_block(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)
+        summarize_block(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)

@@ -35,7 +35,7 @@ SHORT_S = 1.0  # Fits that are shorter than this are repeated, and the fastest c
 class Shape(NamedTuple):
     n_rows: int
     n_columns: int
-    n_classes: int = 2  # 0 for regression; for k-means, the number of centres
+    n_classes: int = 2  # 0 for regression; for k-means, the number of centers
     n_trees: int = 100
     n_leaves: int = 31
 
@@ -202,7 +202,7 @@ def describe(name: str, shape: Shape, scale: float) -> str:
     n_rows = max(int(shape.n_rows * scale), min(shape.n_rows, 2_000))
     size = f"{GRIDS[name].title}, {n_rows:,} x {shape.n_columns:,}"
     if name.startswith(("kmeans", "pca")):
-        return f"{size}, {shape.n_classes} centres" if shape.n_classes else size
+        return f"{size}, {shape.n_classes} centers" if shape.n_classes else size
     target = f"{shape.n_classes} classes" if shape.n_classes else "regression"
     leaves = f" of {shape.n_leaves} leaves" if name.startswith("boosting") else ""
     return f"{size}, {target}, {shape.n_trees} trees{leaves}"

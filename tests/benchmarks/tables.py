@@ -60,7 +60,7 @@ def held_out_loss(make: Callable[[], Any], table: pd.DataFrame) -> float:
 
 
 def losses_of_skrub(folder: Path) -> dict[str, float]:
-    """Fit each table with skrub's own pipeline, and with its vectoriser and scaled columns."""
+    """Fit each table with skrub's own pipeline, and with its vectorizer and scaled columns."""
     from sklearn.impute import SimpleImputer
     from sklearn.preprocessing import StandardScaler
     from skrub import TableVectorizer, tabular_pipeline

@@ -92,7 +92,7 @@ PEERS: dict[str, tuple[Callable[[Trees, Rows], Any], str]] = {
     # By default it chooses a way by a short trial, which on a shared machine often goes wrong.
     "LightGBM, row-wise": (partial(lightgbm, force_row_wise=True), "lightgbm"),
     "LightGBM, column-wise": (partial(lightgbm, force_col_wise=True), "lightgbm"),
-    "LightGBM, quantised": (
+    "LightGBM, quantized": (
         partial(lightgbm, force_row_wise=True, use_quantized_grad=True),
         "lightgbm",
     ),

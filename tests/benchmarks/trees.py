@@ -31,7 +31,7 @@ from dask_dml.ensemble import HistGradientBoostingClassifier
 
 LIMIT_S = 1_200.0  # for a fit of another program
 HELD_OUT = 11  # one row in so many
-ALONE = ("LightGBM, row-wise", "LightGBM, column-wise", "LightGBM, quantised")
+ALONE = ("LightGBM, row-wise", "LightGBM, column-wise", "LightGBM, quantized")
 ON_DASK = ("lightgbm.dask", "xgboost.dask")
 GROWN = Trees(n_trees=100, n_leaves=255)
 
@@ -204,8 +204,8 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
             others |= found
     figures = []
     if python:
-        lightgbm, by_columns, quantised = (others[peer] for peer in ALONE)
-        remark = f"; with quantised gradients {quantised.median_s:.3g} s"
+        lightgbm, by_columns, quantized = (others[peer] for peer in ALONE)
+        remark = f"; with quantized gradients {quantized.median_s:.3g} s"
         what = f"{title}, time over LightGBM with two threads"
         figures.append(_compare_times(what, ours, [lightgbm, by_columns], 0.8, remark))
         if lightgbm.probability is not None:

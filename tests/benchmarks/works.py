@@ -286,7 +286,7 @@ WORKS = {
         title="L1-logistic, {:,} x 1,000, 50 non-zero, independent columns",
         n_rows=200_000,
         data=partial(synthetic.wide, n_informative=50),
-        # liblinear penalises an intercept, so nobody has one.
+        # liblinear penalizes an intercept, so nobody has one.
         task=Task("logistic", 0.002, absolute=True, fit_intercept=False),
         peers=("liblinear", "saga", "glum", "scikit-learn-intelex", "dask-ml", "Spark MLlib"),
         targets=(Target(0.5, _BEST_PEER, gap=1e-4),),

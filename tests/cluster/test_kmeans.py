@@ -1,4 +1,4 @@
-"""k-means finds centres as good as scikit-learn's, for every kind of rows."""
+"""k-means finds centers as good as scikit-learn's, for every kind of rows."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_inertia_is_nearly_that_of_scikit_learns_best_start(seed):
 @pytest.mark.parametrize("n_columns", [1, 3, 8, 17])
 @pytest.mark.parametrize("n_centers", [1, 5, 8, 19])
 @pytest.mark.parametrize("form", [np.asarray, scipy.sparse.csr_array])
-def test_each_row_belongs_to_its_nearest_centre(form, n_columns, n_centers):
+def test_each_row_belongs_to_its_nearest_center(form, n_columns, n_centers):
     rng = np.random.default_rng(n_columns)
     X = rng.normal(size=(37, n_columns))
     centers = rng.normal(size=(n_centers, n_columns)) + 100
@@ -68,7 +68,7 @@ def test_each_row_belongs_to_its_nearest_centre(form, n_columns, n_centers):
         assert found.sums.weight[k] == pytest.approx(weight[own].sum())
 
 
-def test_centres_move_like_scikit_learns_from_the_same_start(rows):
+def test_centers_move_like_scikit_learns_from_the_same_start(rows):
     first = rows[:12]
     expected = SklearnKMeans(12, init=first, n_init=1, tol=0.0).fit(rows)
     found = KMeans(12, init=first, tol=0.0).fit(rows)
@@ -217,13 +217,13 @@ def test_sparse_rows_stay_sparse():
 
 
 @pytest.mark.parametrize("init", ["random", lambda X, n_clusters, random_state: X[:n_clusters]])
-def test_other_initial_centres_find_distant_groups(init):
+def test_other_initial_centers_find_distant_groups(init):
     X = np.random.default_rng(0).normal(size=(200, 2)) + np.repeat([[0.0], [20.0]], 100, axis=0)
     model = KMeans(2, init=init).fit(da.from_array(X, chunks=(50, 2)))
     np.testing.assert_allclose(np.sort(model.cluster_centers_[:, 0]), [0.0, 20.0], atol=0.5)
 
 
-def test_several_starts_from_given_centres_are_warned_of(rows):
+def test_several_starts_from_given_centers_are_warned_of(rows):
     with pytest.warns(RuntimeWarning, match="only one init"):
         KMeans(2, init=rows[:2], n_init=3).fit(rows)
 

@@ -11,12 +11,12 @@ rng = np.random.default_rng(0)
 n = 5_000
 trips = pd.DataFrame(
     {
-        "zone": rng.choice(["airport", "centre", "harbour", "suburb"], n),
+        "zone": rng.choice(["airport", "center", "harbour", "suburb"], n),
         "hour": rng.integers(0, 24, n),
         "distance": rng.gamma(2.0, 3.0, n),
     }
 )
-late = (trips["zone"] == "centre") & trips["hour"].between(7, 18) | (trips["distance"] > 12)
+late = (trips["zone"] == "center") & trips["hour"].between(7, 18) | (trips["distance"] > 12)
 trips["late"] = (late ^ (rng.random(n) < 0.05)).astype(int)
 df = dd.from_pandas(trips, npartitions=5)
 

@@ -11,7 +11,7 @@ RECIPES = ["digits", "flights", "movielens_100k", "orders", "synthetic"]
 def test_a_recipe_has_a_card_that_says_what_one_needs(recipe):
     card = files("dask_dml.datasets").joinpath(f"{recipe}.md").read_text(encoding="utf-8")
     assert card.startswith(f"# {recipe}\n")
-    for subject in ("Source", "Licence", "olumns", "arget", "Missing values", "Split", "Rebuild"):
+    for subject in ("Source", "License", "olumns", "arget", "Missing values", "Split", "Rebuild"):
         assert subject in card, f"the card of {recipe} says nothing about {subject!r}"
 
 

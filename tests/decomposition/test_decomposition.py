@@ -78,7 +78,7 @@ def test_small_singular_values_keep_their_digits(rows, kind):
     assert found.n_passes_ == 2.0
 
 
-def test_singular_vectors_are_those_of_rows_that_are_not_centred(rows):
+def test_singular_vectors_are_those_of_rows_that_are_not_centered(rows):
     expected = sklearn.decomposition.TruncatedSVD(4, algorithm="arpack").fit(rows)
     assert_like(TruncatedSVD(4).fit(da.from_array(rows, chunks=(300, 12))), expected)
 

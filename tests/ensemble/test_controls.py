@@ -1,4 +1,4 @@
-"""The regularisation, losses and offsets of boosting, beside closed forms."""
+"""The regularization, losses and offsets of boosting, beside closed forms."""
 
 from __future__ import annotations
 
@@ -198,9 +198,9 @@ def test_lazy_offsets_are_matched_by_position():
     model.fit(table[["x0"]], CLAIMS, offset=table["log"])
     frame = dd.from_pandas(table, 2)
     expected = model.predict(table[["x0"]], offset=table["log"])
-    relabelled = frame["log"].map_partitions(lambda part: part.set_axis(part.index[::-1]))
+    relabeled = frame["log"].map_partitions(lambda part: part.set_axis(part.index[::-1]))
     separate = dd.from_pandas(table["log"].set_axis(table.index + 5_000), 3)
-    for offset in (relabelled, separate):
+    for offset in (relabeled, separate):
         found = model.predict(frame[["x0"]], offset=offset).compute()
         np.testing.assert_array_equal(found, expected)
     with pytest.raises(DataError, match="offset"):

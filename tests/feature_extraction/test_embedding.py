@@ -56,7 +56,7 @@ def test_similarities_are_those_that_the_model_is_known_for(vectors):
 
 
 @pytest.mark.slow
-def test_neighbours_in_a_batch_and_containers_change_nothing(vectors):
+def test_neighbors_in_a_batch_and_containers_change_nothing(vectors):
     embedder = TextEmbedder().fit(TEXTS)
     series = pd.Series(TEXTS, index=range(10, 16), name="review")
     lazy = dd.from_pandas(series, npartitions=3)

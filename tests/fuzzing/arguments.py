@@ -213,7 +213,7 @@ def check_error(error: Exception, kind: type, case: str) -> None:
 
 
 def objective(name, params, X, y, coef, intercept) -> float | None:
-    """Compute what an estimator minimises, as its docstring says; None if it is not known here."""
+    """Compute what an estimator minimizes, as its docstring says; None if it is not known here."""
     z = X @ coef.T + intercept
     n = len(X)
     square = float((coef**2).sum())

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 import scipy.sparse
 
-from dask_dml._data.block_statistics import RANKS, summarise
+from dask_dml._data.block_statistics import RANKS, summarize
 from dask_dml._matrix.statistics import compute_quantiles
 
 
 def rank_errors(X: np.ndarray, chunks: int) -> np.ndarray:
     """Differences between the ranks of the quantiles and their true ranks."""
-    found = summarise(da.from_array(X, chunks=(chunks, -1)), range(X.shape[1])).quantiles
+    found = summarize(da.from_array(X, chunks=(chunks, -1)), range(X.shape[1])).quantiles
     assert found.n_values.tolist() == [min(len(X), 2**16)] * X.shape[1]
     ranks = [
         np.searchsorted(np.sort(x), quantiles, side="right") / len(x)

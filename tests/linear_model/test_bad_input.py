@@ -34,7 +34,7 @@ FREE = {
     "gamma": {"alpha": 0.0},
     "tweedie": {"alpha": 0.0},
 }
-PENALISED = [name for name in MODELS if name not in ("least squares", "logistic, free")]
+PENALIZED = [name for name in MODELS if name not in ("least squares", "logistic, free")]
 
 
 def without_penalty(name):
@@ -69,7 +69,7 @@ def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("name", PENALISED)
+@pytest.mark.parametrize("name", PENALIZED)
 @pytest.mark.parametrize("kind", ["collinear", "badly scaled", "far from zero", "wide"])
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_with_a_penalty_difficult_columns_have_a_certified_optimum(name, kind):

@@ -16,7 +16,7 @@ from support.queries import survey_rows
 
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarise_block
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders
@@ -43,17 +43,17 @@ def make_data(n=N, m=2, dtype="f8", seed=0):
     order=st.sampled_from([1, 2]),
     loss=st.sampled_from([LogisticLoss(), MultinomialLoss(3)]),
     dtype=st.sampled_from(["f4", "f8"]),
-    centred=st.booleans(),
+    centered=st.booleans(),
     weighted=st.booleans(),
     seed=st.integers(0, 2**16),
 )
-def test_sums_are_those_of_the_indicators(n, m, order, loss, dtype, centred, weighted, seed):
+def test_sums_are_those_of_the_indicators(n, m, order, loss, dtype, centered, weighted, seed):
     block, y, weight = make_data(n, m, dtype, seed)
     target = y if loss.n_outputs > 1 else np.minimum(y, 1)
     w = weight if weighted else None
     p = m + sum(SIZES)
     theta = 0.3 * np.random.default_rng(seed).normal(size=(loss.n_outputs, p + 1))
-    asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * centred, order)
+    asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * centered, order)
     mine = block_statistics(asked, block, target, w)
     theirs = reference_statistics(asked, block.toarray(), target, w)
     np.testing.assert_allclose(mine.loss, theirs.loss, rtol=1e-12, atol=1e-12)
@@ -85,10 +85,10 @@ def test_the_survey_is_that_of_the_indicators():
     np.testing.assert_array_equal(mine.sample[0].X.toarray(), theirs.sample[0].X)
     block.numbers[7, 1] = np.nan
     with pytest.raises(DataError, match=r"NaN in block 0, column 1 .* row 7"):
-        summarise_block(TargetKind.CLASSES, names, 0, block, y, weight)
+        summarize_block(TargetKind.CLASSES, names, 0, block, y, weight)
     block.codes[3, 1] = 5
     with pytest.raises(DataError, match="codes from -1 to 5 in group 1, which has 5 categories"):
-        summarise_block(TargetKind.CLASSES, names, 0, block, y, weight)
+        summarize_block(TargetKind.CLASSES, names, 0, block, y, weight)
 
 
 @pytest.fixture

@@ -42,7 +42,7 @@ def ours(X, y, weight=None, **arguments):
     return LogisticRegressionCV(**settings).fit(X, y, weight)
 
 
-def centred(coef):
+def centered(coef):
     return coef if len(coef) == 1 else coef - coef.mean(axis=0)
 
 
@@ -52,9 +52,9 @@ def assert_alike(mine, other, fits=True):
     assert (mine.C_, mine.l1_ratio_) == (pytest.approx(get_fitted(other, "C_")), other.l1_ratio_)
     assert mine.coefs_paths_.shape == other.coefs_paths_.shape
     assert mine.coef_.shape == other.coef_.shape
-    np.testing.assert_allclose(centred(mine.coef_), centred(other.coef_), rtol=1e-6, atol=1e-6)
+    np.testing.assert_allclose(centered(mine.coef_), centered(other.coef_), rtol=1e-6, atol=1e-6)
     np.testing.assert_allclose(
-        centred(mine.intercept_[:, None]), centred(other.intercept_[:, None]), atol=1e-6
+        centered(mine.intercept_[:, None]), centered(other.intercept_[:, None]), atol=1e-6
     )
     if fits:
         assert mine.gap_ <= mine.tol
@@ -150,11 +150,11 @@ def test_shares_of_the_l1_norm_are_tried_too(n_classes, l1_ratios, scoring, weig
     assert_alike(mine, other)
     assert mine.scores_.shape == (5, len(l1_ratios), 3)
     np.testing.assert_allclose(
-        centred_paths(mine.coefs_paths_), centred_paths(other.coefs_paths_), rtol=1e-5, atol=1e-5
+        centered_paths(mine.coefs_paths_), centered_paths(other.coefs_paths_), rtol=1e-5, atol=1e-5
     )
 
 
-def centred_paths(paths):
+def centered_paths(paths):
     """Intercepts of several classes less their mean, which says nothing."""
     paths = paths.copy()
     if paths.shape[3] > 1:

@@ -35,7 +35,7 @@ def agree(model, expected, X):
 EXACT = {"tol": 1e-10, "max_iter": 10**6}
 
 
-# Columns far from 0 are well conditioned only once an intercept has centred them: coordinate
+# Columns far from 0 are well conditioned only once an intercept has centered them: coordinate
 # descent, which the expected values come from, does not get there otherwise.
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ def odd_columns(rng, n, p):
 
 
 def least_ridge(X, y, alpha, fit_intercept):
-    """The optimum of ridge regression by QR of columns that are centred and scaled."""
+    """The optimum of ridge regression by QR of columns that are centered and scaled."""
     if fit_intercept:
         X = X - X.mean(axis=0)
         y = y - y.mean()

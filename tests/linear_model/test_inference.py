@@ -235,7 +235,7 @@ def test_models_that_are_not_nested_are_refused():
 @pytest.mark.parametrize(
     "model", [LogisticRegression(), Ridge(), ElasticNet(), HuberRegressor(), PoissonRegressor()]
 )
-def test_a_penalised_model_says_why_it_has_no_standard_errors(model):
+def test_a_penalized_model_says_why_it_has_no_standard_errors(model):
     X, y, _ = make_data("logistic")
     with pytest.raises(IncompatibleError, match=f"{type(model).__name__}.summary.*biases"):
         model.fit(X, y).summary()

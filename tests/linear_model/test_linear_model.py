@@ -254,7 +254,7 @@ def test_least_squares_that_are_not_unique_have_the_smallest_norm(kind, fit_inte
     weight = np.random.default_rng(0).random(len(y)) + 0.1 if weighted else None
     model = LinearRegression(fit_intercept=fit_intercept, runtime=LOCAL).fit(X, y, weight)
     expected = sk.LinearRegression(fit_intercept=fit_intercept, tol=1e-12).fit(X, y, weight)
-    # scikit-learn's centring leaves rounding in constant columns.
+    # scikit-learn's centering leaves rounding in constant columns.
     atol = (1e-5 if kind == "constant columns" else 1e-8) * np.abs(expected.coef_).max()
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=atol)
     np.testing.assert_allclose(model.predict(X), expected.predict(X), atol=1e-7)

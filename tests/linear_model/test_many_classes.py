@@ -18,12 +18,12 @@ def rows():
     return X, (scores + rng.gumbel(size=scores.shape)).argmax(axis=1)
 
 
-def test_one_hot_columns_need_no_more_iterations_than_centred_ones(rows):
+def test_one_hot_columns_need_no_more_iterations_than_centered_ones(rows):
     X, y = rows
-    shifted = np.asarray(X, np.float64) + 10.0  # which the fit centres
-    plain, centred = (LogisticRegression(solver="lbfgs").fit(each, y) for each in (X, shifted))
-    assert plain.n_iter_ <= centred.n_iter_ + 3
-    np.testing.assert_allclose(plain.coef_, centred.coef_, atol=1e-3)
+    shifted = np.asarray(X, np.float64) + 10.0  # which the fit centers
+    plain, centered = (LogisticRegression(solver="lbfgs").fit(each, y) for each in (X, shifted))
+    assert plain.n_iter_ <= centered.n_iter_ + 3
+    np.testing.assert_allclose(plain.coef_, centered.coef_, atol=1e-3)
 
 
 @pytest.mark.slow

@@ -102,7 +102,7 @@ def test_a_search_over_alpha_shares_its_passes(monkeypatch):
     ids=str,
 )
 @pytest.mark.parametrize("n_noise", [4, 150])
-def test_a_glm_minimises_the_elastic_net_objective(model, target, l1_ratio, n_noise):
+def test_a_glm_minimizes_the_elastic_net_objective(model, target, l1_ratio, n_noise):
     X, y, weight = make_data(target)
     X = np.hstack([X, np.random.default_rng(1).normal(size=(len(X), n_noise))])
     penalty = {"alpha": 0.15, "l1_ratio": l1_ratio, "solver": "newton-cd-gram"}

@@ -103,11 +103,11 @@ def test_only_scores_travel_between_tasks(fitted, storage):
     """No block of X is the result of a task, however Dask fuses the tasks."""
     model, _ = fitted["three classes"]
     rows = da.from_array(X, chunks=(40, P)).map_blocks(np.copy)  # so that there are blocks of rows
-    (optimised,) = dask.optimize(model.predict(storage(X, (40, 2))))
+    (optimized,) = dask.optimize(model.predict(storage(X, (40, 2))))
     with Results() as results:
-        optimised.compute(scheduler="sync", optimize_graph=False)
+        optimized.compute(scheduler="sync", optimize_graph=False)
     assert results.shapes == {(40, 3), (40,), (N,)}
-    graph = dict(optimised.__dask_graph__())
+    graph = dict(optimized.__dask_graph__())
     adding = [task for task in graph.values() if len(task.dependencies) > 1]
     assert [len(task.dependencies) for task in adding] == [4, 4, 4]
     with Results() as results:

@@ -13,7 +13,7 @@ from support.queries import encoded_block
 
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarise_block
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier, SGDRegressor
 from dask_dml.linear_model._objective.local_steps import LinearObjective
@@ -161,7 +161,7 @@ def test_early_stopping_watches_rows_that_take_no_steps():
     y = rng.normal(size=300)
     rule = {"learning_rate": "constant", "eta0": 0.003, "max_iter": 200}
     stopped = SGDRegressor(**rule, early_stopping=True).fit(X, y)
-    # Noise can only be learnt by heart, so the loss of other rows rises from the start.
+    # Noise can only be learned by heart, so the loss of other rows rises from the start.
     assert stopped.n_iter_ < 10 < SGDRegressor(**rule).fit(X, y).n_iter_
 
 
@@ -288,7 +288,7 @@ def test_the_true_objective_has_the_weights_and_the_penalty(rule):
     model = SGDClassifier(**FIXED | rule, class_weight={0: 3.0}).fit(X, y, sample_weight=weight)
     last = model._last
     block = encoded_block(X, y.astype(np.int32), weight)
-    summary = summarise_block(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
+    summary = summarize_block(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
     found = LinearObjective(lambda query: query(block), summary, last.rule, last.class_weight)
     point, direction = np.random.default_rng(0).normal(size=(2, *last.theta.shape))
     value, gradient = found.differentiate(point)

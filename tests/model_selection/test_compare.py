@@ -98,12 +98,12 @@ def test_a_model_that_fails_has_an_empty_row(orders):
     y = orders["returned"]
     models = {
         "text": sklearn.linear_model.LogisticRegression(),
-        "vectorised": make_pipeline(TableVectorizer(), LogisticRegression()),
+        "vectorized": make_pipeline(TableVectorizer(), LogisticRegression()),
     }
     with pytest.warns(FitFailedWarning, match="text failed.*could not convert string to float"):
         found = dml.compare_models(models, X, y, cv=2, pos_label="yes")
     assert found.loc["text"].isna().all()
-    assert found.loc["vectorised"].notna().all()
+    assert found.loc["vectorized"].notna().all()
     with pytest.raises(ValueError, match="could not convert string to float"):
         dml.compare_models({"text": models["text"]}, X, y, cv=2, pos_label="yes")
 

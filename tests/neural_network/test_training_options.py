@@ -160,7 +160,7 @@ def test_frozen_layers_stay_in_evaluation_mode(torch):
 
 
 def test_a_buffer_that_the_module_replaces_is_trained_too(torch):
-    class Centring(nn().Linear):
+    class Centering(nn().Linear):
         def __init__(self):
             super().__init__(4, 1)
             self.register_buffer("mean", torch.zeros(4))
@@ -170,7 +170,7 @@ def test_a_buffer_that_the_module_replaces_is_trained_too(torch):
                 self.mean = 0.9 * self.mean + 0.1 * X.mean(dim=0)
             return super().forward(X - self.mean)
 
-    model = TorchRegressor(Centring, learning_rate=0.05).fit(LAZY + 5.0, X[:, 0])
+    model = TorchRegressor(Centering, learning_rate=0.05).fit(LAZY + 5.0, X[:, 0])
     np.testing.assert_allclose(model.module_.mean, 5.0, atol=0.2)
 
 

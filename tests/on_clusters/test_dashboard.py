@@ -150,11 +150,11 @@ def test_it_is_light_and_dark(client, page, rows):
     wait_until(lambda: last_fit(client).get("ended_s"), "an end")
     page.goto(address_of(client, "dml"))
     page.get_by_text("converged").wait_for()
-    colours = []
+    colors = []
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
-        colours.append(page.evaluate("getComputedStyle(document.body).backgroundColor"))
-    light, dark = (sum(map(int, colour[4:-1].split(","))) for colour in colours)
+        colors.append(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+    light, dark = (sum(map(int, color[4:-1].split(","))) for color in colors)
     assert light > 600 > 150 > dark
 
 

@@ -1,4 +1,4 @@
-"""An asynchronous fit names the worker whose gradients are NaN, and none of its neighbours."""
+"""An asynchronous fit names the worker whose gradients are NaN, and none of its neighbors."""
 
 from __future__ import annotations
 

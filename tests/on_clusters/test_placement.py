@@ -96,7 +96,7 @@ def test_balanced_data_stays_where_it_is(client, persisted, scheduler_tasks, pat
 def test_what_is_made_from_data_on_the_workers_is_made_there(client, persist_at, problem):
     """Slices and sums of persisted blocks: those are not sent about for it."""
     workers = workers_of(client)
-    # Every other block on the same worker, which is no run of neighbours.
+    # Every other block on the same worker, which is no run of neighbors.
     (X,) = persist_at([problem.lazy(problem.X)], lambda chunk: chunk % 2)
     before = who_has(client, X)
     y = problem.lazy(problem.two, X.chunks[0])

@@ -92,7 +92,7 @@ def kill_client(data, place, model, last):
         child.kill()
 
 
-def learnt(model):
+def learned(model):
     return getattr(model, "_ensemble", None) or (model.coef_, model.intercept_)
 
 
@@ -112,7 +112,7 @@ def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, p
     expected = eval(model).fit(data)
     kill_client(data, place, model, last)
     found = eval(model).set_params(checkpoint=place).fit(data)
-    assert same_bits(learnt(found), learnt(expected))
+    assert same_bits(learned(found), learned(expected))
     assert "checkpoint-resumed" in set(found.faults_["kind"])
     assert list(found.history_["objective"]) == list(expected.history_["objective"])
 

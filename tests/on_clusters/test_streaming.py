@@ -135,7 +135,7 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
 
         from distributed import get_client
 
-        # The client of this thread's task; the finaliser may run in another.
+        # The client of this thread's task; the finalizer may run in another.
         here = Queue(name, client=get_client())
         block = block.copy()
         here.put((os.getpid(), 1))

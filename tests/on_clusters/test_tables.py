@@ -1,4 +1,4 @@
-"""Raw tables on a cluster: learnt, fitted and predicted partition by partition."""
+"""Raw tables on a cluster: learned, fitted and predicted partition by partition."""
 
 from __future__ import annotations
 

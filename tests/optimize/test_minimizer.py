@@ -214,12 +214,12 @@ def test_faulty_weights_and_penalties_are_named(arguments, match):
 
 @pytest.mark.parametrize("alpha", [1e3, 0.1])
 def test_a_penalty_inside_the_loss_is_found_although_it_vanishes_at_the_start(alpha):
-    def penalised(theta, X, y):
+    def penalized(theta, X, y):
         value, gradient = squared(theta, X, y)
         return value + alpha * theta @ theta / 2, gradient + alpha * theta
 
     with pytest.raises(IncompatibleError, match=r"does not add up.*penalty="):
-        Minimizer(penalised, np.zeros(4)).fit(X, Y[:, 0])
+        Minimizer(penalized, np.zeros(4)).fit(X, Y[:, 0])
 
 
 @pytest.mark.parametrize("solver", ["lbfgs", "sgd"])

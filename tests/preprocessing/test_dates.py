@@ -116,7 +116,7 @@ def test_growth_beneath_strong_seasons_goes_on_after_15_months():
 
 
 def test_a_short_trend_is_found_in_partitions_is_saved_and_levels_off(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._data.columns.summarise._BATCH_BYTES", 1)
+    monkeypatch.setattr("dask_dml._data.columns.summarize._BATCH_BYTES", 1)
     table, sales = growing(100)
     frame = dd.from_pandas(table.assign(sales=sales), npartitions=3)
     dml.save(TableVectorizer().fit(frame[["day"]], frame["sales"]), tmp_path / "saved.zarr")

@@ -13,7 +13,7 @@ from support.clicks import make_clicks
 from support.tables import count_reads
 
 import dask_dml as dml
-from dask_dml._data.columns import high_cardinality, summaries, summarise
+from dask_dml._data.columns import high_cardinality, summaries, summarize
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge
@@ -84,7 +84,7 @@ def test_fit_transform_hides_a_rows_own_target_but_not_the_others(columns):
 
 @pytest.mark.parametrize("batch_bytes", [1, 2**24])
 def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
-    monkeypatch.setattr(summarise, "_BATCH_BYTES", batch_bytes)
+    monkeypatch.setattr(summarize, "_BATCH_BYTES", batch_bytes)
     X, y = make_orders("cast")
     expected = TableVectorizer(for_trees=True).fit_transform(X, y > 0)
     frame = dd.from_pandas(X.assign(y=y > 0).sort_values("y"), npartitions=7, sort=False)

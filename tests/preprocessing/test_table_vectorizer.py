@@ -427,8 +427,8 @@ def test_files_are_tables_whose_columns_have_names(orders, model, tmp_path):
     X.assign(more=1).to_parquet(tmp_path / "orders.parquet")
     found = model.predict_proba(str(tmp_path / "*.parquet"))
     np.testing.assert_allclose(found, model.predict_proba(X), atol=1e-6)
-    learnt = TableVectorizer().fit(str(tmp_path / "orders.parquet"))
-    assert learnt.feature_names_in_.tolist() == [*X, "more"]
+    learned = TableVectorizer().fit(str(tmp_path / "orders.parquet"))
+    assert learned.feature_names_in_.tolist() == [*X, "more"]
 
 
 def test_datasets_are_refused_with_advice(tmp_path):

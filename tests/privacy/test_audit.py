@@ -126,7 +126,7 @@ def test_the_audit_catches_a_planted_fault(audit, monkeypatch, fault):
             _schema.Range, "encode", lambda *args: (x := encode(*args)) * 90 / np.nanmax(x)
         )
     else:
-        monkeypatch.setattr(_queries, "_quantise", lambda v, limit: np.rint(np.nan_to_num(v)))
+        monkeypatch.setattr(_queries, "_quantize", lambda v, limit: np.rint(np.nan_to_num(v)))
     assert max(audit.measure([EXTREME_ROWS[1:2] * 2]).values()) > 1.0
 
 

@@ -39,7 +39,7 @@ def score_all(model):
     return pairs.assign(score=model.predict(pairs))
 
 
-def test_the_objective_is_the_documented_one_and_the_users_minimise_it(model):
+def test_the_objective_is_the_documented_one_and_the_users_minimize_it(model):
     values = TABLE.pivot_table("value", "user", "item", "sum" if model.implicit else "mean")
     is_seen = values.notna().to_numpy()
     values = values.fillna(0.0).to_numpy()

@@ -1,4 +1,4 @@
-"""Stores of several parties, whose values can be recognised wherever they turn up."""
+"""Stores of several parties, whose values can be recognized wherever they turn up."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A cluster of spied-on parties, whose records are held to the table "What the parties learn".
 
 Metadata, sums, parameters, digests and error messages have no marks. All other values are
-recognised by their bytes. A leak of values that were rounded or rescaled on the way is therefore
+recognized by their bytes. A leak of values that were rounded or rescaled on the way is therefore
 seen only if the test marks those too, or by the volume of the traffic.
 """
 

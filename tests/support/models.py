@@ -1,4 +1,4 @@
-"""Every linear model, scikit-learn's estimator for it, and the objective that both minimise."""
+"""Every linear model, scikit-learn's estimator for it, and the objective that both minimize."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def pinball(model, y, z, s):
 
 def svm(losses):
     def objective(model, y, z, s):
-        # scikit-learn penalises the intercept too.
+        # scikit-learn penalizes the intercept too.
         intercept = np.square(model.intercept_ / model.intercept_scaling)
         penalty = 0.5 * (np.sum(model.coef_**2) + np.sum(intercept))
         return model.C * np.sum(s @ losses(model, y, z) ** 2) + penalty

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarise_block
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import _record_types
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._utils.serialization import Encoded, decode, encode, from_bytes, to_bytes
@@ -42,7 +42,7 @@ class Case:
         is_class = isinstance(loss, LogisticLoss | MultinomialLoss)
         kind = TargetKind.CLASSES if is_class else TargetKind.NUMBERS
         labels = target.astype(np.int64) if is_class else target
-        survey = summarise_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
+        survey = summarize_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
         self.X = X
         self.target = target.astype(np.float64)
         self.weight = weight

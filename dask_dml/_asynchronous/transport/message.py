@@ -62,12 +62,12 @@ class Transport(ABC):
 
 
 def encode(message: Message) -> bytes:
-    """Serialise a message. The format does not use pickle, so decoding cannot execute code."""
+    """Serialize a message. The format does not use pickle, so decoding cannot execute code."""
     return b"".join(encode_in_pieces(message))
 
 
 def encode_in_pieces(message: Message) -> list[Any]:
-    """Serialise a message as a list of buffers, which avoids copying its arrays."""
+    """Serialize a message as a list of buffers, which avoids copying its arrays."""
     arrays = {name: np.asarray(given) for name, given in message.arrays.items()}
     for name, array in arrays.items():
         if array.dtype.kind not in "biuf":
@@ -80,7 +80,7 @@ def encode_in_pieces(message: Message) -> list[Any]:
 
 
 def decode(frame: bytes | bytearray | memoryview) -> Message:
-    """Deserialise a message. If ``frame`` is writable, the arrays are views into it."""
+    """Deserialize a message. If ``frame`` is writable, the arrays are views into it."""
     try:
         (kind, values), arrays = unpack(frame)
     except (TypeError, ValueError) as error:

@@ -86,7 +86,7 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
     if type(value) not in (np.ndarray, np.memmap):
         raise TypeError(f"a block of type {type(value).__name__} cannot be stored without pickle")
     if value.dtype.kind not in _PLAIN_KINDS:
-        labels, codes = _factorise(value)
+        labels, codes = _factorize(value)
         return ["labels", encode(labels, lambda _: None).data, _describe(codes, arrays)]
     is_column_major = value.ndim > 1 and abs(value.strides[0]) < abs(value.strides[-1])
     if is_column_major:
@@ -95,7 +95,7 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
     return ["array", value.shape, value.dtype.str]
 
 
-def _factorise(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
+def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
     """Return the distinct labels and their codes. Unlike pandas, this tells 1 from True and 1.0."""
     known: dict[tuple[type, object], int] = {}
     codes = [known.setdefault((type(label), label), len(known)) for label in values.flat]

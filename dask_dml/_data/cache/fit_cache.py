@@ -95,7 +95,7 @@ def get_problem(get_store: GetStore | None) -> str:
 def _create_store(settings: CacheSettings) -> BlockStore:
     memory_bytes = 0 if is_in_task() else int(HELD_FRACTION * free_memory_bytes())
     if settings.directory is None and is_in_task():
-        return BlockStore(settings, Path(get_worker().local_directory), neighbours="../*")
+        return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")
     directory = settings.directory or dask.config.get("temporary-directory", None)
     if not directory:
         # Python raises this error if no folder is writable, which the first write will report.

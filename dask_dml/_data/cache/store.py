@@ -75,7 +75,7 @@ class BlockStore:
     """A process's part of the cache. It is thread-safe, and creates no folder until it writes.
 
     - ``parent``: the folder in which the store creates its own.
-    - ``neighbours``: a glob pattern, relative to ``parent``, for the parents of the other stores on
+    - ``neighbors``: a glob pattern, relative to ``parent``, for the parents of the other stores on
       this machine.
     - ``memory_bytes``: how much `hold` may keep in memory.
 
@@ -85,7 +85,7 @@ class BlockStore:
     """
 
     def __init__(
-        self, settings: CacheSettings, parent: Path, neighbours: str = ".", memory_bytes: int = 0
+        self, settings: CacheSettings, parent: Path, neighbors: str = ".", memory_bytes: int = 0
     ) -> None:
         self.problem = ""
         self.states: dict[int, dict[int, Any]] = {}
@@ -93,7 +93,7 @@ class BlockStore:
         self._settings = settings
         self._parent = parent
         prefix = f"dml-blocks-{zlib.crc32(socket.gethostname().encode()):x}"
-        self._pattern = f"{neighbours}/{prefix}"
+        self._pattern = f"{neighbors}/{prefix}"
         self._folder = parent / f"{prefix}-{settings.token}-{uuid4().hex[:8]}-{os.getpid()}"
         self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, True)
         self._file_bytes: dict[str, int] = {}

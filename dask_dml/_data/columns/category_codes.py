@@ -28,7 +28,7 @@ from dask_dml._data.distinct_values import CodeLookup
 from dask_dml._data.dtypes import (
     NUMERIC,
     as_text,
-    factorise,
+    factorize,
     plain_names,
     read_categories,
     read_codes,
@@ -144,7 +144,7 @@ class FrameCategories:
             names = [meta.columns[column] for column in columns]
             with using_cluster():
                 meta = X.categorize(names, index=False)._meta
-        categories = {column: factorise(meta.iloc[:, column])[1] for column in columns}
+        categories = {column: factorize(meta.iloc[:, column])[1] for column in columns}
         return cls({column: as_text(each).to_pylist() for column, each in categories.items()})
 
     @cached_property

@@ -141,7 +141,7 @@ class CategoryCounts:
     def select_frequent(self, n_categories: int) -> NDArray[np.bool_]:
         """Return a mask of the most frequent categories.
 
-        Ties go to the smaller key, so that all partitions favour the same categories.
+        Ties go to the smaller key, so that all partitions favor the same categories.
         """
         if n_categories >= len(self):
             return np.ones(len(self), bool)

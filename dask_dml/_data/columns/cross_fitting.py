@@ -1,4 +1,4 @@
-"""Gives a table's rows the groups for cross fitting that they had when it was summarised.
+"""Gives a table's rows the groups for cross fitting that they had when it was summarized.
 
 The groups go into the column `GROUP_COLUMN`. There are two ways to choose them:
 
@@ -19,7 +19,7 @@ import pandas as pd
 from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.frame_reader import FrameReader
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarise import PartialSummary, sum_partitions, summarise_partition
+from dask_dml._data.columns.summarize import PartialSummary, sum_partitions, summarize_partition
 from dask_dml._data.columns.target_sums import group_by_values, group_rows
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.dask_arrays import align_row_chunks
@@ -28,7 +28,7 @@ from dask_dml.errors import DataError
 
 
 def with_value_groups(frame: Any, summary: TableSummary) -> Any:
-    """Add the groups of `group_by_values` to the pandas or Dask DataFrame that was summarised."""
+    """Add the groups of `group_by_values` to the pandas or Dask DataFrame that was summarized."""
     add_groups = partial(_add_value_groups, frame.columns, sorted(summary.checksums))
     return map_partitions(add_groups, frame) if is_dask_frame(frame) else add_groups(frame)
 
@@ -50,20 +50,20 @@ def _add_value_groups(
     return _append_groups(frame, group_by_values(hashes.of_values))
 
 
-def summarise_by_random_groups(frame: Any, options: SummaryOptions, y: Any) -> TableSummary:
-    """Like `summarise_table`, but sum the target by the groups of `with_random_groups`."""
-    summarise = partial(_summarise_partition, options, frame.columns)
+def summarize_by_random_groups(frame: Any, options: SummaryOptions, y: Any) -> TableSummary:
+    """Like `summarize_table`, but sum the target by the groups of `with_random_groups`."""
+    summarize = partial(_summarize_partition, options, frame.columns)
     if not is_dask_frame(frame):
-        return summarise(frame, 0, y).finish()
-    summary: TableSummary = sum_partitions(summarise, frame, y)
+        return summarize(frame, 0, y).finish()
+    summary: TableSummary = sum_partitions(summarize, frame, y)
     return summary
 
 
-def _summarise_partition(
+def _summarize_partition(
     options: SummaryOptions, columns: pd.Index[Any], part: pd.DataFrame, number: int, y: Any
 ) -> PartialSummary:
     groups = group_rows(part, y, number)
-    return summarise_partition(part, number, options=options, columns=columns, y=y, groups=groups)
+    return summarize_partition(part, number, options=options, columns=columns, y=y, groups=groups)
 
 
 def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:

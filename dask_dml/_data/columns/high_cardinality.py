@@ -41,7 +41,7 @@ _ALWAYS_KEPT = 10_000
 _MAX_VALUES = 2**20
 # With less smoothing than this, the category explains over 95 % of the variance of the target.
 _DETERMINING_SMOOTHING = 0.05
-# Means that are this many times larger than their spread stay centred, or float32 would merge them.
+# Means this many times larger than their spread stay centered, or float32 would merge them.
 _MAX_OFFSET_RATIO = 1e3
 
 

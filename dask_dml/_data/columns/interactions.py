@@ -86,7 +86,7 @@ def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
     """Assign each row to cross-validation fold 0 or 1.
 
     The rows are sorted by the first datetime column, if there is one, and cut into blocks that
-    alternate between the folds. Neighbouring rows, such as those from the same day, are correlated
+    alternate between the folds. Neighboring rows, such as those from the same day, are correlated
     beyond what their features explain, so they should stay in the same fold.
     """
     order = np.arange(len(rows))

@@ -80,7 +80,7 @@ class NumberSummary:
     def of_values(
         cls, columns: NDArray[np.intp], values: Array, sampled: NDArray[np.intp], limit: CountLimit
     ) -> NumberSummary:
-        """Summarise values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
+        """Summarize values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
         statistics = value_statistics(values)
         probe = np.sort(values[:, :: max(values.shape[1] // _PROBE_ROWS, 1)])
         is_counted, is_id_like = _classify(probe, limit)
@@ -119,7 +119,7 @@ class NumberSummary:
     def merge(
         self, other: NumberSummary, kept: NDArray[np.intp], limit: CountLimit
     ) -> NumberSummary:
-        """Summarise the rows of both. ``kept`` lists the rows of the joined samples that stay."""
+        """Summarize the rows of both. ``kept`` lists the rows of the joined samples that stay."""
         columns = np.union1d(self.columns, other.columns)
         first = self._widen(columns)
         second = other._widen(columns)

@@ -144,7 +144,7 @@ DURATION = NumberFormat("", "duration")
 
 @dataclass
 class TextSummary:
-    """Counts of the value formats in a text column. ``a + b`` summarises the rows of both.
+    """Counts of the value formats in a text column. ``a + b`` summarizes the rows of both.
 
     A pattern is a value with its digits replaced by 9: "1,234.50" has the pattern "9,999.99".
 
@@ -210,7 +210,7 @@ def may_parse(text: Any) -> NDArray[np.bool_]:
     return is_candidate
 
 
-def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
+def summarize_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
     """Count the digit patterns and datetime formats in an Arrow string array, ignoring nulls.
 
     ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
@@ -368,7 +368,7 @@ def _is_duration(text: str) -> bool:
 
 
 def _read_durations(text: Any) -> NDArray[np.float64]:
-    codes, values = _factorise(text)
+    codes, values = _factorize(text)
     seconds = np.array([*(read_number(value, DURATION) for value in values), math.nan])
     return seconds[codes]
 
@@ -439,7 +439,7 @@ def read_times(text: Any, form: str, zone: str | None = None) -> Times:
         with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
             quick: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
             return quick
-    codes, values = _factorise(text)
+    codes, values = _factorize(text)
     texts = pd.Series([value.strip() for value in values], dtype=object)
     times = pd.to_datetime(texts, format=form, errors="coerce", utc=True)
     local = times.dt.tz_localize(None)
@@ -478,7 +478,7 @@ def _parse_time(text: str, form: str) -> datetime | None:
     return None
 
 
-def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
+def _factorize(text: Any) -> tuple[NDArray[np.intp], list[str]]:
     """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
     codes, values = _dictionary_encode(text)
     return codes, values.to_pylist()
@@ -493,11 +493,11 @@ def _dictionary_encode(text: Any) -> tuple[NDArray[np.intp], Any]:
 
 
 def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
-    """Replace the digits of each string by 9, and factorise the resulting patterns.
+    """Replace the digits of each string by 9, and factorize the resulting patterns.
 
     Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
     """
-    return _factorise(_replace_digits(text))
+    return _factorize(_replace_digits(text))
 
 
 def _replace_digits(text: Any) -> Any:

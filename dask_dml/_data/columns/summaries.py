@@ -3,7 +3,7 @@
 The means and ranges of numeric and datetime columns are exact. So are the counts of categories,
 unless they outgrow their budget. Quantiles, and the statistics of numbers and datetimes stored as
 text, are estimated from a random sample of the rows. For a small table, the sample contains every
-row. The module `summarise` computes the summaries.
+row. The module `summarize` computes the summaries.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Calendar:
 
     @classmethod
     def of_times(cls, times: NDArray[np.datetime64]) -> Calendar:
-        """Summarise an array of datetimes, ignoring NaT."""
+        """Summarize an array of datetimes, ignoring NaT."""
         times = times[~np.isnat(times)]
         days = value_statistics(as_days(times))
         parts = time_parts(times).items()
@@ -149,7 +149,7 @@ class NonNumericSummary:
         return sum(part.nbytes for part in parts)
 
     def merge(self, other: NonNumericSummary, moves: _Moves) -> NonNumericSummary:
-        """Summarise the rows of both."""
+        """Summarize the rows of both."""
         return NonNumericSummary(
             categories=self.categories + other.categories,
             is_categorical=self.is_categorical or other.is_categorical,
@@ -206,7 +206,7 @@ class ColumnSummary:
 
 @dataclass(frozen=True, eq=False)
 class TableSummary:
-    """Column summaries and a random sample of a table. ``a + b`` summarises the rows of both.
+    """Column summaries and a random sample of a table. ``a + b`` summarizes the rows of both.
 
     - ``partitions``: the length of each partition.
     - ``complete``: for each partition, the number of rows that have no missing value.

@@ -29,7 +29,7 @@ from dask_dml._data.columns.number_summary import (
     add_counts,
 )
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
+from dask_dml._data.columns.summarize import PartialSummary, summarize_partition
 from dask_dml._data.columns.target_sums import TargetSums
 from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
@@ -307,7 +307,7 @@ def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> Summa
     )
 
 
-def make_summariser(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Any:
+def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Any:
     """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
@@ -315,10 +315,10 @@ def make_summariser(table: FrameEncoding, counts: bool, quantiles: bool = False)
     large enough for them however wide the table is.
     """
     options = choose_options(table.source, counts, quantiles)
-    return bind_converter(partial(_summarise, table.columns, options, counts), table.converter)
+    return bind_converter(partial(_summarize, table.columns, options, counts), table.converter)
 
 
-def _summarise(
+def _summarize(
     columns: pd.Index[Any],
     options: SummaryOptions,
     counts: bool,
@@ -332,7 +332,7 @@ def _summarise(
     target = y if counts else None
     if target is not None:  # Only values that are counted by name get target sums.
         options = replace(options, counted={*map(str, columns)}, count_limit=CountLimit())
-    return summarise_partition(
+    return summarize_partition(
         rows, number, options=options, columns=columns, y=target, groups=groups
     )
 

@@ -21,7 +21,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._data.columns.parse_text import FALSE, TRUE, TextSummary, summarise_text
+from dask_dml._data.columns.parse_text import FALSE, TRUE, TextSummary, summarize_text
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
     VERBATIM,
@@ -209,7 +209,7 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 def scan_file(
     whole: CsvPart, options: CsvOptions, columns: Collection[str]
 ) -> tuple[list[CsvPart], dict[str, TextSummary]]:
-    """Read a whole file, split it into parts at row boundaries, and summarise each column."""
+    """Read a whole file, split it into parts at row boundaries, and summarize each column."""
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
@@ -230,7 +230,7 @@ def scan_file(
             is_ascii = is_ascii and content.isascii()
             table = _parse(text, part, as_text)
             for name in summaries:
-                summaries[name] += summarise_text(blank_missing(table[name], options.missing))
+                summaries[name] += summarize_text(blank_missing(table[name], options.missing))
             parts.append(part)
     return parts, summaries
 

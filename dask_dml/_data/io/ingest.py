@@ -30,7 +30,7 @@ from dask_dml._data.columns.summaries import (
     SummaryOptions,
     TableSummary,
 )
-from dask_dml._data.columns.summarise import drop_incomplete, summarise_table
+from dask_dml._data.columns.summarize import drop_incomplete, summarize_table
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.dask_arrays import with_known_chunks
 from dask_dml._data.dask_frames import is_dask_frame
@@ -99,7 +99,7 @@ def ingest(
     ----------
     source : str, Path, list of them, or a pandas, dask or polars DataFrame
         CSV, Parquet or svmlight files, as paths, globs, directories or fsspec URLs. The files of a
-        glob or directory are sorted by name; a list keeps its order. Compressed CSV is recognised
+        glob or directory are sorted by name; a list keeps its order. Compressed CSV is recognized
         by its suffix. A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed
         columns and an index written by pandas or Dask are not used as features, but other
         arguments can refer to them.
@@ -250,7 +250,7 @@ def _ingest_frame(
     label: str,
     write_options: dict[str, Any],
 ) -> Dataset:
-    """Summarise, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
+    """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
     arrow()  # fail early, with installation instructions, if pyarrow is missing
     if columns["categorical"] and write_options["layout"] != "horizontal":
         raise IncompatibleError(
@@ -268,7 +268,7 @@ def _ingest_frame(
     table = _in_parts(frame) if is_local else frame
     target = roles.non_features.get("target")
     counted = {*filter(None, (*roles.encoded, target))}
-    summary = summarise_table(table, SummaryOptions(counted), is_local=is_local)
+    summary = summarize_table(table, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
     encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)

@@ -73,7 +73,7 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
     from dask_dml._compat.dask import freeze_partitions
 
     for frame in frames:
-        # Optimising takes time, but only then do we know which columns and files are read.
+        # Optimizing takes time, but only then do we know which columns and files are read.
         if _select_large(_measure_frame(frame)):
             _check(_measure_frame(freeze_partitions(frame)[0].simplify()))
 

@@ -19,7 +19,7 @@ from dask_dml._data.columns.parse_text import (
     MISSING_MARKS,
     NumberFormat,
     TextSummary,
-    summarise_text,
+    summarize_text,
 )
 from dask_dml._data.compute import key_about, run, run_sum
 from dask_dml._data.io import csv as csv_files
@@ -204,8 +204,8 @@ def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list
     return names
 
 
-def _summarise_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
-    return summarise_text(blank_missing(arrow().array([file.folders[name]]), missing))
+def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
+    return summarize_text(blank_missing(arrow().array([file.folders[name]]), missing))
 
 
 def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedTable:
@@ -265,7 +265,7 @@ class _CsvScan:
 def _scan_csv_file(whole: csv_files.CsvPart, names: list[str], options: CsvOptions) -> _CsvScan:
     parts, summaries = csv_files.scan_file(whole, options, names)
     for name in names - summaries.keys():
-        summaries[name] = _summarise_folder(whole.file, name, options.missing)
+        summaries[name] = _summarize_folder(whole.file, name, options.missing)
     return _CsvScan(parts, {name: summaries[name] for name in names})
 
 
@@ -332,7 +332,7 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     schema = _ParquetSchema(types, with_nulls, schemas[0].index, schemas[0].attrs)
     options = CsvOptions(decimal=".")
     in_folders = {
-        name: reduce(add, (_summarise_folder(file, name, options.missing) for file in files))
+        name: reduce(add, (_summarize_folder(file, name, options.missing) for file in files))
         for name in names
         if name not in schema.columns
     }

@@ -23,7 +23,7 @@ NAME_SEPARATORS = ("-", "_", ".", "/")
 
 
 class Locked:
-    """Marks the locked store of a party, so that it can be recognised without importing Zarr."""
+    """Marks the locked store of a party, so that it can be recognized without importing Zarr."""
 
     party: str
 

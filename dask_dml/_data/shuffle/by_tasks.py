@@ -18,7 +18,7 @@ from dask_dml._data.dask_arrays import select_item
 from dask_dml._data.shuffle.plan import (
     DealtRows,
     ShufflePlan,
-    group_neighbours,
+    group_neighbors,
     stack_blocks,
     take_block_rows,
 )
@@ -69,12 +69,12 @@ class _ShuffleGraph:
             yield from self.route(pieces if len(some) == 1 else self._merge(pieces), some)
 
     def _merge(self, pieces: Mapping[Key, float]) -> dict[Key, float]:
-        """Join neighbouring pieces up to the length of a block."""
+        """Join neighboring pieces up to the length of a block."""
         keys = list(pieces)
         lengths = list(pieces.values())
         return {
             self.add("merge", _merge, *map(TaskRef, keys[span])): sum(lengths[span])
-            for span in group_neighbours(lengths, self._plan.row_chunks[0])
+            for span in group_neighbors(lengths, self._plan.row_chunks[0])
         }
 
 

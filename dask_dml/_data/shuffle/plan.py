@@ -106,7 +106,7 @@ class ShufflePlan:
         starts = np.cumsum([0, *lengths]).tolist()
         return [
             ChunkGroup(tuple(numbers[span]), tuple(lengths[span]), starts[span.start])
-            for span in group_neighbours(lengths, self.row_chunks[0])
+            for span in group_neighbors(lengths, self.row_chunks[0])
         ]
 
     def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
@@ -116,7 +116,7 @@ class ShufflePlan:
         return DealtRows(stack_blocks(loaded), self.assign(group.first_row, stop))
 
 
-def group_neighbours(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
+def group_neighbors(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
     """Yield runs of items whose sizes add up to at most ``max_size``, or which have one item."""
     start = 0
     total = 0.0

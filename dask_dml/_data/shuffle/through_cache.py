@@ -62,7 +62,7 @@ class _Reader:
     plan: ShufflePlan
     groups: Sequence[ChunkGroup]
     loaders: Sequence[GraphLoader]  # one for each chunk
-    # Neighbouring blocks are placed together, so a machine keeps the pieces of a range of blocks.
+    # Neighboring blocks are placed together, so a machine keeps the pieces of a range of blocks.
     blocks_per_machine: int
 
     def load(self, block: int, get_store: GetStore, *inputs: object) -> RawBlock:
@@ -81,7 +81,7 @@ class _Reader:
                     pieces[number] = self._cut_group(number, block, store, inputs)
         rows = stack_blocks([pieces.pop(number) for number in range(n_groups)])
         shuffled = take_block_rows(rows, self.plan.permute(block))
-        # Until now, a duplicate of this task on a neighbouring worker could use the pieces too.
+        # Until now, a duplicate of this task on a neighboring worker could use the pieces too.
         for number in range(n_groups):
             store.release(_name_piece(number, block))
         return shuffled
@@ -89,7 +89,7 @@ class _Reader:
     def _cut_group(
         self, number: int, block: int, store: BlockStore, inputs: Sequence[object]
     ) -> RawBlock:
-        """Read a group, return a block's piece of it, and cache those of the block's neighbours."""
+        """Read a group, return a block's piece of it, and cache those of the block's neighbors."""
         group = self.groups[number]
         loaders = [replace(self.loaders[chunk], inputs=inputs) for chunk in group.numbers]
         dealt = self.plan.deal(group, *(loader.run_tasks() for loader in loaders))

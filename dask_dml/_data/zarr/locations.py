@@ -54,7 +54,7 @@ _FIRST_PAUSE_S = 0.2
 _LONGEST_PAUSE_S = 5.0
 _TRANSIENT_STATUSES = {408, 429, *range(500, 600)} - {501}
 _REFUSED_STATUSES = {401, 403}
-# Errors without an HTTP status are recognised by class name or errno name, because the client
+# Errors without an HTTP status are recognized by class name or errno name, because the client
 # libraries of the object stores may not be installed.
 _TRANSIENT_NAMES = re.compile(
     "Connection|Timeout|HTTPClientError|PayloadError|ProtocolError|TransportError"
@@ -401,10 +401,10 @@ class StoreLocation:
 
     def is_url(self, store: Any) -> bool:
         """Whether ``store`` is the URL of this location, ignoring redundant slashes and secrets."""
-        return is_url(store) and without_secrets(_normalise(store)) == self.url
+        return is_url(store) and without_secrets(_normalize(store)) == self.url
 
 
-def _normalise(url: str) -> str:
+def _normalize(url: str) -> str:
     """Strip trailing slashes from a URL, and collapse repeated ones."""
     return re.sub(r"(?<=[^:/])/+$", "", re.sub(r"(?<=[^:/])//+", "/", url))
 
@@ -424,10 +424,10 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
     if isinstance(store, StorePath):
         store, path = store.store, store.path
     if is_url(store):
-        access = RetryingAccess(_normalise(store), storage_options)
+        access = RetryingAccess(_normalize(store), storage_options)
 
         async def connect() -> FsspecStore:
-            return FsspecStore.from_url(_normalise(store), dict(storage_options or {}))
+            return FsspecStore.from_url(_normalize(store), dict(storage_options or {}))
 
         return StoreLocation(RemoteStore(sync(access.request(connect)), access))
     if isinstance(store, str | Path):
@@ -442,7 +442,7 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         filesystem = _filesystem(store)
         if isinstance(filesystem, LocalFileSystem):
             return _locate_folder(Path(store.path, path))
-        url = _normalise(str(filesystem.unstrip_protocol(store.path)))
+        url = _normalize(str(filesystem.unstrip_protocol(store.path)))
     return StoreLocation(RemoteStore(store, RetryingAccess(url), path))
 
 

@@ -4,7 +4,7 @@ A store is replaced only if it is recognisably ours, is of the same kind as the 
 no arrays or stores that someone else has added. Nothing is written inside another store.
 
 Our stores must stay replaceable when they are damaged or half written, so no checksum is verified
-here. A store is recognised by what is left of its manifest, or else by its files.
+here. A store is recognized by what is left of its manifest, or else by its files.
 """
 
 from __future__ import annotations

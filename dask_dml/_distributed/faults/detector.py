@@ -399,7 +399,7 @@ class PhiAccrual:
     Phi is -log10 of the probability that the next heartbeat arrives even later than now. With
     normally distributed intervals, a threshold of phi = 8 gives one false alarm in 1e8 heartbeats.
 
-    The mean and variance of the intervals are exponentially weighted averages, initialised from the
+    The mean and variance of the intervals are exponentially weighted averages, initialized from the
     nominal interval. Very short intervals are ignored, since they come from heartbeats that arrived
     in a burst. Very long intervals are clipped, so that one long pause cannot inflate the estimates
     enough to hide the next pause.

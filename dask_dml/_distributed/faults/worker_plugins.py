@@ -369,7 +369,7 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
         thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
         try:
             # If two threads enter a package through different modules, one of them may see a
-            # partially initialised module. The event loop enters this one to unpickle tasks.
+            # partially initialized module. The event loop enters this one to unpickle tasks.
             with suppress(ImportError):
                 importlib.import_module("dask.array")
             first, *_ = [

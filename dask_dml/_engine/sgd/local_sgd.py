@@ -52,7 +52,7 @@ class LocalSteps(Query[StepSums]):
     """
 
     schedule: BlockSchedule
-    state: Array  # the parameters of K outputs, followed by any optimiser state, shape (S, K, d)
+    state: Array  # the parameters of K outputs, followed by any optimizer state, shape (S, K, d)
     part: Part = field(default_factory=Part)
     eta: float = 0.0  # the step size of the constant and adaptive schedules
     # The round has the steps from `start` up to but excluding `stop`, counted over all blocks.
@@ -143,7 +143,7 @@ class DescentProgress:
 class DescentState(State):
     """State of `LocalSGD`."""
 
-    parameters: Array  # with any optimiser state, laid out as in `LocalSteps.state`
+    parameters: Array  # with any optimizer state, laid out as in `LocalSteps.state`
     velocity: Array | float = 0.0  # of the outer momentum
     step: float  # index of the next step, counted over all blocks
     epoch_start: float  # value of `step` at the start of the current epoch

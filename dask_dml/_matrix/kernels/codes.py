@@ -148,10 +148,10 @@ class CodedRows:
 
 
 def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Array) -> Array:
-    """Return the Gram matrix of the centred columns and a column of ones.
+    """Return the Gram matrix of the centered columns and a column of ones.
 
     ``table`` is the flat array of sums that `CodedRows.add_gram` accumulated. Its numeric columns
-    are already centred, so only the one-hot columns are centred here.
+    are already centered, so only the one-hot columns are centered here.
     """
     upper = _expand_gram(table, n_numbers, sizes)
     implied = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
@@ -159,7 +159,7 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
         upper[:-1, -1] >= _CONSTANT_FRACTION * upper[-1, -1]
     )
     gram = complete_gram(upper, implied)
-    # A constant column is zero after centring, so its computed products are only rounding errors.
+    # A constant column is zero after centering, so its computed products are only rounding errors.
     constant = np.flatnonzero(is_constant)
     gram[constant] = 0.0
     gram[:, constant] = 0.0

@@ -1,4 +1,4 @@
-"""Vectorisable versions of exp, log and related functions that round identically on every CPU."""
+"""Vectorizable versions of exp, log and related functions that round identically on every CPU."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A SIMD routine that scores a tile of rows against many centres in float32.
+"""A SIMD routine that scores a tile of rows against many centers in float32.
 
-Each lane of a vector holds one row, so the best centre is tracked without any horizontal step.
+Each lane of a vector holds one row, so the best center is tracked without any horizontal step.
 Unlike the other kernels, this one uses fused multiply-adds where the CPU has them, and its results
 therefore differ between CPUs in the last bits.
 """
@@ -68,14 +68,14 @@ class _Emitter:
 def find_two_lowest_scores(
     typing: Any, rows: Any, tile: Any, panels: Any, half_squares: Any, found: Any, best: Any
 ) -> Any:
-    """For each of 32 rows x, find the two lowest scores ``|c|**2 / 2 - x @ c`` among centres c.
+    """For each of 32 rows x, find the two lowest scores ``|c|**2 / 2 - x @ c`` among centers c.
 
     - ``rows``: float64 of shape (32, at least p).
     - ``tile``: float32 scratch space of shape (p, 32).
-    - ``panels``: the negated centres in groups of four, each transposed: (groups, p, 4).
-    - ``half_squares``: ``|c|**2 / 2``, which is infinite for the centres that pad the last group.
+    - ``panels``: the negated centers in groups of four, each transposed: (groups, p, 4).
+    - ``half_squares``: ``|c|**2 / 2``, which is infinite for the centers that pad the last group.
     - ``found`` (3, 32): receives the lowest scores, the second lowest, and ``|x|**2``.
-    - ``best`` (32,): receives the indices of the centres with the lowest scores, as int32.
+    - ``best`` (32,): receives the indices of the centers with the lowest scores, as int32.
     """
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:

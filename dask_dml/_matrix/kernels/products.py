@@ -62,14 +62,14 @@ def _add_product(left: Array, panels: Array, out: Array) -> None:
 
 
 def complete_gram(upper: Array, center: Array) -> Array:
-    """Centre a Gram matrix in place, and fill its lower triangle from the upper one.
+    """Center a Gram matrix in place, and fill its lower triangle from the upper one.
 
     `upper` is the upper triangle of the Gram matrix of p columns followed by a column of ones.
     `center` has shape (p,).
     """
     cross = upper[:-1, -1]
     total = upper[-1, -1]
-    # Centring a Gram matrix G gives
+    # Centering a Gram matrix G gives
     #     G - outer(cross, center) - outer(center, cross) + total * outer(center, center).
     # With `half` as defined below, this simplifies to the exactly symmetric form
     #     G - outer(half, center) - outer(center, half).

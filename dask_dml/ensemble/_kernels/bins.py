@@ -64,7 +64,7 @@ def map_to_bins(
         for i in range(n_rows):
             column[i] = values[i, columns[c]]
         # This binary search has no branches, and advances four samples together to hide the latency
-        # of its loads. Vectorising it would need gather instructions, which are slow on many CPUs.
+        # of its loads. Vectorizing it would need gather instructions, which are slow on many CPUs.
         for i in range(0, n_rows, 4):
             x0 = column[i]
             x1 = column[i + 1]

@@ -1,10 +1,10 @@
-"""Kernels that quantise the gradients of boosting, and build their histograms.
+"""Kernels that quantize the gradients of boosting, and build their histograms.
 
 Histograms are built from integers, whose sum does not depend on the order of addition. A sample's
 gradient, hessian and count are packed into one 64-bit integer, so a single addition updates all
 three. After at most 8,191 samples, the packed sums are flushed to the histograms, which hold
 32-bit integers, or 64-bit integers for very large datasets. `GradientScale` chooses the
-quantisation so that neither packed sums nor histograms can overflow.
+quantization so that neither packed sums nor histograms can overflow.
 
 If a few samples are so much larger than the others that packing would round those to zero, the
 gradients and hessians are instead converted to 64-bit integers and added separately.
@@ -34,16 +34,16 @@ from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUN
 
 _FLUSH_SAMPLES = 8191
 _COUNT_BITS = 13
-# A sample's hessian is quantised to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
+# A sample's hessian is quantized to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
 # be used if all hessians are integers. One extra bit is reserved, because stochastic rounding may
 # round up.
 _HESSIAN_BITS = 11
 _MAX_HESSIAN_BITS = 15
-# Above this many samples, 32-bit sums would leave less than 8 quantisation steps per sample, and
+# Above this many samples, 32-bit sums would leave less than 8 quantization steps per sample, and
 # from 2**31 samples on, the counts would overflow.
 _MAX_SAMPLES_FOR_INT32 = 2**27
 _MIN_QUANTIZATION_STEPS = 16
-# Gradients are packed only if those of a typical sample are at least this many quantisation steps.
+# Gradients are packed only if those of a typical sample are at least this many quantization steps.
 _MIN_TYPICAL_STEPS = 8
 _DRAW = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
 # The histogram loop prefetches the data of the sample that it will reach this many steps later.
@@ -64,7 +64,7 @@ def choose_histogram_dtype(n_samples: int) -> np.dtype[Any]:
 
 
 class GradientStats(NamedTuple):
-    """The maxima and totals of the gradients and hessians, used to choose their quantisation.
+    """The maxima and totals of the gradients and hessians, used to choose their quantization.
 
     Each field is a number for a single tree, or an array with one entry per tree.
     """
@@ -89,7 +89,7 @@ class GradientStats(NamedTuple):
 
 
 class GradientScale(NamedTuple):
-    """Scale factors, both powers of two, that quantise gradients and hessians to integers.
+    """Scale factors, both powers of two, that quantize gradients and hessians to integers.
 
     They are chosen so that neither a single sample nor the sum over all samples overflows.
     """
@@ -97,7 +97,7 @@ class GradientScale(NamedTuple):
     gradient: float
     hessian: float
     hessian_bits: int  # 0 if gradients and hessians are not packed
-    # The smallest sum of hessians that can be distinguished from quantisation noise.
+    # The smallest sum of hessians that can be distinguished from quantization noise.
     min_hessian: float
 
     @classmethod
@@ -168,7 +168,7 @@ def _compute_power_of_two(*units: float) -> float:
 def quantize_gradients(
     memory: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
 ) -> None:
-    """Quantise each sample's gradient and hessian, and pack both into one int32.
+    """Quantize each sample's gradient and hessian, and pack both into one int32.
 
     On entry, each row of ``memory`` (trees, 2 n) holds interleaved float32 gradients and hessians.
     The packed integers overwrite its first half. Rounding is stochastic, which keeps the sums

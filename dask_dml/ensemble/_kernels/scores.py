@@ -58,7 +58,7 @@ def store_gradients(
     drawn = is_drawn[start:]
     for t in range(len(memory)):
         out = floats[t, 2 * start :]
-        # The statistics are collected in a separate loop, so that this one can be vectorised.
+        # The statistics are collected in a separate loop, so that this one can be vectorized.
         for i in range(n_samples):
             w = np.float64(drawn[i])
             if len(weight) > 0:

@@ -27,7 +27,7 @@ from dask_dml.ensemble._kernels.histograms import (
 from dask_dml.ensemble._kernels.nodes import NODE_TABLE, NodeTable, flip_bit, send_left_up_to
 
 # Choosing the best of many subsets of categories tends to overfit, so there are these limits:
-# - Categories are sorted, and their gains are computed, with extra L2 regularisation. Its unit is
+# - Categories are sorted, and their gains are computed, with extra L2 regularization. Its unit is
 #   the node's mean hessian, so that it does not depend on the unit of the weights.
 # - At most `_MAX_LEFT_CATEGORIES` categories go left.
 # - Rare categories always go right, and candidate subsets must differ by a number of samples; see
@@ -39,7 +39,7 @@ _MAX_LEFT_CATEGORIES = 32
 # gain is computed without `_CATEGORY_L2`, and every subset in the sorted order is a candidate.
 _FEW_BINS = 5
 # A split is made only if its gain is more than this many times the gain that would typically result
-# from the rounding noise of gradient quantisation alone.
+# from the rounding noise of gradient quantization alone.
 _MIN_GAIN_TO_NOISE = 16.0
 # Gains below this fraction of a node's loss are floating-point rounding errors.
 _ROUNDING = 1e-14
@@ -97,7 +97,7 @@ class _Search(NamedTuple):
 @inlined
 def _shrink(sum_gradients: float, l1: float) -> float:
     """Apply the L1 penalty, which moves a sum of gradients towards zero."""
-    # Conditional expressions instead of branches let the compiler vectorise the caller's loop.
+    # Conditional expressions instead of branches let the compiler vectorize the caller's loop.
     clipped = sum_gradients if sum_gradients < l1 else l1
     return sum_gradients - (clipped if clipped > -l1 else -l1)
 
@@ -300,7 +300,7 @@ def _compute_gains(
     l1 = settings.l1_regularization
     l2 = settings.l2_regularization
     min_samples = settings.min_samples_leaf
-    # Conditional expressions instead of branches let the compiler vectorise this loop.
+    # Conditional expressions instead of branches let the compiler vectorize this loop.
     for b in range(size):
         g = g_below[b] * g_unit
         h = h_below[b] * h_unit

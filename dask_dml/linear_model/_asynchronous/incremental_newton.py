@@ -2,8 +2,8 @@
 
 The loss of each block of rows is approximated by a quadratic model. The model is built from the
 block's latest gradient, the point where that gradient was computed, and a Hessian estimate. The
-next point minimises the sum of all models plus the penalty. Whenever a worker *reports* a new
-gradient for a block, that block's model changes and the minimiser moves. The optimum is a fixed
+next point minimizes the sum of all models plus the penalty. Whenever a worker *reports* a new
+gradient for a block, that block's model changes and the minimizer moves. The optimum is a fixed
 point of this process, so the result matches a synchronous fit even if some gradients were stale.
 A *sweep* is a period in which every block reports at least one gradient.
 
@@ -464,7 +464,7 @@ class ObjectiveModel:
         self._n_corrections = 0
 
     def minimum(self) -> Array:
-        """Return the minimiser of the model."""
+        """Return the minimizer of the model."""
         point = self._inverse @ self._total
         # One step of iterative refinement compensates for rounding errors in the updated inverse.
         return np.asarray(point + self._inverse @ (self._total - self.hessian @ point))

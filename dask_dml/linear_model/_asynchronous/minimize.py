@@ -35,7 +35,7 @@ from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import choose_around_async
-from dask_dml.linear_model._solvers.minimize import Outcome, minimise
+from dask_dml.linear_model._solvers.minimize import Outcome, minimize
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
@@ -50,7 +50,7 @@ _HESSIAN_PASSES = 0.5
 _PEER_TOL_FACTOR = 0.1
 
 
-def minimise_asynchronously(
+def minimize_asynchronously(
     plan: TrainingPlan,
     problem: Problem,
     start: Array,
@@ -63,7 +63,7 @@ def minimise_asynchronously(
 ) -> Outcome:
     """Train asynchronously on the workers, then bound the optimality gap in synchronous rounds.
 
-    See `minimise` for the parameters, and `choose_solver` for ``local_fraction``. Raises
+    See `minimize` for the parameters, and `choose_solver` for ``local_fraction``. Raises
     `IncompatibleError` if the problem has too many coefficients, or if the file given as
     ``Runtime(journal=...)`` belongs to a different fit.
     """
@@ -82,7 +82,7 @@ def minimise_asynchronously(
     shared = executor, run, summary, (rounds.forward,)
 
     def run_synchronously(solver: Optimizer[Any], first: Array) -> Outcome:
-        return minimise(problem, solver, first, *shared, rounds.passes)
+        return minimize(problem, solver, first, *shared, rounds.passes)
 
     before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
     # Start from a fit to a subsample. Skip this if the caller has supplied a warm start, which is

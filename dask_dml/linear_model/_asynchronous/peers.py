@@ -1,8 +1,8 @@
 """Peer-to-peer training of linear models.
 
-Each peer has its own parameters and communicates only with its neighbours. With the default rule,
+Each peer has its own parameters and communicates only with its neighbors. With the default rule,
 "tracking", each peer also tracks the gradient of the whole objective: it averages its estimate with
-its neighbours' and adds the change in its local gradient. All peers therefore converge to the
+its neighbors' and adds the change in its local gradient. All peers therefore converge to the
 optimum, however heterogeneous their data are. The rules "d-psgd" and "plain" lack this correction,
 and stop at some distance from the optimum.
 
@@ -27,7 +27,7 @@ from dask_dml.linear_model._asynchronous.block_gradients import evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
 
 # Initial step size for each update rule, where 1 is a full Newton step. With larger steps, peers
-# with heterogeneous data drift apart faster than averaging with neighbours brings them together.
+# with heterogeneous data drift apart faster than averaging with neighbors brings them together.
 _INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
 # At regular intervals, the peers check the largest decrease of the objective that any of them still
 # predicts (see `Leader`). They reduce the step size if that value has not fallen for `_PATIENCE`
@@ -87,7 +87,7 @@ class PeerFit:
             gossip.send_to_leader(sums)
 
     def sum_blocks(self, point: Array, member: Peer) -> Program[Array]:
-        """Return the unpenalised gradient of a worker's blocks, with their total loss appended."""
+        """Return the unpenalized gradient of a worker's blocks, with their total loss appended."""
         total = np.zeros(len(point) + 1)
         for block in sorted(member.blocks):
             evaluation = yield from evaluate_block(
@@ -172,14 +172,14 @@ class Leader:
         """
         point = self._exchange.point = yield from self._consensus(self._exchange.point)
         own = yield from self._evaluate(point)
-        # Initialise `tracked` with the mean over all peers, because this peer's own gradient may be
+        # Initialize `tracked` with the mean over all peers, because this peer's own gradient may be
         # far from the global one.
         tracked = yield from self._consensus(own)
         self._exchange.objectives.append(tracked[-1])
         return point, own, tracked
 
     def _consensus(self, array: Array) -> Program[Array]:
-        """Approximate an array's mean over all peers by repeatedly averaging with neighbours."""
+        """Approximate an array's mean over all peers by repeatedly averaging with neighbors."""
         for _ in range(self._window):
             array = yield from self._mix(array)
         return array
@@ -205,21 +205,21 @@ class Leader:
         return point, new, tracked
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
-        """Have each neighbour run `_evaluate` at this peer's point; return the weighted mean."""
+        """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean."""
         points = yield from self._exchange_arrays(point)
         number = self._gossip.n_swaps
-        for neighbour, theirs in zip(self._gossip.neighbours, points, strict=True):
+        for neighbor, theirs in zip(self._gossip.neighbors, points, strict=True):
             evaluation = yield from self._evaluate(theirs)
-            self._exchange.publish(f"evaluation for {neighbour.number}", number, evaluation)
+            self._exchange.publish(f"evaluation for {neighbor.number}", number, evaluation)
         mean = np.zeros(len(point) + 1)
-        for neighbour, weight in zip(self._gossip.neighbours, self._gossip.weights, strict=True):
+        for neighbor, weight in zip(self._gossip.neighbors, self._gossip.weights, strict=True):
             kind = f"evaluation for {self._gossip.own.number}"
-            mean += weight * (yield from self._exchange.fetch(kind, number, neighbour))
+            mean += weight * (yield from self._exchange.fetch(kind, number, neighbor))
         self._exchange.objectives += len(points) * [mean[-1]]
         return mean
 
     def _mix(self, array: Array) -> Program[Array]:
-        """Take the weighted mean of an array and the neighbours' arrays, `_n_mixings` times."""
+        """Take the weighted mean of an array and the neighbors' arrays, `_n_mixings` times."""
         for _ in range(self._n_mixings):
             array = self._gossip.weights @ (yield from self._exchange_arrays(array))
         return array

@@ -160,7 +160,7 @@ def _add(
 
 
 @inlined
-def _penalise(
+def _penalize(
     theta: Array, l1_applied: Array, missed: Array, j: int, scale: float, scale_sum: float
 ) -> Any:
     """Apply the L1 penalty that column j has accumulated since a row last touched it."""
@@ -188,7 +188,7 @@ def _flush_lazy_updates(
     """
     for j in range(theta.shape[1] - 1):
         if len(l1_applied):
-            _penalise(theta, l1_applied, missed, j, scale, scale_sum)
+            _penalize(theta, l1_applied, missed, j, scale, scale_sum)
         for k in range(len(theta)):
             if len(missed):
                 theta_sum[k, j] += scale_sum * theta[k, j] - missed[k, j]
@@ -258,7 +258,7 @@ def _run_steps(
             if len(l1_applied):
                 for entry in range(first, last):
                     j = entry - first if is_dense else np.int64(indices[entry])
-                    _penalise(theta, l1_applied, missed, j, scale, scale_sum)
+                    _penalize(theta, l1_applied, missed, j, scale, scale_sum)
             for k in range(n_outputs):
                 score = scale * _dot(data, indices, first, last, theta, k) + theta[k, n_columns]
                 y = target[at]

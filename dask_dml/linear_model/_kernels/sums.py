@@ -2,7 +2,7 @@
 
 In this module, a *score* is a raw prediction, and a *term* is one coefficient of one output.
 
-`sum_rows` copies the rows into cache-sized *sub-blocks*, converting them to float64 and centring
+`sum_rows` copies the rows into cache-sized *sub-blocks*, converting them to float64 and centering
 them. The copy gains a column of ones for the intercept. It gains another column if the loss has a
 scale parameter to estimate (its *width*), as in Huber regression. The copy is laid out in *panels*:
 the first eight columns of all rows, then the next eight, and so on. Rows with many columns are read
@@ -219,7 +219,7 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
-    # `panels` holds a centred copy of the current rows, in groups of eight columns. It may have
+    # `panels` holds a centered copy of the current rows, in groups of eight columns. It may have
     # more rows and columns than the data. Spare columns are zero, and spare rows have zero
     # residuals, so neither adds to the sums.
     panels = _panels(1 if is_wide else n_panels, max_rows)
@@ -320,7 +320,7 @@ def _fill_and_score(
     panels: Array,
     scores: Array,
 ) -> None:
-    """Centre m rows of X, copy them into ``panels``, and write their raw predictions to ``scores``.
+    """Center m rows of X, copy them into ``panels``, and write their raw predictions to ``scores``.
 
     The rows are processed eight at a time.
     This is one long function because Numba updates array reference counts on every nested call.
@@ -412,7 +412,7 @@ def _n_fast(X: Any, start: int, m: int) -> int:
 def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: Array) -> None:
     """Copy the columns that do not fill a SIMD vector of eight into the buffer ``tails``.
 
-    These are the last ``n_columns % 8`` columns of the m rows from `start`. They are centred, and
+    These are the last ``n_columns % 8`` columns of the m rows from `start`. They are centered, and
     padded to eight with the values in ``last``: a 1 for any intercept, and zeros.
     """
     n_columns = X.shape[1]

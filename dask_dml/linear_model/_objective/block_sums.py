@@ -1,7 +1,7 @@
 """The sums that one block of rows contributes: loss, gradient and weighted Gram matrix.
 
 Dense rows are copied one sub-block at a time into a float64 scratch buffer that fits in the CPU
-cache. The copy is centred and has a column of ones for the intercept. As a result, the sums are
+cache. The copy is centered and has a column of ones for the intercept. As a result, the sums are
 bit-for-bit identical regardless of the block's alignment, memory order, strides or byte order, and
 float32 data is accumulated in float64. Blocks return sums rather than means so that their results
 can simply be added.
@@ -56,7 +56,7 @@ class CodedGram(SumRecord):
     tables: dict[tuple[int, int], Array]
     n_numbers: int  # number of numeric features
     sizes: tuple[int, ...]  # number of categories of each categorical feature
-    center: Array  # value that is subtracted from each column to centre it, shape (p,)
+    center: Array  # value that is subtracted from each column to center it, shape (p,)
     shape: tuple[int, int]  # (number of outputs, coefficients per output including any intercept)
 
     def __add__(self, other: Self) -> Self:
@@ -64,7 +64,7 @@ class CodedGram(SumRecord):
         return replace(self, tables=total)
 
     def build(self) -> Array:
-        """Build the full Gram matrix of the centred features, with entries grouped by output."""
+        """Build the full Gram matrix of the centered features, with entries grouped by output."""
         from dask_dml._matrix.kernels.codes import build_gram
 
         pair_grams = {

@@ -10,7 +10,7 @@ Workers exchange only scores and residuals, one number per row and output. Up to
 result is the same as when the columns are not split.
 
 The preconditioner is block-diagonal. For each output, the worker that holds a column block forms
-and factorises the objective's Hessian with respect to the coefficients of those columns. In later
+and factorizes the objective's Hessian with respect to the coefficients of those columns. In later
 rounds, the worker returns its slice of the gradient twice: unchanged, and multiplied by the inverse
 of that Hessian. Neither the Hessian nor its factor is ever sent to another process.
 """
@@ -424,10 +424,10 @@ class PreconditionedGradientPhase(Phase):
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
         assert self.factor is not None
         gradient = GradientPhase(self.center)(number, X, residual)
-        penalised = self.multiplier * gradient + X.shape[0] * self.slope
+        penalized = self.multiplier * gradient + X.shape[0] * self.slope
         with single_threaded_blas():
             solved = [
                 scipy.linalg.cho_solve((factor, True), rhs)
-                for factor, rhs in zip(self.factor, penalised, strict=True)
+                for factor, rhs in zip(self.factor, penalized, strict=True)
             ]
         return np.stack([gradient, solved])

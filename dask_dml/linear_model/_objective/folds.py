@@ -3,7 +3,7 @@
 Every row belongs to exactly one fold, and each training set consists of all the other folds. One
 pass sums the loss and its derivatives over each fold separately. Adding up folds then gives these
 sums for every training set. The penalty is added afterwards, so the same pass serves the whole
-regularisation path. A second pass scores many models on their validation folds.
+regularization path. A second pass scores many models on their validation folds.
 """
 
 from __future__ import annotations
@@ -431,8 +431,8 @@ class R2Score(Metric):
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
         y = target.astype(np.float64)[:, None]
-        centred = y - self.center
-        return (raw_prediction[..., 0] - y) ** 2, centred, centred * centred
+        centered = y - self.center
+        return (raw_prediction[..., 0] - y) ** 2, centered, centered * centered
 
     def value(self, sums: Any) -> Array:
         # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
@@ -489,7 +489,7 @@ class ValidationRequest(EncodedQuery[Any]):
     """
 
     metric: Metric | None
-    # Coefficients of the centred features, followed by the intercept if there is one, shape
+    # Coefficients of the centered features, followed by the intercept if there is one, shape
     # (n_folds, n_models, K, q).
     theta: Array
     center: Array  # shape (p,)
@@ -542,10 +542,10 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
 
     metric: Metric
     center: Array  # feature means, or zeros if there is no intercept, shape (p,)
-    basis: Array  # eigenvectors of the centred features' Gram matrix, shape (p, p)
-    inverse: Array  # eigenvalues of the inverse penalised Gram matrix, shape (n_models, p)
+    basis: Array  # eigenvectors of the centered features' Gram matrix, shape (p, p)
+    inverse: Array  # eigenvalues of the inverse penalized Gram matrix, shape (n_models, p)
     coefficients: Array  # coefficients in the eigenbasis, shape (n_models, p)
-    intercepts: Array  # intercepts for the centred features, shape (n_models,)
+    intercepts: Array  # intercepts for the centered features, shape (n_models,)
     # The intercept adds this amount to the leverage of a row with weight 1. It is 0 if the model
     # has no intercept.
     least_leverage: float

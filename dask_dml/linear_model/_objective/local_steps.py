@@ -156,14 +156,14 @@ class LinearObjective:
         return np.array([*map(self._add_penalty, losses, points)])
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
-        directions = [self._standardise(gradient)]
+        directions = [self._standardize(gradient)]
         if point.shape[1] <= MAX_WHITENED:
             query = SampleGram(int(np.argmax(self.summary.row_chunks)), self.rule.has_intercept)
             directions.append(whiten(gradient, self.run_query(query)))
         return directions
 
-    def _standardise(self, gradient: Array) -> Array:
-        """Return the direction that the gradient would have if the features were standardised."""
+    def _standardize(self, gradient: Array) -> Array:
+        """Return the direction that the gradient would have if the features were standardized."""
         center = self.summary.mean * self.rule.has_intercept
         squares = self.summary.variance + (self.summary.mean - center) ** 2 + self.rule.strength
         slopes = (gradient[:, :-1] - gradient[:, -1:] * center) / np.where(squares, squares, np.inf)

@@ -1,9 +1,9 @@
-"""The objective that a solver minimises, in centred and scaled coordinates.
+"""The objective that a solver minimizes, in centered and scaled coordinates.
 
 The same model is represented in three coordinate systems:
 
 - users see the coefficients and intercept of the original features;
-- blocks use `theta`, the coefficients of the centred features;
+- blocks use `theta`, the coefficients of the centered features;
 - solvers use a flat vector called the *point*. It is `theta` scaled so that the diagonal of the
   Hessian is close to one, regardless of the units of the features.
 
@@ -29,9 +29,9 @@ from dask_dml.linear_model._objective.request import Ask, Preconditioner, Reques
 
 # A Hessian of up to this many coefficients (72 MB) fits in the smallest worker that we support.
 SMALL_HESSIAN_COORDINATES = 3000
-# Above this many coefficients (1 GB), factorising a Hessian takes too long even if it fits.
+# Above this many coefficients (1 GB), factorizing a Hessian takes too long even if it fits.
 _MAX_OPTIONAL_COORDINATES = 11_000
-# Summing, sending, scaling and factorising a Hessian holds about this many matrices of its size.
+# Summing, sending, scaling and factorizing a Hessian holds about this many matrices of its size.
 _HESSIAN_COPIES = 8
 
 
@@ -63,7 +63,7 @@ class Problem:
     penalty: ElasticNetPenalty
     multiplier: float  # factor applied to the summed loss, such as C in logistic regression
     summary: DataSummary  # statistics of the training data, such as feature means and variances
-    fit_intercept: bool  # without an intercept, the features are not centred
+    fit_intercept: bool  # without an intercept, the features are not centered
     # If True, all features are rescaled by the same factor. The minimum-norm solution for the
     # rescaled features then also has minimum norm for the original ones.
     # A common factor is also used if the penalty is smooth and there are fewer samples than
@@ -71,7 +71,7 @@ class Problem:
     # conditioned.
     isotropic: bool = False
     # Adds ``intercept_strength / 2 * intercept^2`` to the penalty. If this is non-zero, the
-    # features are not centred.
+    # features are not centered.
     intercept_strength: float = 0.0
     # The memory of the smallest process that would hold a Hessian.
     memory_bytes: float = np.inf
@@ -87,8 +87,8 @@ class Problem:
         if self.fit_intercept:
             mean = self.summary.mean
             variance = self.summary.variance
-            # Centring costs time, so it is done in two cases only:
-            # - some feature's mean exceeds its standard deviation, so centring improves accuracy;
+            # Centering costs time, so it is done in two cases only:
+            # - some feature's mean exceeds its standard deviation, so centering improves accuracy;
             # - a minimum-norm solution requires it.
             # The decision must not depend on `penalty`, because cross-validation reuses the same
             # gradient and Hessian of the loss for several penalties.
@@ -155,7 +155,7 @@ class Problem:
     def _theta(self, point: Array) -> Array:
         return point.reshape(self.loss.n_outputs, self.n_terms) / self.scale
 
-    def _penalised(self, theta: Array) -> Array:
+    def _penalized(self, theta: Array) -> Array:
         return theta[:, :-1] if self.fit_intercept else theta
 
     def start(self) -> Array:
@@ -178,7 +178,7 @@ class Problem:
         """Subtract the mean over the K outputs from `theta`, shape (..., K, q).
 
         This is done only for losses, such as the multinomial, that do not change when the same
-        amount is added to all outputs. Subtracting the mean then minimises the L2 penalty without
+        amount is added to all outputs. Subtracting the mean then minimizes the L2 penalty without
         changing the loss. Coefficients with an L1 penalty are left as they are.
         """
         if not self.loss.shift_invariant:
@@ -191,7 +191,7 @@ class Problem:
     def coefficients(self, point: Array) -> tuple[Array, Array]:
         """Convert the solver's vector to the original coefficients (K, p) and intercepts (K,)."""
         theta = self._theta(point)
-        coef = self._penalised(theta).copy()
+        coef = self._penalized(theta).copy()
         if not self.fit_intercept:
             return coef, np.zeros(len(coef))
         return coef, theta[:, -1] - (coef * self.center).sum(axis=1)
@@ -236,10 +236,10 @@ class Problem:
         `statistics` is the result of the query built by `request`, summed over all blocks.
         """
         theta = self._theta(point)
-        coef = self._penalised(theta)
+        coef = self._penalized(theta)
         value = self.multiplier * statistics.loss + self.penalty.value(coef)
         gradient = self.multiplier * statistics.gradient
-        self._penalised(gradient)[...] += self.penalty.gradient(coef)
+        self._penalized(gradient)[...] += self.penalty.gradient(coef)
         if self.intercept_strength:
             value += 0.5 * self.intercept_strength * float(theta[:, -1] @ theta[:, -1])
             gradient[:, -1] += self.intercept_strength * theta[:, -1]
@@ -309,7 +309,7 @@ class Problem:
 
     @property
     def row_extent(self) -> Array:
-        """The largest absolute value that each feature can take after centring and scaling.
+        """The largest absolute value that each feature can take after centering and scaling.
 
         The shape is (q,), which includes an entry for the intercept's column of ones, if any.
         """
@@ -320,7 +320,7 @@ class Problem:
 
     @property
     def implied_extent(self) -> Array:
-        """The absolute value that a zero in sparse data takes after centring and scaling.
+        """The absolute value that a zero in sparse data takes after centering and scaling.
 
         This is ``abs(center) / scale`` for each feature, and 0 for the intercept and for dense
         data. The shape is (q,).
@@ -334,7 +334,7 @@ class Problem:
     def offsets(self) -> Array | None:
         """The feature means in solver coordinates, ``mean * scale[-1] / scale[:-1]``, shape (p,).
 
-        None if the features are already centred, or if there is no unpenalised intercept to absorb
+        None if the features are already centered, or if there is no unpenalized intercept to absorb
         the means.
         """
         if not self.fit_intercept or self.intercept_strength or self.center.any():
@@ -379,7 +379,7 @@ class Problem:
 
     @property
     def free_directions(self) -> Array:
-        """An orthonormal basis of the directions that change only unpenalised intercepts.
+        """An orthonormal basis of the directions that change only unpenalized intercepts.
 
         The result has one row of length d per direction. Some losses, such as the multinomial, do
         not change if the same amount is added to all intercepts. That direction is then omitted.

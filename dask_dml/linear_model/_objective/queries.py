@@ -36,7 +36,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.request import Request
 
-# `block_moments` centres a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
+# `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
 # would take an extra pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
@@ -126,7 +126,7 @@ def block_moments(
     column_sums = np.zeros(size)
     total = 0.0
     for number, (each, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
-        # With `shift` as the intercept, the residual is ``shift - y``, which centres the target
+        # With `shift` as the intercept, the residual is ``shift - y``, which centers the target
         # without copying it.
         theta = np.append(np.zeros(n_columns), shift)[None]
         request = Request(SquaredLoss(), theta, center, 2 if number == n_columns else 1)
@@ -183,7 +183,7 @@ class LinearDataSummary(DataSummary):
 
 @dataclass(frozen=True)
 class LinearDataSummaryQuery(DataSummaryQuery):
-    """Query that summarises all rows, and optionally draws a subsample and computes moments."""
+    """Query that summarizes all rows, and optionally draws a subsample and computes moments."""
 
     sample_fraction: float = 0.0
     with_moments: bool = False
@@ -224,11 +224,11 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """Sums over all rows, from which an unpenalised model's standard errors are computed."""
+    """Sums over all rows, from which an unpenalized model's standard errors are computed."""
 
     loss: Loss
     weight: float  # sum of the sample weights, used as the number of observations
-    # Coefficients of the centred features, followed by the intercept if there is one, shape (K, q).
+    # Coefficients of the centered features, then the intercept if there is one, shape (K, q).
     theta: Array
     center: Array  # shape (p,)
     # The Fisher information, which is the expected Hessian of the summed loss. Its entries are

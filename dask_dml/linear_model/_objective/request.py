@@ -82,7 +82,7 @@ class Request(EncodedQuery[Statistics]):
 
     loss: Loss
     # The parameters, with one row per output, shape (K, q). A row holds the coefficients of the
-    # centred features, then the intercept if there is one. If the loss fits a scale parameter
+    # centered features, then the intercept if there is one. If the loss fits a scale parameter
     # (`loss.has_width`), the row ends with a 0 as a placeholder for that parameter.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)

@@ -1,4 +1,4 @@
-"""Optimisation methods for linear models; `protocol` defines their ask/tell interface.
+"""Optimization methods for linear models; `protocol` defines their ask/tell interface.
 
 `docs/solvers.md` derives their steps and their bounds on the optimality gap.
 """

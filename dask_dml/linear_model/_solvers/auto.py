@@ -136,7 +136,7 @@ _RARE_COORDINATES = 3000
 _FEW_VALUES = 60
 # Newton's method can be warm-started by first fitting a subsample. With d coefficients, this is
 # done only if a full Hessian takes at least ``_HESSIAN_TO_CHOLESKY_RATIO * d**3`` multiplications.
-# Otherwise, factorising the subsample's Hessians would take more time than the warm start saves.
+# Otherwise, factorizing the subsample's Hessians would take more time than the warm start saves.
 _HESSIAN_TO_CHOLESKY_RATIO = 0.25
 # In one Newton step, the update of a single coefficient may change a raw prediction by at most this
 # much. A change of 4 in the log-odds takes a probability from 2 % to 50 %.
@@ -156,9 +156,9 @@ _WELL_CONDITIONED = 4.0
 # categories. Such features are nearly collinear as a group, which a subsample does not reveal.
 _DENSE_FRACTION = 0.01
 # Bounding the optimality gap without a Hessian takes this many gradient passes over the data, plus
-# one per unpenalised intercept.
+# one per unpenalized intercept.
 _CERTIFYING_PASSES = 5
-# With d coefficients, forming the Hessians, factorising them and computing their eigenvalues takes
+# With d coefficients, forming the Hessians, factorizing them and computing their eigenvalues takes
 # about as long as a pass over ``_EIGENVALUE_COST * d**2`` rows. The cost estimates were calibrated
 # on the benchmarks `wide-independent` and `multinomial-independent`.
 _EIGENVALUE_COST = 2.0
@@ -228,8 +228,8 @@ def needs_preconditioner(name: str, problem: Problem) -> bool:
     if problem.summary.n_rows < np.count_nonzero(is_used):
         return bool(ratios[is_used].mean() <= _MAX_UNDERDETERMINED_RATIO)
     n_nonzero = problem.summary.n_rows * _nonzero_fractions(problem)
-    is_weakly_penalised = np.median(ratios[is_used] / n_nonzero[is_used]) > _MAX_ROW_RATIO
-    return not (is_weakly_penalised and problem.has_affordable_hessian)
+    is_weakly_penalized = np.median(ratios[is_used] / n_nonzero[is_used]) > _MAX_ROW_RATIO
+    return not (is_weakly_penalized and problem.has_affordable_hessian)
 
 
 def choose_preconditioned(
@@ -362,7 +362,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
     several = problem.loss.n_outputs > 1
     if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
         return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
-    relies_on_gradients = _is_fully_penalised(problem, goal) or not problem.has_affordable_hessian
+    relies_on_gradients = _is_fully_penalized(problem, goal) or not problem.has_affordable_hessian
     if goal.max_iter == _DEFAULT_ITERATIONS and relies_on_gradients:
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
     return Choice(_by_gradients("lbfgs", problem, goal), f"{shape}: too many for Hessians")
@@ -397,7 +397,7 @@ def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
     """
     steepness = problem.multiplier * problem.typical_hessian
-    # Strengthen the L2 penalty where needed, so that it gives each penalised coefficient at least
+    # Strengthen the L2 penalty where needed, so that it gives each penalized coefficient at least
     # as much curvature as the loss of a single row can.
     least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, least), 0.0)
@@ -407,7 +407,7 @@ def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
 
 
 def _count_rare_features(problem: Problem, n_drawn: float) -> int:
-    """Count the features that are weakly penalised and zero in nearly all rows of a subsample.
+    """Count the features that are weakly penalized and zero in nearly all rows of a subsample.
 
     A subsampled Hessian severely underestimates the curvature along these features.
     """
@@ -493,13 +493,13 @@ def _relative_penalty_curvature(problem: Problem, goal: Goal) -> float:
 def _is_certified_by_penalty(problem: Problem, goal: Goal) -> bool:
     """Whether the L2 penalty is strong enough to bound the optimality gap without a Hessian."""
     is_near = _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal) >= _MIN_TOL_FACTOR
-    return is_near and _is_fully_penalised(problem, goal)
+    return is_near and _is_fully_penalized(problem, goal)
 
 
-def _is_fully_penalised(problem: Problem, goal: Goal) -> bool:
-    """Whether every coordinate other than the intercepts is penalised."""
-    is_penalised = (goal.convexity > 0.0) | (problem.absolute_weights > 0.0)
-    return bool((is_penalised | problem.free_directions.any(axis=0)).all())
+def _is_fully_penalized(problem: Problem, goal: Goal) -> bool:
+    """Whether every coordinate other than the intercepts is penalized."""
+    is_penalized = (goal.convexity > 0.0) | (problem.absolute_weights > 0.0)
+    return bool((is_penalized | problem.free_directions.any(axis=0)).all())
 
 
 def _with_certificate(
@@ -507,11 +507,11 @@ def _with_certificate(
 ) -> Optimizer[Any]:
     """Follow `solver` with a `GapCertificate`, which bounds the optimality gap from gradients.
 
-    This is done only if the intercepts are unpenalised and all other coefficients are penalised.
+    This is done only if the intercepts are unpenalized and all other coefficients are penalized.
     Otherwise `solver` is returned unchanged.
     """
     free = problem.free_directions
-    if not len(free) or not _is_fully_penalised(problem, goal):
+    if not len(free) or not _is_fully_penalized(problem, goal):
         return solver
     certificate = GapCertificate(goal, problem.absolute_weights, free)
     return SolverChain(

@@ -37,7 +37,7 @@ from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.gap import newton_direction, relative_gap
 from dask_dml.linear_model._solvers.protocol import is_negligible
-from dask_dml.linear_model._solvers.proximal import minimise_model
+from dask_dml.linear_model._solvers.proximal import minimize_model
 
 _LARGEST_ANSWER_BYTES = 64_000_000  # limit on the size of the sums that one round returns
 _TINY = float(np.finfo(np.float64).tiny)
@@ -47,9 +47,9 @@ class TrainingSet(NamedTuple):
     """The folds of one training split, and the problems to solve on them."""
 
     folds: tuple[int, ...]
-    # One objective per penalty. All must have the same loss and centre the features alike.
+    # One objective per penalty. All must have the same loss and center the features alike.
     problems: Sequence[Problem]
-    # If the features are to be standardised on this training set alone, these are their standard
+    # If the features are to be standardized on this training set alone, these are their standard
     # deviations in it, shape (q,). The penalty then applies to the coefficients times `scale`.
     scale: Array | None = None
 
@@ -69,7 +69,7 @@ class _Step(NamedTuple):
 class JointState:
     """The state of m models. Every array except `gram` has a first axis of length m."""
 
-    # Each model's best evaluated coefficients so far, for the centred features, shape (m, K, q).
+    # Each model's best evaluated coefficients so far, for the centered features, shape (m, K, q).
     theta: Array
     direction: Array  # each model's Newton direction from `theta`
     step: Array  # each model's step size along `direction`
@@ -144,7 +144,7 @@ class JointNewton(Solver[GridState]):
     for the middle entry of `problems`, or for the best penalty in the last round.
     """
 
-    # One objective per penalty. All must have the same loss and rows, and centre features alike.
+    # One objective per penalty. All must have the same loss and rows, and center features alike.
     problems: Sequence[Problem]
     n_folds: int
     encoder: FoldEncoder
@@ -292,7 +292,7 @@ class JointNewton(Solver[GridState]):
         coef = theta
         if first.fit_intercept:
             # The closed form treats the intercept separately, which requires feature means of
-            # exactly zero. So subtract any mean that remains after centring by `first.center`.
+            # exactly zero. So subtract any mean that remains after centering by `first.center`.
             total = gram[-1, -1]
             shift = gram[:-1, -1] / total
             gram = gram[:-1, :-1] - total * np.outer(shift, shift)
@@ -346,7 +346,7 @@ class JointNewton(Solver[GridState]):
 
     @cached_property
     def _mean_squares(self) -> Array:
-        """Weighted mean squares of the centred features and the intercept column, shape (q,)."""
+        """Weighted mean squares of the centered features and the intercept column, shape (q,)."""
         first = self.problems[0]
         summary = first.summary
         squares = summary.feature_moments.sum_of_squares(first.center)
@@ -434,11 +434,11 @@ class JointNewton(Solver[GridState]):
 def _move_to_minimum(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
 ) -> tuple[Array, float, float, float]:
-    """Minimise the local quadratic approximation of an objective, starting from the guess `near`.
+    """Minimize the local quadratic approximation of an objective, starting from the guess `near`.
 
     Returns four values:
 
-    - the step from `theta` to the minimiser;
+    - the step from `theta` to the minimizer;
     - the predicted decrease of the objective;
     - the step's squared length in the Hessian norm;
     - the optimality gap that may remain because of rounding errors.
@@ -454,7 +454,7 @@ def _move_to_minimum(
     hessian = cast("Array", evaluation.hessian)
     weights = problem.absolute_weights
     start = (near * problem.scale).ravel()
-    better = minimise_model(hessian, gradient - hessian @ point, weights, start)
+    better = minimize_model(hessian, gradient - hessian @ point, weights, start)
     flat = better - point
     length2 = max(float(flat @ hessian @ flat), 0.0)
     slope = float(gradient @ flat + weights @ (np.abs(better) - np.abs(point)))

@@ -53,7 +53,7 @@ class SampledSums(Executor):
 class PreconditionedSums(Executor):
     """Computes preconditioned gradients when the columns are split across workers.
 
-    The Hessian of each column block is factorised on the worker that holds it, and never leaves
+    The Hessian of each column block is factorized on the worker that holds it, and never leaves
     that worker. If the worker is lost, the Hessian is recomputed.
     """
 
@@ -99,11 +99,11 @@ class PreconditionedSums(Executor):
     def _compute_factors(
         self, request: Request, preconditioner: Preconditioner, round: int
     ) -> RoundResult[Any]:
-        """Compute and factorise the Hessian of every column block."""
+        """Compute and factorize the Hessian of every column block."""
         phases = HessianPhases(request, self._edges)
         query = PhaseQuery(phases, keeps_parts=True, label="preconditioner")
         formed = self.inner.run_round(query, round)
-        factorise = [
+        factorize = [
             partial(
                 factor_hessian,
                 multiplier=preconditioner.multiplier,
@@ -114,8 +114,8 @@ class PreconditionedSums(Executor):
         self._name = preconditioner.digest
         self._curvature = formed.total.intercept_hessian
         if self._parts is None:
-            pairs = zip(factorise, formed.total.grams, strict=True)
+            pairs = zip(factorize, formed.total.grams, strict=True)
             self._factors = tuple(one(gram) for one, gram in pairs)
         else:
-            self._parts.reduce_parts(preconditioner.digest, factorise)
+            self._parts.reduce_parts(preconditioner.digest, factorize)
         return formed

@@ -180,10 +180,10 @@ def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
     return replace(state, step=step, shortest=shortest, longest=longest, n_trials=n_trials)
 
 
-def minimise_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluation]:
-    """Do an exact line search on a quadratic objective, moving the trial point to the minimiser.
+def minimize_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluation]:
+    """Do an exact line search on a quadratic objective, moving the trial point to the minimizer.
 
-    The value and gradient at the minimiser are computed from the two known evaluations, at the
+    The value and gradient at the minimizer are computed from the two known evaluations, at the
     start of the line and at the trial point. No extra pass over the data is needed. With exact line
     searches, quasi-Newton directions are conjugate, so the method needs at most one step per
     coefficient (Nocedal & Wright 2006, theorem 6.4).
@@ -246,7 +246,7 @@ class LBFGS(Optimizer[WolfeState]):
     def tell(self, state: WolfeState, evaluation: Evaluation) -> WolfeState:
         """Accept the trial point and choose the next direction, or continue the line search."""
         if self.goal.self_concordance == 0.0:
-            state, evaluation = minimise_quadratic_on_line(state, evaluation)
+            state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
             is_over = retry.reason and state.share < 1.0
             return self._start_next_stage(state) if is_over else retry
@@ -276,9 +276,9 @@ class LBFGS(Optimizer[WolfeState]):
         return self.goal.check(state, obstacle=obstacle)
 
     def _precondition(self, gradient: Array) -> Array:
-        """Apply `preconditioner`, or else return the step that centred features would give.
+        """Apply `preconditioner`, or else return the step that centered features would give.
 
-        One-hot encoded features are not centred, so that they stay sparse. Their sum is then
+        One-hot encoded features are not centered, so that they stay sparse. Their sum is then
         collinear with the intercept, and L-BFGS would need about twice as many iterations without
         this correction.
         """
@@ -327,7 +327,7 @@ class BlockNewtonState(WolfeState):
     metric_point: Array  # point at which the preconditioner was computed
     # The total length of the steps since the preconditioner was computed, in the Hessian norm.
     # Setting this to inf makes the solver recompute the preconditioner at the next trial point.
-    travelled: float = np.inf
+    traveled: float = np.inf
     # The objective's actual decrease divided by its predicted decrease, measured on the first step
     # after the preconditioner was last recomputed.
     quality: float = 1.0
@@ -349,12 +349,12 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         return Ask(state.trial, 1, preconditioner_point=self._preconditioner_point(state))
 
     def _preconditioner_point(self, state: BlockNewtonState) -> Array:
-        return state.metric_point if np.isfinite(state.travelled) else state.trial
+        return state.metric_point if np.isfinite(state.traveled) else state.trial
 
     def tell(self, state: BlockNewtonState, evaluation: Evaluation) -> BlockNewtonState:
         """Accept the trial point and choose the next direction, or continue the line search."""
         if self.goal.self_concordance == 0.0:
-            state, evaluation = minimise_quadratic_on_line(state, evaluation)
+            state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
             return retry
         accepted = state.accept(
@@ -373,10 +373,10 @@ class BlockNewton(Optimizer[BlockNewtonState]):
 
     def _update_pairs(self, state: BlockNewtonState, last: BlockNewtonState) -> BlockNewtonState:
         """Add the last step to the L-BFGS history, or clear it if the preconditioner is new."""
-        if not np.isfinite(last.travelled):
+        if not np.isfinite(last.traveled):
             empty = np.empty((0, len(state.point)))
             return replace(
-                state, steps=empty, changes=empty, preconditioned_changes=empty, travelled=0.0
+                state, steps=empty, changes=empty, preconditioned_changes=empty, traveled=0.0
             )
         moved = state.point - last.point
         change = state.gradient - last.gradient
@@ -388,7 +388,7 @@ class BlockNewton(Optimizer[BlockNewtonState]):
             steps=append_latest(last.steps, moved),
             changes=append_latest(last.changes, change),
             preconditioned_changes=append_latest(last.preconditioned_changes, preconditioned),
-            travelled=last.travelled + float(np.sqrt(moved @ change)),
+            traveled=last.traveled + float(np.sqrt(moved @ change)),
         )
 
     def _choose_direction(
@@ -410,15 +410,15 @@ class BlockNewton(Optimizer[BlockNewtonState]):
 
         state = state.start_line(state.compute_direction(precondition))
         expected = -0.5 * state.slope
-        travelled = state.travelled
-        distance = travelled + float(np.sqrt(max(2.0 * expected, 0.0)))
+        traveled = state.traveled
+        distance = traveled + float(np.sqrt(max(2.0 * expected, 0.0)))
         is_useful = state.quality >= 0.5 or len(state.steps) >= max_pairs(len(state.point))
         is_far = is_useful and distance**2 > 0.1 * abs(state.value)
         is_accurate = expected < 0.1 * expected_without_pairs
         if self.goal.self_concordance > 0.0 and (is_far or is_accurate):
-            travelled = np.inf
+            traveled = np.inf
         step = full_step(state.value, state.slope)
-        return _check(self.goal, replace(state, step=step, travelled=travelled))
+        return _check(self.goal, replace(state, step=step, traveled=traveled))
 
 
 # -- gradient descent -----------------------------------------------------------------------------

@@ -5,13 +5,13 @@ The relative gap that a fit reports is a proven bound, not an estimate. It rests
 * The Hessian of a self-concordant loss changes slowly, so the Newton decrement bounds the gap
   (`newton_step`).
 * An L2 penalty makes the objective strongly convex, so the gradient bounds the gap (`gradient_gap`,
-  `penalised_gap`). If the intercepts are unpenalised, a few more evaluations complete this bound
+  `penalized_gap`). If the intercepts are unpenalized, a few more evaluations complete this bound
   (`GapCertificate`).
 * The Hessian of a subset of the rows is a lower bound on the full Hessian (`lower_bound_gap`).
 * With an L1 penalty, the gradient alone yields a dual point and so a duality gap
   (`bound_decrease`).
 
-See Bach 2010, and Sun & Tran-Dinh 2019 for generalised self-concordant functions.
+See Bach 2010, and Sun & Tran-Dinh 2019 for generalized self-concordant functions.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         # The loss has no continuous second derivative, so only the penalty can bound the gap.
         bound = _strong_gap(evaluation.gradient, goal.convexity)
         return NewtonStep(direction, decrement2, bound, np.inf)
-    by_penalty = penalised_gap(evaluation, goal)
+    by_penalty = penalized_gap(evaluation, goal)
     extent = np.tile(goal.row_extent, len(hessian) // len(goal.row_extent))
     # `extent` bounds the absolute value of each feature, and the Hessian is divided by it below.
     # Raise its very small entries, so that the scaled Hessian's eigenvalues stay above rounding
@@ -125,7 +125,7 @@ def newton_direction(
 
     The Hessian is scaled to a unit diagonal, so the units of the features do not matter. The gap is
     inf if the gradient has a component in the null space of the Hessian. If a quadratic has several
-    minimisers, the step from `point` (zero by default) leads to the one of minimum weighted norm;
+    minimizers, the step from `point` (zero by default) leads to the one of minimum weighted norm;
     see `Goal.norm_weights`.
     """
     hessian = cast("Array", evaluation.hessian)
@@ -157,7 +157,7 @@ def newton_direction(
             solution = solution + flat @ slope * (evaluation.value / float(slope @ slope))
         return -solution / root, np.inf
     null = np.where(np.abs(flat) > tolerance, flat, 0.0) / root[:, None]
-    direction = _minimise_norm(-solution / root, null, point, norm_weights)
+    direction = _minimize_norm(-solution / root, null, point, norm_weights)
     gap = _rounding_gap(norm, solution, float(values[steep].min(initial=np.inf)))
     if is_quadratic:
         # A slope below the rounding noise may still be real, if features are almost but not exactly
@@ -166,7 +166,7 @@ def newton_direction(
     return direction, gap
 
 
-def _minimise_norm(
+def _minimize_norm(
     direction: Array, null: Array, point: Array | None, norm_weights: Array | float
 ) -> Array:
     """Adjust `direction` so that ``point + direction`` has the smallest possible weighted norm.
@@ -244,7 +244,7 @@ def lower_bound_gap(evaluation: Evaluation, fraction: float, goal: Goal) -> floa
     `evaluation` has been scaled up to all rows; multiplying it by `fraction` undoes that.
     """
     assert evaluation.hessian is not None
-    # `penalised_gap` needs the exact Hessian, so disable it by setting the convexity to zero.
+    # `penalized_gap` needs the exact Hessian, so disable it by setting the convexity to zero.
     goal = replace(goal, convexity=np.zeros_like(evaluation.gradient))
     step = newton_step(replace(evaluation, hessian=fraction * evaluation.hessian), goal)
     return relative_gap(evaluation.value, step.gap, step.gap)
@@ -267,14 +267,14 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
 
 
 def _strong_gap(gradient: Array, convexity: Array) -> float:
-    """Bound (value - optimum) by strong convexity; inf if any coordinate is unpenalised."""
+    """Bound (value - optimum) by strong convexity; inf if any coordinate is unpenalized."""
     if np.any(convexity <= 0.0):
         return np.inf
     return 0.5 * float(np.sum(gradient**2 / convexity))
 
 
 def gradient_gap(value: float, gradient: Array, goal: Goal) -> float:
-    """Bound the relative gap from the gradient alone; nan if any coordinate is unpenalised."""
+    """Bound the relative gap from the gradient alone; nan if any coordinate is unpenalized."""
     gap = _strong_gap(gradient, goal.convexity)
     return relative_gap(value, gap, gap)
 
@@ -282,36 +282,36 @@ def gradient_gap(value: float, gradient: Array, goal: Goal) -> float:
 def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal) -> bool:
     """Whether the L2 penalty proves that the relative gap is at most `goal.tol_by_penalty`.
 
-    The proof uses strong convexity, so it covers only the penalised coefficients. `GapCertificate`
-    later bounds the contribution of the unpenalised intercepts. That contribution is small if the
+    The proof uses strong convexity, so it covers only the penalized coefficients. `GapCertificate`
+    later bounds the contribution of the unpenalized intercepts. That contribution is small if the
     solver predicts only a small further decrease (`expected`).
     """
-    is_penalised = goal.convexity > 0.0
-    gap = _strong_gap(gradient[is_penalised], goal.convexity[is_penalised])
-    gap += goal.intercept_coupling * float(np.sum(gradient[~is_penalised] ** 2))
+    is_penalized = goal.convexity > 0.0
+    gap = _strong_gap(gradient[is_penalized], goal.convexity[is_penalized])
+    gap += goal.intercept_coupling * float(np.sum(gradient[~is_penalized] ** 2))
     return gap + 10.0 * expected <= goal.tol_by_penalty * value
 
 
 @np.errstate(over="ignore")  # an overflow gives inf, which is still a valid bound
-def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
-    """Bound (value - optimum) by strong convexity when only the intercepts are unpenalised.
+def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
+    """Bound (value - optimum) by strong convexity when only the intercepts are unpenalized.
 
     `evaluation` must include the Hessian of all rows, and the self-concordance constant must be
-    finite. The bound is inf if other coordinates are unpenalised too, or if the intercepts are far
+    finite. The bound is inf if other coordinates are unpenalized too, or if the intercepts are far
     from their optimum.
     """
     hessian = cast("Array", evaluation.hessian)
     gradient = evaluation.gradient
     convexity = np.broadcast_to(goal.convexity, gradient.shape)
     is_free = convexity == 0.0
-    is_penalised = ~is_free
+    is_penalized = ~is_free
     if not is_free.any():
         return _strong_gap(gradient, convexity)
     n_terms = len(goal.row_extent)
     if not np.array_equal(np.flatnonzero(is_free), np.arange(n_terms - 1, len(gradient), n_terms)):
         return np.inf
     intercept_hessian = hessian[np.ix_(is_free, is_free)]
-    cross_terms = hessian[np.ix_(is_penalised, is_free)]
+    cross_terms = hessian[np.ix_(is_penalized, is_free)]
     values, vectors = scipy.linalg.eigh(intercept_hessian)
     # The intercept of a class with zero weight diverges, which leaves a direction with almost no
     # curvature. Such directions are handled separately. `beyond` bounds how much the objective can
@@ -330,7 +330,7 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     a = M * float(np.linalg.norm(slope))
     if not a < 1.0:
         return np.inf
-    weight = np.sqrt(convexity[is_penalised])
+    weight = np.sqrt(convexity[is_penalized])
     whitened = (cross_terms @ root) / weight[:, None]
     row = float(np.linalg.norm(goal.row_extent[:-1] / weight[: n_terms - 1]))
     r = -float(np.log1p(-a))
@@ -339,7 +339,7 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     curved = 0.5 * r**2 * (1.0 + r) if r < 1e-2 else float(np.expm1(r)) - r
     bent = float(np.linalg.norm(whitened)) / M + goal.self_concordance * row / M**2
     gradient_norm = (
-        float(np.linalg.norm(gradient[is_penalised] / weight - whitened @ slope)) + bent * curved
+        float(np.linalg.norm(gradient[is_penalized] / weight - whitened @ slope)) + bent * curved
     )
     return self_concordant_gaps(a)[0] / M**2 + 0.5 * gradient_norm**2 + beyond
 
@@ -408,7 +408,7 @@ def contracted_gap(M: float, decrement: float, change: float) -> float:
 def bound_decrease(
     point: Array, gradient: Array, l1_weights: Array, convexity: Array, ceiling: float
 ) -> float:
-    """Bound how much a convex, L1-penalised objective can still decrease from a point.
+    """Bound how much a convex, L1-penalized objective can still decrease from a point.
 
     - ``gradient``: the gradient of the objective without the L1 penalty.
     - ``l1_weights``: the L1 weight of each coordinate.
@@ -470,10 +470,10 @@ class GapCertificateState(SolverState):
 
     values: Array
     gradients: Array
-    # Each evaluated point's displacement from `point`, in the basis of the unpenalised directions
+    # Each evaluated point's displacement from `point`, in the basis of the unpenalized directions
     # (`GapCertificate.free`).
     offsets: Array
-    # The weighted mean of the evaluated gradients, projected onto the unpenalised directions.
+    # The weighted mean of the evaluated gradients, projected onto the unpenalized directions.
     slopes: Array
     offset: Array  # displacement from `point` at which the next gradient is evaluated
     radius: float = 0.0  # distance of the next point from the weighted mean of the earlier points
@@ -484,7 +484,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
     """Bounds the optimality gap of a first-order method's result, without changing the result.
 
     By convexity, the value and gradient at any point define a function that never exceeds the
-    objective. This solver evaluates more points along the unpenalised ("free") directions, until
+    objective. This solver evaluates more points along the unpenalized ("free") directions, until
     a weighted average of these functions has zero slope along every free direction. The minimum of
     that average is a lower bound on the optimal objective. See `docs/solvers.md`.
     """
@@ -493,7 +493,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
     # The weight of each coordinate in the L1 penalty, shape (d,). The objective values passed to
     # `tell` include this penalty, but the gradients do not.
     l1_weights: Array
-    # Orthonormal basis of the unpenalised directions, shape (f, d); see `Problem.free_directions`.
+    # Orthonormal basis of the unpenalized directions, shape (f, d); see `Problem.free_directions`.
     free: Array
     name: str = "gap-certificate"
 
@@ -539,10 +539,10 @@ class GapCertificate(Optimizer[GapCertificateState]):
         """Bound the optimality gap if possible, and otherwise choose the next point to evaluate.
 
         A bound is possible once some weighted average of the evaluated gradients is zero along all
-        unpenalised directions.
+        unpenalized directions.
         """
         slopes = state.gradients @ self.free.T
-        weights = _minimise_mean(slopes)
+        weights = _minimize_mean(slopes)
         mean = weights @ slopes
         size = float(np.linalg.norm(mean))
         is_flat = size <= 1e-12 * float(np.linalg.norm(slopes, axis=1).max())
@@ -560,8 +560,8 @@ class GapCertificate(Optimizer[GapCertificateState]):
         return replace(state, slopes=mean, offset=offset)
 
 
-def _minimise_mean(vectors: Array) -> Array:
-    """Return the weights that minimise the norm of the weighted mean of m vectors.
+def _minimize_mean(vectors: Array) -> Array:
+    """Return the weights that minimize the norm of the weighted mean of m vectors.
 
     `vectors` has shape (m, f). The m weights are non-negative and sum to 1.
     """
@@ -569,7 +569,7 @@ def _minimise_mean(vectors: Array) -> Array:
     if largest == 0.0 or len(vectors) == 1:
         return np.full(len(vectors), 1.0 / len(vectors))
     # The last equation makes the weights sum to 1. The least-squares solution satisfies it only up
-    # to a factor, so the weights are normalised afterwards.
+    # to a factor, so the weights are normalized afterwards.
     conditions = np.vstack([vectors.T / largest, np.ones(len(vectors))])
     weights, _ = scipy.optimize.nnls(conditions, np.append(np.zeros(vectors.shape[1]), 1.0))
     return np.asarray(weights / weights.sum())
@@ -623,7 +623,7 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
     if null is not None:
         flat = scipy.linalg.orth(null * extent[:, None])
         scaled += (float(np.diagonal(scaled).max()) or 1.0) * (flat @ flat.T)
-    # Estimating the eigenvalue and verifying it with a second Cholesky factorisation takes a third
+    # Estimating the eigenvalue and verifying it with a second Cholesky factorization takes a third
     # of the time of `eigvalsh`.
     try:
         factor = scipy.linalg.cholesky(scaled, lower=True)

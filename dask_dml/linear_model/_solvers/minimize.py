@@ -1,6 +1,6 @@
-"""Minimisation of a linear model's objective, and checks on the accuracy of the result.
+"""Minimization of a linear model's objective, and checks on the accuracy of the result.
 
-`Minimisation` adapts a `Optimizer` to the engine's `Solver` interface.
+`Minimization` adapts a `Optimizer` to the engine's `Solver` interface.
 """
 
 from __future__ import annotations
@@ -57,15 +57,15 @@ class Evaluated:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MinimisationState(State):
-    """State of `Minimisation`."""
+class MinimizationState(State):
+    """State of `Minimization`."""
 
     solver: SolverState
     last: Evaluated = Evaluated()
 
 
-class Minimisation(Solver[MinimisationState]):
-    """Minimises an objective with a `Optimizer`, starting from the point ``first``, shape (d,).
+class Minimization(Solver[MinimizationState]):
+    """Minimizes an objective with a `Optimizer`, starting from the point ``first``, shape (d,).
 
     ``steps`` are applied to every block before the first query.
 
@@ -87,23 +87,23 @@ class Minimisation(Solver[MinimisationState]):
         self._first = first
         self._steps = steps
 
-    def start(self) -> MinimisationState:
-        return MinimisationState(solver=self.optimizer.start(self._first))
+    def start(self) -> MinimizationState:
+        return MinimizationState(solver=self.optimizer.start(self._first))
 
-    def steps(self, state: MinimisationState) -> Sequence[Step]:
+    def steps(self, state: MinimizationState) -> Sequence[Step]:
         return self._steps
 
-    def ask(self, state: MinimisationState) -> Query[Any]:
+    def ask(self, state: MinimizationState) -> Query[Any]:
         return self.problem.request(self.optimizer.ask(state.solver))
 
-    def tell(self, state: MinimisationState, query: Query[Any], answer: Any) -> MinimisationState:
+    def tell(self, state: MinimizationState, query: Query[Any], answer: Any) -> MinimizationState:
         ask = self.optimizer.ask(state.solver)
         evaluation = self.problem.evaluation(ask.point, answer, ask.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
         if ask.is_whole_hessian:
             self.last_hessian = ask.point, evaluation
         after = self.optimizer.tell(state.solver, evaluation)
-        return MinimisationState(
+        return MinimizationState(
             value=after.value if after.reason else evaluation.value,
             gap=after.gap,
             n_iter=after.n_iter,
@@ -112,11 +112,11 @@ class Minimisation(Solver[MinimisationState]):
             last=Evaluated(ask.point, evaluation.gradient, evaluation.value, ask.share, ask.draw),
         )
 
-    def recall(self, state: MinimisationState) -> Query[Any] | None:
+    def recall(self, state: MinimizationState) -> Query[Any] | None:
         last = state.last
         return self.problem.request(Ask(last.point, 1, last.share, draw=last.draw))
 
-    def describe_difference(self, state: MinimisationState, answer: Any) -> str:
+    def describe_difference(self, state: MinimizationState, answer: Any) -> str:
         there = state.last
         here = self.problem.evaluation(state.last.point, answer)
         if here.value == there.value and np.array_equal(here.gradient, there.gradient):
@@ -129,14 +129,14 @@ class Minimisation(Solver[MinimisationState]):
 
 
 @dataclass(frozen=True, eq=False)
-class KnownMinimum(Solver[MinimisationState]):
+class KnownMinimum(Solver[MinimizationState]):
     """A solver that runs no rounds, because the minimum is already known."""
 
     state: SolverState
 
-    def start(self) -> MinimisationState:
+    def start(self) -> MinimizationState:
         own = self.state
-        return MinimisationState(
+        return MinimizationState(
             value=own.value, gap=own.gap, n_iter=own.n_iter, reason=own.reason, solver=own
         )
 
@@ -154,7 +154,7 @@ class Outcome:
     likelihood: Likelihood | None = None  # sums for standard errors, if the model supports them
 
 
-def minimise(
+def minimize(
     problem: Problem,
     optimizer: Optimizer[Any],
     first: Array,
@@ -165,8 +165,8 @@ def minimise(
     passes: float = 1.0,
     keeper: StateKeeper | None = None,
 ) -> Outcome:
-    """Minimise an objective from the starting point `first`; see `run` and `Minimisation`."""
-    method = Minimisation(problem, optimizer, first)
+    """Minimize an objective from the starting point `first`; see `run` and `Minimization`."""
+    method = Minimization(problem, optimizer, first)
     state, passes = run(method, executor, spec, summary, listeners, passes, keeper)
     return Outcome(problem, state.solver, passes, *method.last_hessian)
 
@@ -192,7 +192,7 @@ _MIN_SQUARE = float(np.finfo(np.float64).tiny)  # smaller squares are subnormal 
 # the model explains.
 _EXACT = 1e-12
 # If rounding errors in the raw predictions add more than this to the relative optimality gap,
-# `bound_rounding` advises the user to centre the data. That happens once the raw predictions are
+# `bound_rounding` advises the user to center the data. That happens once the raw predictions are
 # about 1e8 times as large as the residuals.
 _NOTABLE = 1e-14
 # To test whether the coefficients diverge, `recheck_certificate` takes one long step and checks
@@ -204,7 +204,7 @@ _MAX_COORDINATES = 2000
 
 
 def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
-    """Find out why an unpenalised fit could not bound its optimality gap, and try to bound it.
+    """Find out why an unpenalized fit could not bound its optimality gap, and try to bound it.
 
     There are two possible causes:
 
@@ -222,8 +222,8 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
     passes = outcome.passes
     concordance = problem.loss.self_concordance
     penalty = problem.penalty
-    is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
-    if state.gap <= tol or not (is_unpenalised and 0.0 < concordance < np.inf):
+    is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
+    if state.gap <= tol or not (is_unpenalized and 0.0 < concordance < np.inf):
         return outcome
     here = outcome.evaluation
     goal = Goal.from_problem(problem, tol, 1)
@@ -320,9 +320,9 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
     state = outcome.state
     summary = problem.summary
     penalty = problem.penalty
-    is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
+    is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
     is_small = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
-    if is_unpenalised and is_small.any():
+    if is_unpenalized and is_small.any():
         column = names[int(np.argmax(is_small))]
         advice = f"column {column!r} is too small to be squared: multiply it by a large number"
         return replace(state, gap=np.nan), advice
@@ -357,7 +357,7 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
 
 
 def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
-    """Add the sums needed for standard errors to the outcome of a converged, unpenalised fit.
+    """Add the sums needed for standard errors to the outcome of a converged, unpenalized fit.
 
     This takes one more pass over the data for log losses, two for GLM deviances, and usually none
     for least squares.
@@ -366,9 +366,9 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
     state = outcome.state
     penalty = problem.penalty
     loss = problem.loss
-    is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
+    is_unpenalized = penalty.strength == 0.0 and penalty.is_smooth
     if (
-        not is_unpenalised
+        not is_unpenalized
         or state.reason != CONVERGED
         or loss.family is None
         or problem.n_coordinates > _MAX_COORDINATES

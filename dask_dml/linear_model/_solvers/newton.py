@@ -21,7 +21,7 @@ from dask_dml.linear_model._solvers.protocol import (
     full_step,
     is_negligible,
 )
-from dask_dml.linear_model._solvers.proximal import least_subgradient, minimise_model
+from dask_dml.linear_model._solvers.proximal import least_subgradient, minimize_model
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class Newton(Optimizer[LineState]):
         # A small predicted decrease may be spurious: with nearly collinear features, rounding
         # errors in the gradient are enough to produce one.
         is_noise = is_rounding or (decrease <= goal.tol * value and slope < state.slope)
-        # An objective near zero means that the fit is perfect, or that no minimiser exists.
+        # An objective near zero means that the fit is perfect, or that no minimizer exists.
         is_vanishing = value <= goal.vanishing
         is_exact |= is_refined and (is_quadratic or is_noise)
         is_exact |= is_vanishing and bool(np.isfinite(newton.gap))
@@ -168,7 +168,7 @@ class PerspectiveNewtonState(LineState):
 class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
     r"""Newton's method for Huber regression, which fits the coefficients and the scale together.
 
-    It minimises :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))` plus the penalty, with sample
+    It minimizes :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))` plus the penalty, with sample
     weights s, residuals r, the scale :math:`\sigma` and the Huber function h.
     """
 
@@ -193,7 +193,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
             return shorter
         value = evaluation.value
         scale = float(state.trial[-1])
-        direction, newton = self._minimise_model(scale, evaluation)
+        direction, newton = self._minimize_model(scale, evaluation)
         gap = self._bound_gap(scale, evaluation, newton)
         slope = evaluation.gradient @ direction
         accepted = state.accept(state.trial, value, gap=relative_gap(value, gap, gap))
@@ -206,8 +206,8 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         obstacle = NO_SCALE if scale <= state.least_scale else ""
         return self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
 
-    def _minimise_model(self, scale: float, evaluation: Evaluation) -> tuple[Array, Array | None]:
-        """Return the step that minimises a local model of the objective, and the Newton step.
+    def _minimize_model(self, scale: float, evaluation: Evaluation) -> tuple[Array, Array | None]:
+        """Return the step that minimizes a local model of the objective, and the Newton step.
 
         The Newton step is None if the Hessian is singular and the gradient is not in its range.
         """
@@ -275,11 +275,11 @@ _RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative res
 class SmoothingState(LineState):
     """State of `SmoothingNewton`. The last coordinate of each point is the smoothing width.
 
-    As the width shrinks, the minimiser moves along a line. Extrapolating this line to width zero
+    As the width shrinks, the minimizer moves along a line. Extrapolating this line to width zero
     gives a *vertex*: a candidate for the exact solution of the linear programme.
     """
 
-    anchor: Array  # minimiser of the objective at the previous smoothing width
+    anchor: Array  # minimizer of the objective at the previous smoothing width
     end: Array  # result of extrapolating `anchor` to a smoothing width of zero
     # The latest candidate for the exact solution, extrapolated to a smoothing width of zero.
     vertex: Array
@@ -288,7 +288,7 @@ class SmoothingState(LineState):
     best_value: float = np.inf
     lower: float = 0.0  # lower bound on the optimal objective
     first_width: float
-    # The Hessian at the previous smoothing width. It is used to regularise the current Hessian if
+    # The Hessian at the previous smoothing width. It is used to regularize the current Hessian if
     # that is singular.
     metric: Array
     cut: float = _MIN_WIDTH_RATIO  # ratio of the next smoothing width to the current one
@@ -301,7 +301,7 @@ class SmoothingState(LineState):
 
 @dataclass(frozen=True)
 class SmoothingNewton(Optimizer[SmoothingState]):
-    r"""Minimises :math:`\sum_i s_i \rho(r_i) + l^T |x|`, where :math:`\rho` is the pinball loss.
+    r"""Minimizes :math:`\sum_i s_i \rho(r_i) + l^T |x|`, where :math:`\rho` is the pinball loss.
 
     The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a
     region around zero. The *width* of this smoothed region shrinks in stages, until the exact
@@ -355,11 +355,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         hessian = whole[:-1, :-1]
         cross_terms = whole[-1, :-1]
         inner = Evaluation(value, evaluation.gradient[:-1], hessian)
-        minimiser, is_flat = self._minimise(current, inner, state.metric)
+        minimizer, is_flat = self._minimize(current, inner, state.metric)
         if is_flat and fraction < _MAX_RETRY_RATIO:
             return self._restart(state, fraction)
-        direction = minimiser - current
-        change = float(self.l1_weights @ (np.abs(minimiser) - np.abs(current)))
+        direction = minimizer - current
+        change = float(self.l1_weights @ (np.abs(minimizer) - np.abs(current)))
         slope = float(inner.gradient @ direction) + change
         vertex = self._extrapolate(current + direction, width, hessian, cross_terms)
         smoothing = -width * float(evaluation.gradient[-1])
@@ -372,24 +372,24 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         )
         is_last = state.n_iter + int(not first) >= self.goal.max_iter
         is_sample = self._row_fraction(state.narrowing) < 1.0
-        rows_in_kink = self._rows_in_kink(state, hessian, minimiser)
+        rows_in_kink = self._rows_in_kink(state, hessian, minimizer)
         # `cut` is the factor by which the smoothing width shrinks next. On small data a pass is
         # cheap, so the smallest factor is always used. On large data, the smoothed region should
-        # keep two residuals per nonzero coordinate, because fewer do not determine the minimiser.
+        # keep two residuals per nonzero coordinate, because fewer do not determine the minimizer.
         has_many = self._row_fraction(1.0) < 1.0
         widest = _MAX_WIDTH_RATIO if has_many else _MIN_WIDTH_RATIO
         cut = float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, widest))
-        regulariser = state.metric
+        regularizer = state.metric
         if settled:
-            # Save this Hessian to regularise the next stage. A small smoothing width makes the
-            # Hessian large, and regularised steps would be too short to bring new residuals into
+            # Save this Hessian to regularize the next stage. A small smoothing width makes the
+            # Hessian large, and regularized steps would be too short to bring new residuals into
             # the smoothed region. So scale it down to a mean diagonal of at most 1, which is about
             # its size at the initial width.
-            regulariser = hessian / max(float(np.diagonal(hessian).mean()), 1.0)
+            regularizer = hessian / max(float(np.diagonal(hessian).mean()), 1.0)
         elif is_flat:
-            # The quadratic approximation had no minimum. Weaken the regulariser, so that the next
+            # The quadratic approximation had no minimum. Weaken the regularizer, so that the next
             # step can be longer.
-            regulariser = 0.25 * regulariser
+            regularizer = 0.25 * regularizer
         lower = state.lower if is_sample else max(state.lower, value + smoothing - remaining)
         accepted = state.accept(
             state.trial,
@@ -398,17 +398,17 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             vertex=np.append(vertex, 1e-15 * state.first_width),
             is_at_vertex=settled or is_last,
             lower=lower,
-            metric=regulariser,
+            metric=regularizer,
             cut=cut,
         ).with_direction(np.append(direction, 0.0), slope)
         # `is_high` predicts that the objective at the candidate solution (`vertex`) is too high to
         # meet the tolerance. We may then skip evaluating the candidate, and reduce the smoothing
-        # width as soon as the smoothed objective is roughly minimised.
+        # width as soon as the smoothed objective is roughly minimized.
         is_high = 0.6 * smoothing**2 > 2.0 * self.goal.tol * (value + smoothing) ** 2
         is_far = is_high and has_many and rows_in_kink >= 4.0
         is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
         if is_near and (is_far or is_sample) and not is_last:
-            return self._narrow(replace(accepted, point=np.append(minimiser, width)))
+            return self._narrow(replace(accepted, point=np.append(minimizer, width)))
         return accepted
 
     def _row_fraction(self, narrowing: float) -> float:
@@ -425,7 +425,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _rows_in_kink(self, state: SmoothingState, hessian: Array, minimum: Array) -> float:
         """Estimate how many residuals lie in the smoothed region of the loss.
 
-        The count is divided by the number of coordinates that are nonzero or unpenalised.
+        The count is divided by the number of coordinates that are nonzero or unpenalized.
         """
         diagonal = np.diagonal(hessian)
         present = diagonal > 0.0
@@ -469,7 +469,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _restart(self, state: SmoothingState, fraction: float) -> SmoothingState:
         """Restart the stage with a smoothing width of `fraction` times the previous stage's width.
 
-        The starting point is interpolated between the previous minimiser, `state.anchor`, and its
+        The starting point is interpolated between the previous minimizer, `state.anchor`, and its
         extrapolation to width zero, `state.end`. If a step from there fails, too few residuals lie
         in the smoothed region of the loss, and `tell` retries with a larger fraction.
         """
@@ -477,32 +477,32 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         state = replace(state, point=point, value=np.inf, is_at_vertex=False)
         return state.with_direction(np.zeros_like(point), 0.0)
 
-    def _minimise(
-        self, current: Array, inner: Evaluation, regulariser: Array
+    def _minimize(
+        self, current: Array, inner: Evaluation, regularizer: Array
     ) -> tuple[Array, bool]:
-        """Return the minimiser of the quadratic approximation, and whether it was regularised.
+        """Return the minimizer of the quadratic approximation, and whether it was regularized.
 
         If too few residuals lie in the smoothed region of the loss, the approximation has no
-        minimum. In that case, `regulariser` is added to its Hessian.
+        minimum. In that case, `regularizer` is added to its Hessian.
         """
         hessian = cast("Array", inner.hessian)
         gradient = inner.gradient
-        minimiser = self._minimise_model(hessian, current, gradient)
-        model_gradient = gradient + hessian @ (minimiser - current)
-        residual = np.linalg.norm(least_subgradient(minimiser, model_gradient, self.l1_weights))
+        minimizer = self._minimize_model(hessian, current, gradient)
+        model_gradient = gradient + hessian @ (minimizer - current)
+        residual = np.linalg.norm(least_subgradient(minimizer, model_gradient, self.l1_weights))
         if residual <= _RESIDUAL_TOL * np.sqrt(inner.value):
-            return minimiser, False
-        return self._minimise_model(hessian + regulariser, current, gradient), True
+            return minimizer, False
+        return self._minimize_model(hessian + regularizer, current, gradient), True
 
-    def _minimise_model(self, hessian: Array, current: Array, gradient: Array) -> Array:
+    def _minimize_model(self, hessian: Array, current: Array, gradient: Array) -> Array:
         if self.l1_weights.any():
-            return minimise_model(hessian, gradient - hessian @ current, self.l1_weights, current)
+            return minimize_model(hessian, gradient - hessian @ current, self.l1_weights, current)
         return current - _least_norm_solution(hessian, gradient)
 
     def _extrapolate(
         self, minimum: Array, width: float, hessian: Array, cross_terms: Array
     ) -> Array:
-        """Extrapolate linearly from the minimiser at smoothing width `width` to width zero."""
+        """Extrapolate linearly from the minimizer at smoothing width `width` to width zero."""
         end = minimum.copy()
         moving = np.flatnonzero((minimum != 0.0) | (self.l1_weights == 0.0))
         part = hessian[np.ix_(moving, moving)]

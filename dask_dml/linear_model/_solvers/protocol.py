@@ -42,9 +42,9 @@ class Goal:
     convexity: Array
     smoothness: float = np.inf  # global upper bound on the Hessian's eigenvalues
     # Without a penalty, an objective below this value counts as zero. Such a problem may have no
-    # minimiser, for example if the classes are separable.
+    # minimizer, for example if the classes are separable.
     vanishing: float = 0.0
-    # If the minimiser is not unique, the solver returns the x with the smallest norm of
+    # If the minimizer is not unique, the solver returns the x with the smallest norm of
     # ``norm_weights * x``. Shape (d,).
     norm_weights: Array | float = 1.0
     target_square: float = 0.0  # value of a squared loss when all predictions are zero
@@ -60,10 +60,10 @@ class Goal:
     # For sparse X, `n_stored` and `implied_extent` give tighter bounds on how much a step can
     # change a raw prediction.
     n_stored: int | None = None  # maximum number of stored entries in a row
-    # For each column of sparse X, the absolute value that a zero has after centring and scaling.
+    # For each column of sparse X, the absolute value that a zero has after centering and scaling.
     # Shape (q,).
     implied_extent: Array | float = 0.0
-    # The scaled feature means, if the features are not centred; see `Problem.offsets`.
+    # The scaled feature means, if the features are not centered; see `Problem.offsets`.
     offsets: Array | None = None
 
     @classmethod
@@ -71,7 +71,7 @@ class Goal:
         """Build the goal for a problem, with the given tolerance and iteration limit."""
         penalty = problem.penalty
         concordance = problem.loss.self_concordance
-        is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
+        is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
         size = problem.multiplier * problem.summary.weight
         # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
         size *= min(4.0 * problem.typical_hessian, 1.0)
@@ -83,7 +83,7 @@ class Goal:
             problem.convexity,
             problem.smoothness,
             # At such a small loss per row, the model predicts every row with certainty.
-            1e-14 * size if is_unpenalised and 0.0 < concordance < np.inf else 0.0,
+            1e-14 * size if is_unpenalized and 0.0 < concordance < np.inf else 0.0,
             problem.norm_weights,
             0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
             n_stored=problem.max_values_per_row,
@@ -154,7 +154,7 @@ S = TypeVar("S", bound=SolverState)
 
 
 class Optimizer(Protocol[S]):
-    """A minimisation method, independent of the objective and of where it is evaluated."""
+    """A minimization method, independent of the objective and of where it is evaluated."""
 
     @property
     def name(self) -> str: ...
@@ -216,7 +216,7 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
     if not np.isfinite(trial_value):
         step = shortest
     elif (curvature := trial_value - start - step * slope) > 0.0:
-        # Fit a parabola along the search direction and take its minimiser, clipped to between 0.1
+        # Fit a parabola along the search direction and take its minimizer, clipped to between 0.1
         # and 0.5 times the previous step.
         step = float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
     else:

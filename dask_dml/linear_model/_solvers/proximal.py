@@ -4,7 +4,7 @@ Most coefficients are zero at the optimum. So with many features, the Hessian is
 an active set: the coefficients that are nonzero or likely to become so. The gradient is computed
 for all coefficients, and shows which ones should join the set.
 
-`MeanProducts` solves least squares along a whole regularisation path.
+`MeanProducts` solves least squares along a whole regularization path.
 """
 
 from __future__ import annotations
@@ -156,12 +156,12 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         active = self._coordinates(state.terms)
         negative_weights = self._negative_weights + (l1_weights - self.l1_weights)
         linear = gradient[active] - hessian @ point[active]
-        minimiser = point.copy()
-        minimiser[active] = minimise_model(
+        minimizer = point.copy()
+        minimizer[active] = minimize_model(
             hessian, linear, l1_weights[active], point[active], negative_weights[active]
         )
-        direction = minimiser - point
-        change = float(l1_weights @ (np.abs(minimiser) - np.abs(point)))
+        direction = minimizer - point
+        change = float(l1_weights @ (np.abs(minimizer) - np.abs(point)))
         slope = float(gradient @ direction) + change
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
         # close to the optimum. So take one more step even if the objective has stopped changing.
@@ -171,7 +171,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         state = state.with_direction(direction, slope)
         is_quadratic = self.goal.self_concordance == 0.0
         if is_quadratic and is_last and len(active) == len(point):
-            return self._finish(state, evaluation, minimiser)
+            return self._finish(state, evaluation, minimizer)
         is_stationary = is_negligible(state.value, -slope)
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
         # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
@@ -187,19 +187,19 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             # Keep coordinates whose gradient is close to their L1 weight, because the next step may
             # make them nonzero.
             near = is_last & (excess > -0.25 * l1_weights)
-            terms = self._choose_terms(minimiser, excess, near | candidates)
+            terms = self._choose_terms(minimizer, excess, near | candidates)
             state = replace(state, terms=terms, known=None)
         state = self.goal.check(
             state, is_exact=is_stationary and is_last and not (is_missing or needs_step)
         )
         # A subsample only approximates the full data. Move on to more rows once the predicted
         # decrease is below a tenth of the error due to sampling.
-        n_support = max(int(np.count_nonzero(minimiser)), 1)
+        n_support = max(int(np.count_nonzero(minimizer)), 1)
         enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)
         if state.reason or is_last or is_missing or -slope > enough:
             return state
         fraction = min(s for s in self.fractions if s > state.share)
-        return replace(self.start(minimiser), n_iter=state.n_iter + 1, share=fraction)
+        return replace(self.start(minimizer), n_iter=state.n_iter + 1, share=fraction)
 
     def _n_sampled(self, state: ProximalNewtonState) -> float:
         return max(state.share * self.n_rows, 1.0)
@@ -217,7 +217,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return _GRADIENT_RTOL * (l1_weights + float(np.sqrt(2.0 * abs(value))))
 
     def _weights(self, state: ProximalNewtonState) -> Array:
-        """Return the L1 weights, with `state.margin` added for the penalised coordinates."""
+        """Return the L1 weights, with `state.margin` added for the penalized coordinates."""
         return self.l1_weights + np.where(self._negative_weights > 0.0, state.margin, 0.0)
 
     def _coordinates(self, terms: NDArray[np.intp]) -> NDArray[np.intp]:
@@ -226,22 +226,22 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return (starts[:, None] + terms).ravel()
 
     def _finish(
-        self, state: ProximalNewtonState, evaluation: Evaluation, minimiser: Array
+        self, state: ProximalNewtonState, evaluation: Evaluation, minimizer: Array
     ) -> ProximalNewtonState:
-        """Stop at the minimiser of a quadratic objective, or refine it once if it is inaccurate."""
+        """Stop at the minimizer of a quadratic objective, or refine it once if it is inaccurate."""
         hessian = cast("Array", evaluation.hessian)
         curved = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ curved)
         there = Evaluation(value, evaluation.gradient + curved, hessian)
-        gap, _ = self._bound_gap(minimiser, there, self._coordinates(state.terms))
+        gap, _ = self._bound_gap(minimizer, there, self._coordinates(state.terms))
         gap = relative_gap(value, gap, gap)
         if not gap <= self.goal.tol and state.n_iter == 0:
-            # Evaluate again at the minimiser, where residuals are smaller and so is the rounding
+            # Evaluate again at the minimizer, where residuals are smaller and so is the rounding
             # error of their sums.
             return replace(state, known=hessian)
         n_iter = state.n_iter + 1
         reason = check_convergence(gap, self.goal.tol, is_exact=True)
-        return replace(state, point=minimiser, value=value, gap=gap, n_iter=n_iter, reason=reason)
+        return replace(state, point=minimizer, value=value, gap=gap, n_iter=n_iter, reason=reason)
 
     def _bound_gap(
         self, point: Array, evaluation: Evaluation, active: NDArray[np.intp]
@@ -290,14 +290,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return gap, uncertified
 
     def _choose_terms(
-        self, minimiser: Array, excess: Array, joining: NDArray[np.bool_]
+        self, minimizer: Array, excess: Array, joining: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
-        """Return the next active set: the nonzero and unpenalised coefficients, plus new ones.
+        """Return the next active set: the nonzero and unpenalized coefficients, plus new ones.
 
         `joining` marks the candidates for the set. `excess` is the amount by which each gradient
         entry exceeds its L1 weight. Candidates with the largest excess are added first.
         """
-        kept = (minimiser != 0.0) | (self._negative_weights == 0.0)
+        kept = (minimizer != 0.0) | (self._negative_weights == 0.0)
         new = np.flatnonzero(joining & ~kept)
         max_new = max(100, 2 * int(np.count_nonzero(kept)))
         kept[new[np.argsort(-excess[new], kind="stable")[:max_new]]] = True
@@ -311,7 +311,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
 class ProximalLBFGS(Optimizer[QuasiNewtonState]):
     """Proximal L-BFGS with backtracking.
 
-    The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalised
+    The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalized
     quadratic subproblem can therefore be solved in this process, and needs only a few vectors of
     memory. See `docs/solvers.md`.
     """
@@ -344,14 +344,14 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         value = state.value
         bound = self._bound_gap(state)
         has_free = bool(self._free.any())
-        minimiser = minimise_compact_model(self._model(state), gradient, self.l1_weights, point)
-        direction = minimiser - point
+        minimizer = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
+        direction = minimizer - point
         slope = float(gradient @ direction)
-        slope += float(self.l1_weights @ (np.abs(minimiser) - np.abs(point)))
+        slope += float(self.l1_weights @ (np.abs(minimizer) - np.abs(point)))
         state = replace(state, gap=state.gap if has_free else bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
-        # `bound` ignores the unpenalised coordinates. If there are any, `GapCertificate` later adds
+        # `bound` ignores the unpenalized coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
         size = 0.5 if has_free else 1.0
         is_exact = state.n_idle > PATIENCE or slope >= 0.0
@@ -363,11 +363,11 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         return np.asarray((self.l1_weights == 0.0) & (self.goal.convexity == 0.0))
 
     def _bound_gap(self, state: QuasiNewtonState) -> float:
-        """Bound the relative optimality gap, assuming that unpenalised coordinates are optimal."""
+        """Bound the relative optimality gap, assuming that unpenalized coordinates are optimal."""
         value = state.value
         point = state.point
         gradient = np.where(self._free, 0.0, state.gradient)
-        # Optimising the unpenalised coordinates would change each other entry of the gradient by
+        # Optimizing the unpenalized coordinates would change each other entry of the gradient by
         # up to about `slopes`. To be safe, assume that every such change makes the bound worse.
         slopes = float(np.abs(state.gradient - gradient).sum())
         gradient += slopes * np.sign(least_subgradient(point, gradient, self.l1_weights))
@@ -388,7 +388,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
             diagonal[:] = float(change @ change) / curvature
             if np.any(change[active] != 0.0):
                 diagonal[active] = float(change[active] @ change[active]) / curvature
-        # Normalise each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
+        # Normalize each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
         # very different lengths would make the matrix `middle` ill-conditioned.
         S = steps / np.sqrt(products)[:, None]
         Y = changes / np.sqrt(products)[:, None]
@@ -429,10 +429,10 @@ class CompactHessian:
         return float(self.diagonal.max() + np.linalg.eigvals(added).real.max(initial=0.0))
 
 
-def minimise_compact_model(
+def minimize_compact_model(
     hessian: CompactHessian, gradient: Array, l1_weights: Array, start: Array
 ) -> Array:
-    """Approximately minimise ``(x - x0)^T H (x - x0) / 2 + g^T (x - x0) + l1_weights^T |x|``.
+    """Approximately minimize ``(x - x0)^T H (x - x0) / 2 + g^T (x - x0) + l1_weights^T |x|``.
 
     Here x0 is `start` and g is `gradient`; the result is never worse than x0. Each iteration takes
     a Newton step on the active coordinates. Any coordinate that ends up with the wrong sign is set
@@ -507,14 +507,14 @@ def least_subgradient(
     return np.where(point != 0.0, gradient + l1_weights * np.sign(point), inside)
 
 
-def minimise_model(
+def minimize_model(
     hessian: Array,
     linear: Array,
     l1_weights: Array,
     start: Array,
     negative_weights: Array | None = None,
 ) -> Array:
-    """Minimise ``x^T H x / 2 + linear^T x + l1_weights^T |x|`` for a positive semidefinite H.
+    """Minimize ``x^T H x / 2 + linear^T x + l1_weights^T |x|`` for a positive semidefinite H.
 
     The working set starts with the nonzero coordinates, and grows by those that violate their
     optimality conditions the most. `negative_weights` holds the L1 weights for negative values, if
@@ -531,7 +531,7 @@ def minimise_model(
         if len(active):
             part = np.ix_(active, active)
             weights = l1_weights[active], negative_weights[active]
-            point[active] = _minimise_working_set(
+            point[active] = _minimize_working_set(
                 hessian[part], linear[active], *weights, point[active]
             )
             gradient = point[active] @ hessian[active] + linear
@@ -545,7 +545,7 @@ def minimise_model(
         working[joining[np.argsort(-excess[joining], kind="stable")[:max_new]]] = True
 
 
-def _minimise_working_set(
+def _minimize_working_set(
     hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, start: Array
 ) -> Array:
     """Identify the signs by coordinate descent, then get the exact values from a linear solve."""
@@ -603,7 +603,7 @@ def _sweep(
 def _solve_with_signs(
     hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, point: Array
 ) -> Array:
-    """Minimise over the nonzero coordinates while keeping their signs fixed.
+    """Minimize over the nonzero coordinates while keeping their signs fixed.
 
     A coordinate that would change sign is set to zero, and the solve is repeated without it.
     """
@@ -637,7 +637,7 @@ def _solve(matrix: Array, linear: Array, slope: Array) -> Array:
 
 
 class MeanProducts(NamedTuple):
-    """Weighted second moments of the features and the target, centred if there is an intercept."""
+    """Weighted second moments of the features and the target, centered if there is an intercept."""
 
     products: Array  # mean product of each pair of features, shape (p, p)
     with_target: Array  # mean product of each feature with the target, shape (p,)
@@ -676,7 +676,7 @@ class MeanProducts(NamedTuple):
     ) -> Iterator[Array]:
         """Yield the coefficients, shape (p,), for each alpha, warm-starting from the previous one.
 
-        The coefficients w minimise the following, subject to ``w >= 0`` if `is_positive` is set::
+        The coefficients w minimize the following, subject to ``w >= 0`` if `is_positive` is set::
 
             w^T products w / 2 - with_target^T w
                 + alpha * (l1_ratio * |w|_1 + (1 - l1_ratio) / 2 * |w|^2)
@@ -693,7 +693,7 @@ class MeanProducts(NamedTuple):
                 hessian = hessian.copy()
                 hessian[diagonal, diagonal] += alpha * (1.0 - l1_ratio)
             l1_weights = np.full(p, alpha * l1_ratio)
-            coef = minimise_model(hessian, -self.with_target, l1_weights, coef, negative_weights)
+            coef = minimize_model(hessian, -self.with_target, l1_weights, coef, negative_weights)
             yield coef
 
     def intercept(self, coef: Array) -> float:

@@ -178,7 +178,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         self, state: SubsampledState, fraction: float, evaluation: Evaluation
     ) -> SubsampledState:
         assert evaluation.hessian is not None
-        factor = _factorise(evaluation.hessian)
+        factor = _factorize(evaluation.hessian)
         least = np.inf
         if state.share == 1.0 and self._is_certifiable:
             extent = np.tile(self.goal.row_extent, len(factor) // len(self.goal.row_extent))
@@ -259,7 +259,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
         is_exact = is_rounding and bool(state.gram_fraction or not self._is_certifiable)
-        # `lower_bound_gap` is expensive, because it factorises the Hessian. Its result is roughly
+        # `lower_bound_gap` is expensive, because it factorizes the Hessian. Its result is roughly
         # ``state.relative / bound_factor``, so call it only if that estimate meets `tol`.
         if self._is_certifiable and state.gram_fraction and state.relative <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
@@ -406,7 +406,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         return 1.0 if self._gram_cost * (1.0 - now) <= self._round_cost else now
 
 
-def _factorise(hessian: Array) -> Array:
+def _factorize(hessian: Array) -> Array:
     """Return the lower Cholesky factor, adding to the diagonal if the matrix is singular."""
     diagonal = np.diagonal(hessian)
     mean = float(diagonal.mean())

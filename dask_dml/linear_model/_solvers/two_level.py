@@ -130,7 +130,7 @@ def build_preconditioner(
     curvatures = _compute_curvatures(problem)
     strengths = problem.strengths
     try:
-        factors = tuple(_factorise(each * gram, merge @ strengths) for each in curvatures)
+        factors = tuple(_factorize(each * gram, merge @ strengths) for each in curvatures)
     except (scipy.linalg.LinAlgError, ValueError):
         return None
     diagonals = np.outer(curvatures, squares) + strengths
@@ -199,7 +199,7 @@ def _compute_curvatures(problem: Problem) -> Array:
     return problem.multiplier * frequencies
 
 
-def _factorise(loss_hessian: Array, strengths: Array) -> Array:
+def _factorize(loss_hessian: Array, strengths: Array) -> Array:
     hessian = loss_hessian + np.diag(strengths + _JITTER * np.diagonal(loss_hessian))
     with single_threaded_blas():
         return np.asarray(scipy.linalg.cholesky(hessian, lower=True))

@@ -97,7 +97,7 @@ def test_a_closed_store_writes_nothing(store, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_only_a_shared_store_of_the_same_fit_reads_its_neighbours(store, tmp_path):
+def test_only_a_shared_store_of_the_same_fit_reads_its_neighbors(store, tmp_path):
     store.write("a", [X])
     assert BlockStore(SETTINGS, tmp_path).read("a") is not None
     assert BlockStore(SETTINGS._replace(is_shared=False), tmp_path).read("a") is None

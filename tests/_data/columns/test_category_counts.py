@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from dask_dml._data.columns import parse_text, summaries
 from dask_dml._data.columns.category_keys import hash_name, hash_names
 from dask_dml._data.columns.summaries import SummaryOptions
-from dask_dml._data.columns.summarise import summarise_partition, summarise_table
+from dask_dml._data.columns.summarize import summarize_partition, summarize_table
 from dask_dml._data.dtypes import plain_name, plain_names
 
 
@@ -32,9 +32,9 @@ def make_ids(numbers):
 
 
 def merge(parts, targets=None, **options):
-    """Summarise each partition by itself, and add the summaries."""
+    """Summarize each partition by itself, and add the summaries."""
     summaries = [
-        summarise_partition(part, i, options=SummaryOptions(**options), y=targets and targets[i])
+        summarize_partition(part, i, options=SummaryOptions(**options), y=targets and targets[i])
         for i, part in enumerate(parts)
     ]
     return reduce(add, (each.finish() for each in summaries))
@@ -98,13 +98,13 @@ def test_a_summary_has_a_limit_and_dask_knows_its_size(monkeypatch):
 
 
 def test_no_python_runs_for_each_value():
-    few, many = (count_calls(summarise_table, make_ids(range(n))) for n in (1_000, 50_000))
+    few, many = (count_calls(summarize_table, make_ids(range(n))) for n in (1_000, 50_000))
     assert many < few + 5_000
 
 
 def test_a_small_partition_costs_no_merge():
-    large = summarise_partition(make_ids(range(600_000)))
-    total = large + summarise_partition(make_ids(range(500)), 1)
+    large = summarize_partition(make_ids(range(600_000)))
+    total = large + summarize_partition(make_ids(range(500)), 1)
     assert total.done is large.done is not None
     assert sizeof(total) > sizeof(large)
 
@@ -116,7 +116,7 @@ def test_a_batch_has_the_summary_of_its_partitions():
         pd.DataFrame({"n": [2.5, np.nan], "c": pd.Categorical([big + 1, None]), "t": ["b", "a"]}),
         pd.DataFrame({"n": ["3", "x"], "c": pd.Categorical([7, 7]), "t": [np.nan, np.nan]}),
     ]
-    batched = reduce(add, map(summarise_partition, parts, count())).finish()
+    batched = reduce(add, map(summarize_partition, parts, count())).finish()
     assert batched.complete == merge(parts).complete == (1, 1, 0)
     assert batched.columns["c"].categories.most_common() == {f"{big + 1}": 2, "7": 2, f"{big}": 1}
     for mine, theirs in zip(batched.columns.values(), merge(parts).columns.values(), strict=True):

@@ -13,7 +13,7 @@ from dask_dml._data.columns.parse_text import (
     infer_time_format,
     read_numbers,
     read_times,
-    summarise_text,
+    summarize_text,
 )
 
 
@@ -32,7 +32,7 @@ from dask_dml._data.columns.parse_text import (
 )
 def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
     column = pa.array(texts)
-    assert infer_number_format(summarise_text(column)) == form
+    assert infer_number_format(summarize_text(column)) == form
     np.testing.assert_array_equal(read_numbers(column, form), numbers)
 
 
@@ -51,7 +51,7 @@ def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
     ],
 )
 def test_other_text_is_no_column_of_numbers(texts):
-    assert infer_number_format(summarise_text(pa.array(texts, pa.string()))) is None
+    assert infer_number_format(summarize_text(pa.array(texts, pa.string()))) is None
 
 
 @pytest.mark.parametrize(
@@ -68,21 +68,21 @@ def test_other_text_is_no_column_of_numbers(texts):
 )
 def test_times_are_read_in_the_form_of_their_column(texts, form, last):
     column = pa.array(texts)
-    assert infer_time_format(summarise_text(column)) == form
+    assert infer_time_format(summarize_text(column)) == form
     if last is not None:
         assert read_times(column, form)[-1] == np.datetime64(last)
 
 
 def test_a_given_decimal_mark_is_the_only_one():
-    summary = summarise_text(pa.array(["10,5", "3"]))
+    summary = summarize_text(pa.array(["10,5", "3"]))
     assert infer_number_format(summary, decimals=".") is None
     assert infer_number_format(summary, decimals=",") == NumberFormat(",")
-    thousands = summarise_text(pa.array(["1,234"]))
+    thousands = summarize_text(pa.array(["1,234"]))
     assert infer_number_format(thousands, decimals=".") == NumberFormat(".")
 
 
 def test_a_share_of_the_values_may_be_no_numbers():
-    summary = summarise_text(pa.array(["unknown", *(f"{i}.5" for i in range(99))]))
+    summary = summarize_text(pa.array(["unknown", *(f"{i}.5" for i in range(99))]))
     assert infer_number_format(summary) is None
     assert infer_number_format(summary, min_fraction=0.95) == NumberFormat(".")
 
@@ -91,7 +91,7 @@ def test_a_share_of_the_values_may_be_no_numbers():
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
 def test_every_number_of_python_is_read_to_the_same_bits(values):
     column = pa.array([repr(value) for value in values])
-    assert infer_number_format(summarise_text(column)) is not None
+    assert infer_number_format(summarize_text(column)) is not None
     np.testing.assert_array_equal(read_numbers(column, NumberFormat()), values)
 
 
@@ -100,7 +100,7 @@ def test_every_number_of_python_is_read_to_the_same_bits(values):
 )
 def test_parts_of_a_column_tell_what_all_of_it_tells(texts, cut):
     column = pa.array(texts, pa.string())
-    whole = summarise_text(column)
-    merged = summarise_text(column[:cut]) + summarise_text(column[cut:])
+    whole = summarize_text(column)
+    merged = summarize_text(column[:cut]) + summarize_text(column[cut:])
     assert (merged.patterns, merged.times) == (whole.patterns, whole.times)
     assert (TextSummary() + whole).patterns == whole.patterns

@@ -18,13 +18,13 @@ from hypothesis import strategies as st
 from dask_dml._data.columns import summaries
 from dask_dml._data.columns.parse_text import NumberFormat
 from dask_dml._data.columns.summaries import SummaryOptions
-from dask_dml._data.columns.summarise import summarise_partition, summarise_table
+from dask_dml._data.columns.summarize import summarize_partition, summarize_table
 
 N = 400
 
 
-def summarise_frame(frame, number=0, **options):
-    return summarise_partition(frame, number, options=SummaryOptions(**options)).finish()
+def summarize_frame(frame, number=0, **options):
+    return summarize_partition(frame, number, options=SummaryOptions(**options)).finish()
 
 
 @pytest.fixture
@@ -45,11 +45,11 @@ def test_partitions_add_up_to_the_table(cuts):
     table = pd.DataFrame({"x": np.arange(N) ** 1.5, "c": np.arange(N) % 7 - 3}).astype({"c": "str"})
     edges = [0, *sorted(cuts), N]
     parts = [
-        summarise_frame(table.iloc[start:stop], number)
+        summarize_frame(table.iloc[start:stop], number)
         for number, (start, stop) in enumerate(pairwise(edges))
     ]
     merged = reduce(add, parts)
-    whole = summarise_frame(table)
+    whole = summarize_frame(table)
     assert merged.n_rows == N
     assert merged.partitions == tuple(np.diff(edges))
     assert (
@@ -63,7 +63,7 @@ def test_partitions_add_up_to_the_table(cuts):
 
 
 def test_a_summary_has_the_figures_of_pandas(table):
-    found = summarise_frame(table).columns
+    found = summarize_frame(table).columns
     number, level, time = (found[name] for name in table.columns)
     assert number.n_missing == table["number"].isna().sum()
     assert number.numbers.mean == pytest.approx(table["number"].mean())
@@ -79,7 +79,7 @@ def test_the_sample_of_a_large_table_is_random_and_the_same_each_time(monkeypatc
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
     monkeypatch.setattr(summaries, "_MIN_SAMPLE_ROWS", 1000)
     table = pd.DataFrame({"x": np.arange(50_000.0)})
-    parts = [summarise_frame(table.iloc[i::5], i) for i in range(5)]
+    parts = [summarize_frame(table.iloc[i::5], i) for i in range(5)]
     sample = reduce(add, parts).sampled("x")
     assert len(sample) == 1000
     np.testing.assert_array_equal(sample, reduce(add, parts).sampled("x"))
@@ -90,10 +90,10 @@ def test_the_sample_is_the_same_for_any_partitions(monkeypatch):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
     monkeypatch.setattr(summaries, "_MIN_SAMPLE_ROWS", 50)
     table = pd.DataFrame({"x": np.arange(1000.0), "text": np.arange(1000).astype(str)})
-    whole = summarise_table(table)
+    whole = summarize_table(table)
     array = da.from_array(table[["x"]].to_numpy(), chunks=(130, 1))
     for other in (dd.from_pandas(table, npartitions=7), dd.from_dask_array(array, columns=["x"])):
-        np.testing.assert_array_equal(summarise_table(other).sampled("x"), whole.sampled("x"))
+        np.testing.assert_array_equal(summarize_table(other).sampled("x"), whole.sampled("x"))
     np.testing.assert_array_equal(whole.sampled("text"), whole.sampled("x"))
 
 
@@ -101,7 +101,7 @@ def test_numbers_in_text_have_the_moments_of_the_sample(monkeypatch):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
     numbers = np.random.default_rng(0).normal(50.0, 3.0, 20_000)
     table = pd.DataFrame({"x": [f"{number:.4f} €" for number in numbers] + ["n/a"] * 9})
-    found = summarise_table(table).numbers("x", NumberFormat(".", "€"))
+    found = summarize_table(table).numbers("x", NumberFormat(".", "€"))
     assert found.n_finite == 20_000
     assert found.mean == pytest.approx(50.0, abs=0.2)
     assert found.deviation == pytest.approx(3.0, rel=0.05)
@@ -110,7 +110,7 @@ def test_numbers_in_text_have_the_moments_of_the_sample(monkeypatch):
 def test_only_the_most_frequent_levels_are_counted(monkeypatch):
     monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 3)
     names = pd.Series(["a"] * 9 + ["b"] * 8 + ["c"] * 7 + [f"x{i}" for i in range(5)])
-    part = summarise_frame(names.to_frame("n"), counted=["n"])
+    part = summarize_frame(names.to_frame("n"), counted=["n"])
     column = (part + part).columns["n"]
     assert column.categories.most_common() == {"a": 18, "b": 16, "c": 14}
     assert column.categories.n_uncounted == 10
@@ -118,10 +118,10 @@ def test_only_the_most_frequent_levels_are_counted(monkeypatch):
 
 def test_ids_are_integers_that_occur_once():
     table = pd.DataFrame({"id": np.arange(9), "count": [1, 2] * 4 + [3], "x": np.arange(9) + 0.5})
-    columns = summarise_frame(table).columns
+    columns = summarize_frame(table).columns
     assert [columns[name].is_id_like for name in table] == [True, False, False]
 
 
 def test_dask_knows_the_size_of_a_summary():
     values = np.random.default_rng(0).normal(size=(10_000, 20))
-    assert values.nbytes < sizeof(summarise_frame(pd.DataFrame(values))) < 1.2 * values.nbytes
+    assert values.nbytes < sizeof(summarize_frame(pd.DataFrame(values))) < 1.2 * values.nbytes

@@ -12,7 +12,7 @@ from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
 from dask_dml._data.columns import summaries
-from dask_dml._data.columns.summarise import summarise_table
+from dask_dml._data.columns.summarize import summarize_table
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml.impute import SimpleImputer
 from dask_dml.preprocessing import (
@@ -29,7 +29,7 @@ finite = st.floats(-1e3, 1e3).map(lambda x: round(x, 3))
 def surrogate_of(values):
     frame = pd.DataFrame({"x": values})
     parts = dd.from_pandas(frame, npartitions=2)
-    return SurrogateSample.of_summary(summarise_table(parts), parts._meta, False)
+    return SurrogateSample.of_summary(summarize_table(parts), parts._meta, False)
 
 
 @pytest.mark.slow

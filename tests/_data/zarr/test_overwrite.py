@@ -119,7 +119,7 @@ def test_notes_beside_the_arrays_are_kept(root):
 
 
 @pytest.mark.filterwarnings("ignore:Consolidated metadata")
-def test_our_store_is_recognised_after_consolidation(tmp_path):
+def test_our_store_is_recognized_after_consolidation(tmp_path):
     write_dataset(tmp_path / "d")
     zarr.consolidate_metadata(tmp_path / "d")
     assert write_dataset(tmp_path / "d").n_rows == 6

@@ -458,7 +458,7 @@ def test_an_empty_folder_is_filled(tmp_path):
     read_all(open_dataset(tmp_path / "d.zarr"))
 
 
-def test_a_neighbour_in_the_same_zarr_store_is_left_alone():
+def test_a_neighbor_in_the_same_zarr_store_is_left_alone():
     memory = MemoryStore()
     write(StorePath(memory, "a"))
     write(StorePath(memory, "b"))

@@ -50,8 +50,8 @@ def test_no_task_is_blamed_for_a_wave_of_preemptions():
         assert simulate(tasks, kills_s, n_workers=rng.randint(1, 3), seed=seed) == (None, 10)
 
 
-def test_the_task_that_kills_is_blamed_and_not_its_neighbour():
-    assert simulate(["neighbour", "poison"], poison=["poison"]) == ("poison", 4)
+def test_the_task_that_kills_is_blamed_and_not_its_neighbor():
+    assert simulate(["neighbor", "poison"], poison=["poison"]) == ("poison", 4)
 
 
 def test_a_verdict_does_not_wait_for_each_of_many_poison_tasks():

@@ -7,7 +7,7 @@ import warnings
 import dask.array as da
 import numpy as np
 import pytest
-from fuzzing.programs.catalogue import MODELS, OURS
+from fuzzing.programs.catalog import MODELS, OURS
 from sklearn.base import is_classifier
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter

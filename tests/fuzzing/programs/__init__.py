@@ -28,8 +28,8 @@ from dask_dml._data import compute
 from dask_dml._distributed.link import Link
 from dask_dml._jobs import placement
 
-from . import catalogue
-from .catalogue import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together
+from . import catalog
+from .catalog import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together
 from .tables import IN_PROCESS_ONLY, NUMBERS, OPERATIONS, SOURCES, choose, make_table
 
 SPLITS = {
@@ -40,7 +40,7 @@ SPLITS = {
     "in order": {"shuffle": False},
     "by number": {"test_size": 70},
 }
-# A model that has learnt from the targets of other rows loses 0.4 of accuracy or 0.7 of R2.
+# A model that has learned from the targets of other rows loses 0.4 of accuracy or 0.7 of R2.
 SCORE_SLACK = 0.2
 ROW_METHODS = ("predict", "predict_proba", "decision_function", "transform", "shap_values")
 
@@ -285,11 +285,11 @@ class Program:
         assert isinstance(probabilities, da.Array), type(probabilities)
         frame = self.ids.to_frame().assign(new=probabilities.to_frame()[1])
         self.assert_attached(frame.compute(), "predict_proba")
-        name = self.pick("metric", catalogue.OF_PROBABILITIES)
+        name = self.pick("metric", catalog.OF_PROBABILITIES)
         second = self.model.classes_[1]
         expected = self.rows["label"] == second, self.expect("predict_proba")[:, 1]
         if 0 < expected[0].sum() < len(self.rows):
-            options = catalogue.OF_PROBABILITIES[name]
+            options = catalog.OF_PROBABILITIES[name]
             ours = getattr(OURS, name)(self.y == second, probabilities[:, 1], **options)
             # The metric gets the lazy probabilities, so that rounding cannot break ties otherwise.
             known = frame.compute().set_index("id").loc[self.rows["id"], "new"]
@@ -318,7 +318,7 @@ class Program:
         self.assert_same(scorer(self.model, self.X, self.y), expected)
 
     def metric(self):
-        metrics = catalogue.OF_LABELS if self.target == "label" else catalogue.OF_AMOUNTS
+        metrics = catalog.OF_LABELS if self.target == "label" else catalog.OF_AMOUNTS
         name = self.pick("metric", metrics)
         predicted = self.model.predict(self.X)
         expected = self.expect()
@@ -381,7 +381,7 @@ class Program:
             self.assert_same(OURS.silhouette_score(self.frame[NUMBERS], labels), theirs)
 
     def pairs(self):
-        name = self.pick("metric", catalogue.OF_PAIRS)
+        name = self.pick("metric", catalog.OF_PAIRS)
         points = np.eye(3)
         ours = getattr(OURS, name)(self.frame[NUMBERS], points)
         theirs = getattr(ORACLE, name)(self.table[NUMBERS].to_numpy(), points)

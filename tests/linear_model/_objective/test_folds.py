@@ -15,7 +15,7 @@ from dask_dml._engine.data_summary import (
     EncodedBlock,
     EncodeTarget,
     FoldAssignment,
-    summarise_block,
+    summarize_block,
 )
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import LogisticLoss
@@ -37,7 +37,7 @@ def surveyed(y, chunks):
     return reduce(
         add,
         (
-            summarise_block(TargetKind.CLASSES, ("x",), i, np.zeros((b - a, 1)), y[a:b], None)
+            summarize_block(TargetKind.CLASSES, ("x",), i, np.zeros((b - a, 1)), y[a:b], None)
             for i, (a, b) in enumerate(itertools.pairwise(edges))
         ),
     )

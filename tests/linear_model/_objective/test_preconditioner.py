@@ -8,7 +8,7 @@ import scipy.sparse
 from support.queries import encoded_block
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarise_block
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.query import TreeSum, evaluate_in_phases
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock
@@ -40,7 +40,7 @@ def make_case(loss, fit_intercept, strength, seed=0):
         kind = TargetKind.NUMBERS
         y = rng.uniform(0.5, 3.0, n)
     weight = rng.uniform(0.2, 2.0, n)
-    survey = summarise_block(kind, ("",) * p, 0, X, y, weight)
+    survey = summarize_block(kind, ("",) * p, 0, X, y, weight)
     problem = Problem(loss, L2Penalty(strength), 0.7, survey, fit_intercept)
     point = rng.normal(0.0, 0.3, problem.n_coordinates)
     there = rng.normal(0.0, 0.3, problem.n_coordinates)
@@ -109,7 +109,7 @@ def test_bits_do_not_depend_on_the_memory_order():
 def test_constant_and_equal_columns_are_allowed():
     X, y, weight, problem, point, there = make_case(SquaredLoss(), True, 0.0)
     X[:, 1], X[:, 3] = 2.0, X[:, 2]
-    survey = summarise_block(TargetKind.NUMBERS, ("",) * 9, 0, X, y, weight)
+    survey = summarize_block(TargetKind.NUMBERS, ("",) * 9, 0, X, y, weight)
     problem = Problem(SquaredLoss(), L2Penalty(0.0), 1.0, survey, True)
     statistics = evaluate(problem, X, y, weight, point, there, 2)
     assert np.all(np.isfinite(statistics.preconditioned))

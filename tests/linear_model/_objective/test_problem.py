@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from support.losses import evaluate
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarise_block
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
@@ -33,7 +33,7 @@ class Case:
             self.target = rng.integers(0, max(2, loss.n_outputs), n).astype(np.int32)
             kind = TargetKind.CLASSES
         names = tuple("abcd")
-        survey = summarise_block(kind, names, 0, self.X, self.target, self.weight)
+        survey = summarize_block(kind, names, 0, self.X, self.target, self.weight)
         self.problem = Problem(
             loss, L2Penalty(strength), 0.7, survey, fit_intercept, isotropic=isotropic
         )
@@ -112,7 +112,7 @@ def test_coefficients_can_be_converted_to_a_point_and_back(intercept, seed):
     there = case.problem.point(coef, constant)
     assert there.shape == (case.problem.n_coordinates,)
     back, back_constant = case.problem.coefficients(there)
-    # With several classes, coefficients come back centred, which changes no probability.
+    # With several classes, coefficients come back centered, which changes no probability.
     np.testing.assert_allclose(back, coef - coef.mean(axis=0), atol=1e-14 * np.abs(coef).max())
     np.testing.assert_allclose(
         back_constant, constant - constant.mean(), atol=1e-12 * (1.0 + 400.0 * np.abs(coef).max())
@@ -171,7 +171,7 @@ def test_the_free_directions_are_those_of_the_intercepts_that_change_the_loss(lo
     assert Case(loss, fit_intercept=False).problem.free_directions.shape == (0, d - loss.n_outputs)
 
 
-def test_an_intercept_that_is_penalised_is_not_free():
+def test_an_intercept_that_is_penalized_is_not_free():
     survey = Case(SquaredLoss()).problem.summary
     held = Problem(SquaredLoss(), L2Penalty(1.0), 1.0, survey, True, intercept_strength=1.0)
     assert held.free_directions.shape == (0, 5)

@@ -31,7 +31,7 @@ from dask_dml.linear_model._solvers.gap import (
     gradient_gap,
     newton_step,
     null_directions,
-    penalised_gap,
+    penalized_gap,
     relative_gap,
     self_concordant_gaps,
 )
@@ -97,7 +97,7 @@ def test_no_gap_of_a_log_loss_is_above_its_bounds(seed, size, strength, n_classe
     here = case.sums(point, 2)
     best = case.sums(optimum).value
     step = newton_step(here, goal)
-    by_penalty = penalised_gap(here, goal)
+    by_penalty = penalized_gap(here, goal)
     assert here.value - best <= min(step.gap, by_penalty) + 1e-12
     assert case.sums(point + step.direction).value - best <= step.gap_after + 1e-12
     if size < -4.0:

@@ -1,4 +1,4 @@
-"""Behaviour that all solvers share, on problems whose optimum is known without them."""
+"""Behavior that all solvers share, on problems whose optimum is known without them."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_the_gap_is_never_below_the_true_one(name, tol, **drawn):
     **RANDOM,
 )
 def test_a_gap_by_the_hessian_of_some_rows_is_never_below_the_true_one(shares, **drawn):
-    # Hardly penalised, collinear columns have coefficients of 1e8 that cancel. Their rounding is
+    # Hardly penalized, collinear columns have coefficients of 1e8 that cancel. Their rounding is
     # above any bound.
     assume(not drawn["is_collinear"] or drawn["C"] <= 1.0 or drawn["spread"] == 0)
     case = RandomCase(n=500, p=4, **drawn)

@@ -26,7 +26,7 @@ from support.simulation.training import SimulatedTraining
 
 @dataclass
 class Machines:
-    """Simulated workers, which have equally many neighbouring blocks.
+    """Simulated workers, which have equally many neighboring blocks.
 
     Attributes
     ----------

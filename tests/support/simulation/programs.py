@@ -54,7 +54,7 @@ class SimulatedNetwork:
         self._loss = loss
 
     def deliver(self, call: Callable[..., object], *arguments: Any) -> None:
-        """Call a function when a message has travelled."""
+        """Call a function when a message has traveled."""
         delay_s = self._random.expovariate(1.0 / self._latency_s) if self._latency_s else 0.0
         self.clock.after(delay_s, call, *arguments)
 

@@ -1,6 +1,6 @@
 """The pass over a table's partitions that computes its `TableSummary`.
 
-Summarising and merging have a fixed cost for each column. Small partitions therefore travel up the
+Summarizing and merging have a fixed cost for each column. Small partitions therefore travel up the
 reduction as they are, until they make a *batch* that is worth that cost.
 """
 
@@ -58,25 +58,25 @@ _BATCH_BYTES = 2**24
 _DEFAULT_OPTIONS = SummaryOptions()
 
 
-def summarise_table(
+def summarize_table(
     table: Any, options: SummaryOptions = _DEFAULT_OPTIONS, y: Any = None, is_local: bool = False
 ) -> TableSummary:
-    """Summarise a pandas DataFrame, or a Dask DataFrame partition by partition.
+    """Summarize a pandas DataFrame, or a Dask DataFrame partition by partition.
 
     If ``is_local`` is set, the partitions are computed by threads in this process.
     """
     if not is_dask_frame(table):
-        return summarise_partition(table, options=options, y=y).finish()
-    summarise = partial(summarise_partition, options=options, columns=table.columns)
-    summary: TableSummary = sum_partitions(summarise, table, y, is_local)
+        return summarize_partition(table, options=options, y=y).finish()
+    summarize = partial(summarize_partition, options=options, columns=table.columns)
+    summary: TableSummary = sum_partitions(summarize, table, y, is_local)
     return summary
 
 
-def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
-    """Call ``summarise(partition, index, y=...)`` on every partition, and `finish` their sum."""
-    summarise = sent_once_if_large(summarise)
+def sum_partitions(summarize: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
+    """Call ``summarize(partition, index, y=...)`` on every partition, and `finish` their sum."""
+    summarize = sent_once_if_large(summarize)
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
-    total = add_in_tree(call_on_partitions(summarise, frame, y), additions_per_task=1)
+    total = add_in_tree(call_on_partitions(summarize, frame, y), additions_per_task=1)
     return run([delayed(finish, pure=False)(total)], is_local)[0]
 
 
@@ -135,7 +135,7 @@ class PartialSummary:
         return replace(self, waiting=self.waiting + other.waiting).flush_if_full()
 
     def flush_if_full(self) -> PartialSummary:
-        """Summarise the waiting partitions if they make a batch."""
+        """Summarize the waiting partitions if they make a batch."""
         if sum(part.nbytes for part in self.waiting) < _BATCH_BYTES:
             return self
         return PartialSummary(self.options, self.finish())
@@ -145,7 +145,7 @@ class PartialSummary:
         total = self.done
         for _, batch in groupby(self.waiting, self._describe_types):
             release_arrow_memory()
-            summary = _summarise_batch([*batch], self.options)
+            summary = _summarize_batch([*batch], self.options)
             total = summary if total is None else total + summary
         assert total is not None
         return total
@@ -163,7 +163,7 @@ class PartialSummary:
         return [*zip(map(type, types), types, strict=True)]
 
 
-def summarise_partition(
+def summarize_partition(
     frame: pd.DataFrame,
     number: int = 0,
     *,
@@ -174,7 +174,7 @@ def summarise_partition(
 ) -> PartialSummary:
     """Start the summary of ``frame``, which is partition ``number`` of a table.
 
-    - ``columns``: the columns to summarise, in order. The default is all columns.
+    - ``columns``: the columns to summarize, in order. The default is all columns.
     - ``y``: the target. If it is given, categories get target sums.
     - ``groups``: each row's group for cross fitting. The default is `group_by_values`.
     """
@@ -240,7 +240,7 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
 # -- the summary of a batch -----------------------------------------------------------------------
 
 
-def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> TableSummary:
+def _summarize_batch(batch: Sequence[_Partition], options: SummaryOptions) -> TableSummary:
     frame = _concatenate(batch)
     reader = FrameReader(frame)
     names = reader.names
@@ -284,7 +284,7 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
         is_missing = np.asarray(reader.read_series(j).array.isna())
         n_missing[j] = np.count_nonzero(is_missing)
         is_complete &= ~is_missing
-        non_numeric[name] = _summarise_formats(reader, j, sampled)
+        non_numeric[name] = _summarize_formats(reader, j, sampled)
         if kind == CATEGORY or is_counted:
             counts = CategoryCounts.of_rows(reader.read_categories(j), target)
             non_numeric[name] = replace(non_numeric[name], categories=counts)
@@ -307,19 +307,19 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
     )
 
 
-def _summarise_formats(reader: FrameReader, j: int, sampled: NDArray[np.intp]) -> NonNumericSummary:
-    """Summarise a column's times or text, without counting its categories."""
+def _summarize_formats(reader: FrameReader, j: int, sampled: NDArray[np.intp]) -> NonNumericSummary:
+    """Summarize a column's times or text, without counting its categories."""
     column = reader.read_series(j)
     if isinstance(column.dtype, pd.CategoricalDtype):
         return NonNumericSummary(is_categorical=True)
     if reader.kinds[j] == CATEGORY:
-        return _summarise_text(reader.read_categories(j), sampled)
+        return _summarize_text(reader.read_categories(j), sampled)
     if reader.kinds[j] == TIME and column.notna().any():
-        return _summarise_times(column, sampled)
+        return _summarize_times(column, sampled)
     return NonNumericSummary()
 
 
-def _summarise_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarize_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNumericSummary:
     zone = getattr(column.dtype, "tz", None)
     if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
         zone = "UTC"
@@ -329,13 +329,13 @@ def _summarise_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNu
     return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)
 
 
-def _summarise_text(categories: Categories, sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarize_text(categories: Categories, sampled: NDArray[np.intp]) -> NonNumericSummary:
     """Count the formats of a text column, and sample what may be numbers or times."""
     codes, names, _, counts = categories
     may_parse = parse_text.may_parse(names)
     if not may_parse.any():
         return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
-    text = parse_text.summarise_text(names.filter(may_parse), counts[may_parse])
+    text = parse_text.summarize_text(names.filter(may_parse), counts[may_parse])
     text.n_uncounted += int(counts.sum() - counts[may_parse].sum())
     sampled_codes = codes[sampled]
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
