@@ -1,7 +1,7 @@
 """Every public entry point survives what training survives, on real worker processes.
 
 `make test` runs a few cells of the matrix, and CI a sample that changes with the commit. To run all
-of it: ``pytest -n 3 tests/on_clusters/test_fault_matrix.py``.
+of it: ``pytest -n 3 tests/on_clusters/faults/test_fault_matrix.py``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dask_dml._supervision.scope import _current_scope
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 MAX_DELAY_S = 20.0
 N_CELLS_IN_CI = 4
 # One entry point for each way in which the package reaches the workers.
