@@ -28,7 +28,8 @@ from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
-from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
+from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
+from dask_dml._engine.sums import Payload
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
 from dask_dml._matrix.statistics import Moments, compute_moments

@@ -16,8 +16,9 @@ from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.runner import LocalNetwork, NetworkHandle, TrainingQuery
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.watchdog import Watchdog
-from dask_dml._engine.query import Executor, RoundResult, Stopwatch
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._supervision.fault_events import TOO_FAR, TOO_LATE, FaultEvent
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
 

@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 
 from dask_dml._asynchronous.progress import Sweep
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, Event, RoundEnded, RunSpec, join_results
-from dask_dml._engine.query import A, Executor, Query, RoundResult
+from dask_dml._engine.query import A, Query
 
 
 @dataclass

@@ -40,7 +40,8 @@ from dask_dml._asynchronous.transport.message import Handler, Message, Transport
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.block_stream import index_blocks
-from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
+from dask_dml._engine.query import Block, Query, ShardResult
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import StaleRunError, TransportError
 
 logger = logging.getLogger(__name__)

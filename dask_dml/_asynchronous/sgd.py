@@ -15,8 +15,8 @@ from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.server_sgd import AsynchronousDescent
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
-from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
 
 # Maximum number of values in an update sent by UDP, as a datagram is limited to 1,400 bytes. A

@@ -22,8 +22,8 @@ from sklearn.utils import check_random_state
 from dask_dml._base.supervision import open_scope
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.checkpoint import Record, StateKeeper
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.job_context import current_driver
-from dask_dml._engine.query import Executor
 from dask_dml._monitoring.history import History
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._supervision.scope import Scope

@@ -19,9 +19,9 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.parties.results import Placement
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
-from dask_dml._engine.query import Executor
 from dask_dml._supervision.client import current_client, is_in_task, require_synchronous
 from dask_dml._supervision.policy import FaultPolicy, annotations_of
 from dask_dml._supervision.scope import current_policy

@@ -17,8 +17,8 @@ from distributed import Future
 from dask_dml._distributed.round import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
-from dask_dml._engine.query import Stopwatch
 from dask_dml._supervision.client import require_connection
+from dask_dml._utils.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor

@@ -12,8 +12,9 @@ from dask_dml._distributed.tasks import Shard
 from dask_dml._engine.audit.auditor import AuditError, Auditor, NotDeterministicError
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.schedule import AuditSchedule, Entry
-from dask_dml._engine.query import Query, Receipt, Stopwatch
+from dask_dml._engine.query import Query, Receipt
 from dask_dml._supervision.fault_events import NOT_DETERMINISTIC
+from dask_dml._utils.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor

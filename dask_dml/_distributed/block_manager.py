@@ -55,16 +55,9 @@ from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.block_stream import BlockStream
-from dask_dml._engine.query import (
-    Node,
-    Query,
-    Receipt,
-    ShardResult,
-    StaleBlockError,
-    Step,
-    cut_block,
-)
+from dask_dml._engine.query import Query, Receipt, ShardResult, StaleBlockError, Step, cut_block
 from dask_dml._engine.residency import choose_resident, group_reads
+from dask_dml._engine.sums import Node
 from dask_dml._supervision.client import wait_for_futures
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import ClusterError

@@ -47,26 +47,17 @@ from dask_dml._distributed.tasks import Shard, TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.job_context import current_driver
-from dask_dml._engine.query import (
-    Block,
-    ChainQuery,
-    Executor,
-    Query,
-    RoundResult,
-    Step,
-    Stopwatch,
-    Summable,
-    check_aggregate,
-    count_bytes,
-    list_needed_blocks,
-)
+from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.residency import check_state_fits
+from dask_dml._engine.sums import Summable, count_bytes
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._supervision.monitor_client import FaultLog
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._supervision.scope import Scope, current_policy
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, DaskDMLError
 

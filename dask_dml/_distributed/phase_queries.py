@@ -13,7 +13,9 @@ from typing import Any
 from distributed import get_worker
 
 from dask_dml._engine.audit.receipts import ReceiptRequest, compute_answer, write_receipt
-from dask_dml._engine.query import Block, Query, Receipt, Step, TargetResult, TreeSum
+from dask_dml._engine.phases import TargetResult
+from dask_dml._engine.query import Block, Query, Receipt, Step
+from dask_dml._engine.sums import TreeSum
 from dask_dml._utils.typing import Array
 
 

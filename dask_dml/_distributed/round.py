@@ -37,15 +37,9 @@ from dask_dml._distributed.retries import (
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
-from dask_dml._engine.query import (
-    ChainQuery,
-    Query,
-    Receipt,
-    ShardResult,
-    Summable,
-    TreeSum,
-    count_bytes,
-)
+from dask_dml._engine.executor import ChainQuery
+from dask_dml._engine.query import Query, Receipt, ShardResult
+from dask_dml._engine.sums import Summable, TreeSum, count_bytes
 from dask_dml._supervision.client import require_connection, wait_in_loop
 from dask_dml._supervision.shortage import Shortage, ShortageTimer
 from dask_dml.errors import FitError, NoWorkersError

@@ -41,14 +41,8 @@ from dask_dml._data.parties.access import granting_access
 from dask_dml._data.parties.sealed import unseal
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
-from dask_dml._engine.query import (
-    Block,
-    Query,
-    ShardResult,
-    TreeSum,
-    count_bytes,
-    cut_block,
-)
+from dask_dml._engine.query import Block, Query, ShardResult, cut_block
+from dask_dml._engine.sums import TreeSum, count_bytes
 
 logger = logging.getLogger(__name__)
 

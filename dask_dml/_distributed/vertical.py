@@ -28,19 +28,11 @@ from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQu
 from dask_dml._distributed.streaming import StreamContext
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
-from dask_dml._engine.query import (
-    Block,
-    Node,
-    Phases,
-    Query,
-    Receipt,
-    Stopwatch,
-    Summable,
-    TreeSum,
-    count_bytes,
-    cut_block,
-)
+from dask_dml._engine.phases import Phases
+from dask_dml._engine.query import Block, Query, Receipt, cut_block
+from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._supervision.client import wait_for_futures
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 

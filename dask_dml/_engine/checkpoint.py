@@ -46,7 +46,7 @@ from dask_dml._data.zarr.overwrite import check_checkpoint_folder, check_replace
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import Executor, RoundResult
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.records import RecordStore
 from dask_dml._engine.solver import Solver
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent

@@ -16,23 +16,13 @@ from dask_dml._data.block_source import DaskSource, Source, list_continuations, 
 from dask_dml._data.cache.fit_cache import FitCache, get_problem
 from dask_dml._data.cache.loaders import cache_loaders
 from dask_dml._engine.block_stream import BlockStream
-from dask_dml._engine.query import (
-    Block,
-    ChainQuery,
-    Executor,
-    Query,
-    RoundResult,
-    ShardResult,
-    Step,
-    Stopwatch,
-    Summable,
-    TreeSum,
-    check_aggregate,
-    list_needed_blocks,
-)
+from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
+from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_blocks
 from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads
+from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.resources import free_memory_bytes, n_cores
+from dask_dml._utils.stopwatch import Stopwatch
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Any
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import Progress, StateKeeper
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import Executor, RoundResult
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
 from dask_dml.errors import FitError
 

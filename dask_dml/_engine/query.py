@@ -3,43 +3,25 @@
 A `Query` is a function of a block. Its results are summed in a fixed order, so the total is
 bit-for-bit identical no matter which worker holds which block. A `Step` computes a value that is
 then cached with each block. If a worker is lost, its replacement recomputes the steps.
-
-An `Executor` runs queries and steps: `LocalExecutor` in this process, and `ClusterExecutor` on a
-Dask cluster.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from copy import deepcopy
-from dataclasses import dataclass, fields, is_dataclass
-from functools import cache, reduce
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from dask_dml._data.block_source import RowRange, Source, make_raw_block, slice_block
+from dask_dml._data.block_source import RowRange, make_raw_block, slice_block
 from dask_dml._engine.blas import blas_name, blas_uses
+from dask_dml._engine.phases import Phases
+from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
 from dask_dml._matrix.operations import ColumnBlocks, column_edges
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 
-Node = tuple[int, int]
-
-
-class Summable(Protocol):
-    """Protocol for query results, which support ``+``. Large ones also have ``nbytes``."""
-
-    def __add__(self, other: Any, /) -> Any: ...
-
-
 A = TypeVar("A", bound=Summable)
-S = TypeVar("S")
-S_co = TypeVar("S_co", bound=Summable, covariant=True)
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 # The default for ``reads``: a query or step needs every field of the block.
 EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
@@ -81,17 +63,6 @@ class Block(NamedTuple):
         for step in steps:
             block = block._replace(kept={**block.kept, step.name: step(block)})
         return block
-
-
-class Payload:
-    """Base class for dataclasses that are sent between processes."""
-
-    __slots__ = ()
-
-    @property
-    def nbytes(self) -> int:
-        """Total size of the fields in bytes."""
-        return count_bytes(values_of(self))
 
 
 class Step:
@@ -333,355 +304,11 @@ def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, li
     }
 
 
-@dataclass(frozen=True, slots=True)
-class RoundResult(Generic[T_co]):
-    """The total of a query over all blocks, and what it cost to compute."""
-
-    total: T_co
-    seconds: float  # wall time
-    busy_s: dict[str, float]  # compute time of each worker
-    nbytes: int  # bytes sent between processes; 0 for a local fit
-    faults: tuple[FaultEvent, ...] = ()  # fault events during this round
-    passes: float = 1.0  # passes over the full data
-    placement: Mapping[int, str] | None = None  # maps block to worker; None for a local fit
-    is_verified: bool = False  # whether the latest answers have just passed all possible audits
-
-
-class Executor:
-    """Runs queries on all blocks of a source. Always call `close`, even after an error.
-
-    This base class delegates every method to an ``inner`` executor, so a subclass that wraps
-    another executor only needs to override the methods that it changes. ``is_resident`` is True if
-    all blocks stay in memory instead of being re-read in every pass.
-    """
-
-    source: Source
-    is_resident: bool
-    slow_link = ""  # describes the network path to the workers if it is slow or closed
-
-    def __init__(self, inner: Executor) -> None:
-        self.inner = inner
-        self.source = inner.source
-        self.is_resident = inner.is_resident
-
-    def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
-        """Evaluate a query on every block and sum the results.
-
-        ``round`` is the round number for error messages, or -1 outside the training loop.
-        """
-        return self.inner.run_round(query, round)
-
-    def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
-        """Evaluate a long query like `run_round`, and call ``poll`` in this thread while waiting.
-
-        An exception in ``poll`` or in a shard ends the wait, but not the shards that are running.
-        """
-        return self.inner.follow(query, poll)
-
-    def derive(self, step: Step) -> None:
-        """Run a step on every block and cache its result with the block."""
-        self.inner.derive(step)
-
-    def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        """Run ``state = function(state, block)`` on each block in order, and return the last state.
-
-        The function receives a copy of the state, so it may modify it in place.
-        """
-        return self.inner.chain(function, state)
-
-    def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network that workers use for asynchronous training; see `_asynchronous.runner`.
-
-        The context manager yields a `NetworkHandle`, or None for a local fit.
-        """
-        return self.inner.open_network(transport)
-
-    def publish(self, event: FaultEvent) -> None:
-        """Log a fault event that the driver detected, and publish it on the cluster."""
-        self.inner.publish(event)
-
-    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
-        """Audit the last answers, and raise `AuditError` if one is wrong.
-
-        Returns a description of what the run has audited, and the events since the last round.
-        """
-        return self.inner.finish_audits()
-
-    def close(self) -> None:
-        """Release blocks, threads and futures."""
-        self.inner.close()
-
-
-def check_aggregate(query: Query[Any], source: Source) -> None:
-    """Raise an `IncompatibleError` if the data is federated and the query could reveal its rows."""
-    if source.columns.is_owned and not query.is_aggregate:
-        parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
-        raise IncompatibleError(
-            f"the data of {parties} must stay with their parties, and the query "
-            f"{query.class_name} ({query.what}) is not declared an aggregate: choose a method "
-            "that needs only sums over rows. If this is your own query, and its result holds no "
-            "rows and no value for each row, set is_aggregate = True in its class"
-        )
-
-
-class PrecomputedSums(Executor):
-    """An executor that saves a pass over the data by reusing sums from the `DataSummary`.
-
-    If the query of round 0 is an instance of ``kind``, the executor returns ``known`` as its total
-    without evaluating it. All other queries go to ``inner``.
-    """
-
-    def __init__(self, inner: Executor, kind: type, known: Any, summary: RoundResult[Any]) -> None:
-        super().__init__(inner)
-        self._kind = kind
-        self._known = RoundResult(known, summary.seconds, summary.busy_s, 0, passes=0.0)
-
-    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
-        is_known = round == 0 and isinstance(query, self._kind)
-        return self._known if is_known else self.inner.run_round(query, round)
-
-
-@dataclass(frozen=True, slots=True)
-class ChainQuery(Query[Any]):
-    """Passes a state through the blocks of one shard, one after another; see `Executor.chain`."""
-
-    function: Callable[[Any, Block], Any]
-    state: Any  # state before the shard's first block; on a cluster it may be a future
-
-    is_collective = True  # each block depends on the previous one, so none can be retried alone
-    is_kept_on_worker = True
-
-    def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> Any:
-        # Work on a copy: the worker keeps the input state, and a retry needs it unmodified.
-        state = deepcopy(self.state)
-        for block in blocks:
-            state = self.function(state, block)
-        return state
-
-
 def cut_block(
     number: int, X: Any, y: Any, sample_weight: Any, rows: RowRange, kept: Mapping[str, Any] | None
 ) -> Block:
     """Create a block from a range of rows of a chunk."""
     return Block(number, *slice_block(make_raw_block([X, y, sample_weight]), rows), kept or {})
-
-
-class Stopwatch:
-    """Measures the wall time since it was created."""
-
-    def __init__(self) -> None:
-        self._started_s = time.perf_counter()
-
-    @property
-    def seconds(self) -> float:
-        """Elapsed time."""
-        return time.perf_counter() - self._started_s
-
-
-# -- sums -----------------------------------------------------------------------------------------
-
-
-class SumRecord(Payload):
-    """Base class for dataclasses of sums. Adding two records adds them field by field.
-
-    Lists, tuples and dicts are added item by item. A field that is None in either record, because
-    it was not requested, is None in the total.
-
-    Examples
-    --------
-    >>> from dataclasses import dataclass
-    >>> from dask_dml.core import SumRecord
-    >>> @dataclass(frozen=True)
-    ... class Totals(SumRecord):
-    ...     n_samples: int
-    ...     loss: float
-    >>> Totals(2, 0.5) + Totals(3, 1.0)
-    Totals(n_samples=5, loss=1.5)
-    """
-
-    __slots__ = ()
-
-    def __add__(self, other: Self) -> Self:
-        return type(self)(*map(_add, values_of(self), values_of(other)))
-
-
-def values_of(record: Any) -> tuple[Any, ...]:
-    """Return the field values of a dataclass, or an empty tuple for any other object."""
-    kind: type = type(record)
-    return tuple([getattr(record, name) for name in _field_names(kind)])
-
-
-@cache
-def _field_names(kind: type) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else ()
-
-
-def _add(a: Any, b: Any) -> Any:
-    if a is None or b is None:
-        return None
-    # Subclasses that define their own addition, such as `Counter`, keep it.
-    plus = getattr(type(a), "__add__", None)
-    if plus is None and isinstance(a, dict):
-        return a | b | {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
-    if plus is not list.__add__ and plus is not tuple.__add__:
-        return a + b
-    if len(a) != len(b):
-        raise IncompatibleError(
-            f"the results of blocks are added item by item, but one has {len(a)} items and another "
-            f"{len(b)}: to collect a value from each block, return {{block.number: value}}"
-        )
-    return getattr(type(a), "_make", type(a))(map(_add, a, b))
-
-
-def _merge(left: Any, right: Any) -> Any:
-    """Add two nodes of a `TreeSum`, where None stands for blocks without a result."""
-    return right if left is None else left if right is None else _add(left, right)
-
-
-def count_bytes(value: Any) -> int:
-    """Return the size in bytes of the arrays and strings in nested lists, tuples and dicts."""
-    if isinstance(value, dict):
-        value = value.values()
-    elif not isinstance(value, tuple | list):
-        return len(value) if isinstance(value, str) else int(getattr(value, "nbytes", 0))
-    return sum(map(count_bytes, value))
-
-
-class TreeSum(Generic[T]):
-    """A sum over blocks whose result does not depend on where or in which order they are added.
-
-    Floating-point addition is not associative, so the additions follow a fixed binary tree over the
-    block indices. Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to
-    ``(i + 1) * 2**level``, computed as its left child plus its right child. A worker merges every
-    pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
-    reduction.
-
-    Sums of integers do not depend on their order. Such a value can say so with an attribute
-    ``zero``, its neutral element. `nodes` then adds up all values, so that only one is sent.
-
-    Examples
-    --------
-    >>> total = TreeSum(3)
-    >>> for block in (2, 0, 1):
-    ...     total.add((0, block), 0.1 * (block + 1))
-    >>> total.value
-    0.6000000000000001
-    """
-
-    def __init__(self, n_blocks: int) -> None:
-        if n_blocks < 1:
-            raise ValueError(f"TreeSum(n_blocks=...) must be at least 1, got {n_blocks}")
-        self.n_blocks = n_blocks
-        self._top = (n_blocks - 1).bit_length()
-        self._nodes: dict[Node, Any] = {}
-        # Every node that was added, and all nodes above it. This set detects overlapping nodes.
-        self._touched: set[Node] = set()
-
-    def add(self, node: Node, value: T) -> None:
-        """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
-        level, index = node
-        if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
-            raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
-        path = [(up, index >> (up - level)) for up in range(level, self._top + 1)]
-        if node in self._touched or not self._nodes.keys().isdisjoint(path):
-            raise ValueError(f"node {node} was added before, or a part of it")
-        self._touched.update(path)
-        total: Any = value
-        while level < self._top:
-            sibling = (level, index ^ 1)
-            if sibling[1] << level < self.n_blocks:
-                if sibling not in self._nodes:
-                    break
-                other = self._nodes.pop(sibling)
-                total = _merge(other, total) if index & 1 else _merge(total, other)
-            level = level + 1
-            index = index >> 1
-        self._nodes[level, index] = total
-
-    def update(self, nodes: Iterable[tuple[Node, T]]) -> None:
-        """Add several nodes."""
-        for node, value in nodes:
-            self.add(node, value)
-
-    @property
-    def nodes(self) -> list[tuple[Node, T]]:
-        """The nodes that have not been merged yet, in block order."""
-        nodes = sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
-        if len(nodes) < 2 or (zero := getattr(nodes[0][1], "zero", None)) is None:
-            return nodes
-        total = reduce(_merge, (value for _, value in nodes))
-        return [(nodes[0][0], total), *((node, zero) for node, _ in nodes[1:])]
-
-    @property
-    def value(self) -> T:
-        """The sum over all blocks. Raises a ValueError if a block is still missing."""
-        if (self._top, 0) not in self._nodes:
-            raise ValueError(f"some of {self.n_blocks} blocks have not been added")
-        whole: T = self._nodes[self._top, 0]
-        return whole
-
-
-# -- features split across column blocks ----------------------------------------------------------
-
-
-class TargetResult(NamedTuple):
-    """What the worker that holds y computes for one block when the features are split up.
-
-    ``sums`` are totals over the rows, such as the loss. ``row_values`` are per-row values, such as
-    residuals, that are sent to the workers that hold the features.
-    """
-
-    sums: Any
-    row_values: Array | None
-
-
-class Phase(Payload):
-    """Base class for the functions that run on workers when features are split up; see `Phases`.
-
-    A subclass may set ``own_field`` to the name of one of its fields. Before each call, that field
-    is filled with a value that the worker computed earlier and kept, such as a Cholesky factor.
-    """
-
-    __slots__ = ()
-
-    own_field = ""
-
-
-class Phases(Protocol[S_co]):
-    """A three-phase computation on data whose features are split across column blocks.
-
-    1. If ``has_scores`` is True, each column block computes its contribution to the scores (the raw
-       predictions).
-    2. The worker with the target sums the contributions and derives one value per row, such as a
-       residual.
-    3. Each column block computes its sums from these row values.
-
-    Only scores and row values cross the network, and each column block receives only its own slice
-    of the coefficients. Scores are summed along a binary tree over the column block indices, so the
-    result does not depend on which machine holds which column block.
-    """
-
-    @property
-    def has_scores(self) -> bool: ...
-
-    def scores_phase(self, column_block: int) -> Any:
-        """Return a function that computes a column block's part of the raw predictions, (n, K)."""
-
-    def target_phase(self) -> Any:
-        """Return a function that takes a block (without X) and its raw predictions.
-
-        The function returns a `TargetResult`.
-        """
-
-    def sums_phase(self, column_block: int) -> Any:
-        """Return a function that computes sums over the rows for one column block.
-
-        Its arguments are the block's index, the column block's matrix and the ``row_values`` of the
-        `TargetResult`.
-        """
-
-    def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> S_co:
-        """Combine the results of `target_phase` and of each column block's `sums_phase`."""
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.environment import describe_environment
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._engine.query import RoundResult
 from dask_dml._supervision.fault_events import (
     FAULTY,
     LOSSES,

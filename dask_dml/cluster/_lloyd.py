@@ -15,8 +15,9 @@ import numpy as np
 
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
-from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, SumRecord
+from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
+from dask_dml._engine.sums import SumRecord
 from dask_dml._matrix.operations import (
     as_csr,
     as_dense,

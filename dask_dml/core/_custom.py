@@ -23,7 +23,8 @@ from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.query import A, Block, Executor, Query, RoundResult, Step
+from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._engine.solver import S, Solver
 from dask_dml._matrix.operations import as_csr, is_csr
 from dask_dml.core._estimator import Estimator

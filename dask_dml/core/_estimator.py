@@ -61,10 +61,11 @@ from dask_dml._engine.checkpoint import (
     describe_restart,
 )
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Callback, RunSpec, run
-from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
+from dask_dml._engine.query import A, Query, Step
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
 from dask_dml._engine.solver import Solver
 from dask_dml._jobs.placement import FitsNearWorkers

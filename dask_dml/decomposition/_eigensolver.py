@@ -28,8 +28,10 @@ from numpy.typing import NDArray
 
 from dask_dml._data.block_source import RawBlock, RowRange, slice_block
 from dask_dml._engine.data_summary import aligned_weight
-from dask_dml._engine.query import Block, Phase, Query, SumRecord, TargetResult, evaluate_in_phases
+from dask_dml._engine.phases import Phase, TargetResult
+from dask_dml._engine.query import Block, Query, evaluate_in_phases
 from dask_dml._engine.solver import Solver, State, check_convergence
+from dask_dml._engine.sums import SumRecord
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._matrix.operations import ColumnBlocks, take_columns
 from dask_dml._utils.typing import Array

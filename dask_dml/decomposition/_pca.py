@@ -28,7 +28,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import PrecomputedSums
+from dask_dml._engine.executor import PrecomputedSums
 from dask_dml._matrix.operations import (
     BlockMatrix,
     as_csr,

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.query import Block, Query, SumRecord
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
+from dask_dml._engine.sums import SumRecord
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (

@@ -21,18 +21,11 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.block_stream import StreamedBlock, take_batch
 from dask_dml._engine.data_summary import EncodeTarget
-from dask_dml._engine.query import (
-    A,
-    Block,
-    Query,
-    ShardResult,
-    StaleBlockError,
-    Step,
-    Stopwatch,
-    TreeSum,
-)
+from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
+from dask_dml._engine.sums import TreeSum
 from dask_dml._matrix.buffer_pool import BufferPool
 from dask_dml._matrix.sampling import is_sampled
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import ROW_BYTES, BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import Executor, Query, Step
+from dask_dml._engine.executor import Executor
+from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode

@@ -22,7 +22,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import RoundResult
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array

@@ -11,7 +11,7 @@ import numpy as np
 
 from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import RoundResult
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run

@@ -22,10 +22,10 @@ import numpy as np
 
 from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import EncodeTarget
+from dask_dml._engine.executor import PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
-from dask_dml._engine.query import PrecomputedSums, RoundResult
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run

@@ -19,7 +19,7 @@ from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import RoundResult
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import Outcome, measure_change, measure_outcome

@@ -17,9 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import aligned_weight
-from dask_dml._engine.query import Block, Query, StaleBlockError, Step, SumRecord, count_bytes
+from dask_dml._engine.query import Block, Query, StaleBlockError, Step
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._engine.sums import SumRecord, count_bytes
 from dask_dml._utils.typing import Array
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.query import Executor, Query, RoundResult
+from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.query import Query
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, StepSums
 from dask_dml._engine.solver import ALL_ROUNDS, CONVERGED, Solver, State
 from dask_dml.errors import DaskDMLError, FitError, IncompatibleError

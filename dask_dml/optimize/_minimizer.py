@@ -13,7 +13,7 @@ from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.query import RoundResult
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import falls_without_end, measure_outcome

@@ -26,8 +26,8 @@ from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_prediction
 from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run
-from dask_dml._engine.query import RoundResult
 from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import (
     Positive,

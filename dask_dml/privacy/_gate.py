@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from dask_dml._engine.query import Executor, Query, RoundResult, Step
+from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.query import Query, Step
 from dask_dml.errors import IncompatibleError
 from dask_dml.privacy._ledger import Ledger
 from dask_dml.privacy._noise import add_noise

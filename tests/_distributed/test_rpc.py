@@ -15,7 +15,8 @@ from distributed.protocol.pickle import dumps
 from dask_dml._data.block_source import WHOLE
 from dask_dml._distributed.rpc import BlockKeys, RoundRequest, evaluate_resident
 from dask_dml._engine.data_summary import EncodedTarget
-from dask_dml._engine.query import Query, TreeSum
+from dask_dml._engine.query import Query
+from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.request import Request

@@ -19,7 +19,7 @@ from dask_dml._distributed.rpc import (
     forward_rpc,
     merge_rpc_results,
 )
-from dask_dml._engine.query import TreeSum
+from dask_dml._engine.sums import TreeSum
 
 
 class Fleet:

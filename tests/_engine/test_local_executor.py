@@ -14,7 +14,8 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarize_block
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
-from dask_dml._engine.query import Block, TreeSum
+from dask_dml._engine.query import Block
+from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.errors import DataError, FitError
 from dask_dml.linear_model._objective.block_sums import block_statistics

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._engine.query import TreeSum
+from dask_dml._engine.sums import TreeSum
 
 
 def sequential(values):

@@ -15,8 +15,8 @@ import pytest
 from sklearn.pipeline import make_pipeline
 from tqdm import tqdm
 
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._engine.query import RoundResult
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError

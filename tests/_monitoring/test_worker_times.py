@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dask_dml._engine.query import RoundResult
+from dask_dml._engine.executor import RoundResult
 from dask_dml._monitoring.history import WorkerTimes
 
 

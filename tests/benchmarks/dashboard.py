@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from figures import Figure, Part
 
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import RoundEnded, RunSpec
-from dask_dml._engine.query import RoundResult
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.dashboard_client import pause_after_s
 from dask_dml._monitoring.history import History

@@ -12,7 +12,8 @@ from support.queries import survey_rows
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import RoundResult, TreeSum
+from dask_dml._engine.executor import RoundResult
+from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression

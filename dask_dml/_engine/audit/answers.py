@@ -14,7 +14,7 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.query import values_of
+from dask_dml._engine.sums import values_of
 
 T = TypeVar("T")
 Arrays = Sequence[NDArray[Any]]

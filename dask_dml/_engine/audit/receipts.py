@@ -11,7 +11,9 @@ import numpy as np
 
 from dask_dml._engine.audit.answers import compute_digest, flatten, is_finite
 from dask_dml._engine.environment import identify_kernels
-from dask_dml._engine.query import Block, Query, Receipt, ShardResult, Stopwatch, TreeSum
+from dask_dml._engine.query import Block, Query, Receipt, ShardResult
+from dask_dml._engine.sums import TreeSum
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import FitError
 
 # Wrong numbers can cause these errors, so they are audited like answers.

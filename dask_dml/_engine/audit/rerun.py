@@ -25,7 +25,8 @@ from dask_dml._engine.audit.receipts import (
     describe_error,
     write_receipt,
 )
-from dask_dml._engine.query import Block, Query, Receipt, Step, Stopwatch
+from dask_dml._engine.query import Block, Query, Receipt, Step
+from dask_dml._utils.stopwatch import Stopwatch
 
 # After this many seconds, a worker repeats a computation no more than `_MIN_REPEATS` times.
 _REPEATING_S = 2.0

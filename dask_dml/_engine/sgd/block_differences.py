@@ -13,7 +13,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from dask_dml._engine.data_summary import DataSummary, aligned_weight
-from dask_dml._engine.query import Block, Query, SumRecord
+from dask_dml._engine.query import Block, Query
+from dask_dml._engine.sums import SumRecord
 from dask_dml._matrix.statistics import compute_moments
 from dask_dml._utils.typing import Array
 

@@ -16,9 +16,10 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
-from dask_dml._engine.query import Query, Step, SumRecord
+from dask_dml._engine.query import Query, Step
 from dask_dml._engine.sgd.schedule import BlockSchedule, Part
 from dask_dml._engine.solver import NotFiniteError, Solver, State, check_convergence
+from dask_dml._engine.sums import SumRecord
 from dask_dml._utils.typing import Array
 
 # When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`,

@@ -9,7 +9,8 @@ import numpy as np
 
 from dask_dml._asynchronous.membership import OnBlock, Program
 from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
-from dask_dml._engine.query import Block, Payload, ShardResult
+from dask_dml._engine.query import Block, ShardResult
+from dask_dml._engine.sums import Payload
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics

@@ -18,8 +18,8 @@ from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
-from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

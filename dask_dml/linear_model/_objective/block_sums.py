@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
-from dask_dml._engine.query import SumRecord
+from dask_dml._engine.sums import SumRecord
 from dask_dml._loss.losses import LossTerms
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (

@@ -1,6 +1,6 @@
 """Evaluation of the objective when the columns are split into blocks, possibly across machines.
 
-An evaluation has three phases (see `_engine.query.Phases`):
+An evaluation has three phases (see `_engine.phases.Phases`):
 
 1. Each column block computes its contribution to the raw predictions ("scores").
 2. The worker that holds the target computes the loss and each row's loss derivative ("residual").
@@ -27,7 +27,9 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import TARGET, EncodedQuery, aligned_weight
-from dask_dml._engine.query import Block, Phase, Phases, SumRecord, TargetResult
+from dask_dml._engine.phases import Phase, Phases, TargetResult
+from dask_dml._engine.query import Block
+from dask_dml._engine.sums import SumRecord
 from dask_dml._loss.losses import Loss, LossTerms
 from dask_dml._matrix.operations import (
     SUBBLOCK_ROWS,

@@ -32,7 +32,8 @@ from dask_dml._engine.data_summary import (
     FoldAssignment,
     aligned_weight,
 )
-from dask_dml._engine.query import Block, Step, SumRecord
+from dask_dml._engine.query import Block, Step
+from dask_dml._engine.sums import SumRecord
 from dask_dml._loss.losses import LossTerms, make_log_loss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
 from dask_dml._utils.typing import Array

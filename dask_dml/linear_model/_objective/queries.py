@@ -21,7 +21,8 @@ from dask_dml._engine.data_summary import (
     DataSummaryQuery,
     aligned_weight,
 )
-from dask_dml._engine.query import Block, values_of
+from dask_dml._engine.query import Block
+from dask_dml._engine.sums import values_of
 from dask_dml._loss.losses import (
     DevianceLoss,
     Loss,

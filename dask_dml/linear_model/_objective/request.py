@@ -10,7 +10,7 @@ from dask.base import tokenize
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
-from dask_dml._engine.query import count_bytes
+from dask_dml._engine.sums import count_bytes
 from dask_dml._loss.losses import Loss
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics, sum_block

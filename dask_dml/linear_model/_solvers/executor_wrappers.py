@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import join_results
-from dask_dml._engine.query import Executor, Query, RoundResult
+from dask_dml._engine.query import Query
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 from dask_dml.linear_model._objective.column_blocks import (

@@ -16,8 +16,9 @@ from scipy.special import xlogy
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run
-from dask_dml._engine.query import Executor, Query, RoundResult, Step
+from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import (
     CONVERGED,
     NO_OPTIMUM,

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
-from dask_dml._engine.query import Executor
+from dask_dml._engine.executor import Executor
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._matrix.column_groups import (
     NO_COLUMN,

@@ -9,7 +9,8 @@ from support.queries import encoded_block
 
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
-from dask_dml._engine.query import TreeSum, evaluate_in_phases
+from dask_dml._engine.query import evaluate_in_phases
+from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import ColumnBlocks

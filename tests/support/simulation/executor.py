@@ -15,8 +15,9 @@ import numpy as np
 from dask_dml._asynchronous.runner import PeerResult, TrainingQuery
 from dask_dml._data.block_source import Source
 from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.query import Query, RoundResult
+from dask_dml._engine.query import Query
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
 from dask_dml.linear_model._objective.request import Request

@@ -18,7 +18,8 @@ from dask_dml._distributed.retries import (
 )
 from dask_dml._engine.audit.auditor import AuditError, NotDeterministicError
 from dask_dml._engine.audit.receipts import evaluate_with_receipts
-from dask_dml._engine.query import Block, Node, Query, ShardResult, TreeSum
+from dask_dml._engine.query import Block, Query, ShardResult
+from dask_dml._engine.sums import Node, TreeSum
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._supervision.policy import FaultPolicy
 from support.simulation.audits import SimulatedAudits, SimulatedWorkers, narrow_request

@@ -1,0 +1,170 @@
+"""The results of blocks, and how they are added in an order that never varies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import fields, is_dataclass
+from functools import cache, reduce
+from typing import Any, Generic, Protocol, Self, TypeVar
+
+from dask_dml.errors import IncompatibleError
+
+T = TypeVar("T")
+Node = tuple[int, int]
+
+
+class Summable(Protocol):
+    """Protocol for query results, which support ``+``. Large ones also have ``nbytes``."""
+
+    def __add__(self, other: Any, /) -> Any: ...
+
+
+class Payload:
+    """Base class for dataclasses that are sent between processes."""
+
+    __slots__ = ()
+
+    @property
+    def nbytes(self) -> int:
+        """Total size of the fields in bytes."""
+        return count_bytes(values_of(self))
+
+
+class SumRecord(Payload):
+    """Base class for dataclasses of sums. Adding two records adds them field by field.
+
+    Lists, tuples and dicts are added item by item. A field that is None in either record, because
+    it was not requested, is None in the total.
+
+    Examples
+    --------
+    >>> from dataclasses import dataclass
+    >>> from dask_dml.core import SumRecord
+    >>> @dataclass(frozen=True)
+    ... class Totals(SumRecord):
+    ...     n_samples: int
+    ...     loss: float
+    >>> Totals(2, 0.5) + Totals(3, 1.0)
+    Totals(n_samples=5, loss=1.5)
+    """
+
+    __slots__ = ()
+
+    def __add__(self, other: Self) -> Self:
+        return type(self)(*map(_add, values_of(self), values_of(other)))
+
+
+def values_of(record: Any) -> tuple[Any, ...]:
+    """Return the field values of a dataclass, or an empty tuple for any other object."""
+    kind: type = type(record)
+    return tuple([getattr(record, name) for name in _field_names(kind)])
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else ()
+
+
+def _add(a: Any, b: Any) -> Any:
+    if a is None or b is None:
+        return None
+    # Subclasses that define their own addition, such as `Counter`, keep it.
+    plus = getattr(type(a), "__add__", None)
+    if plus is None and isinstance(a, dict):
+        return a | b | {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
+    if plus is not list.__add__ and plus is not tuple.__add__:
+        return a + b
+    if len(a) != len(b):
+        raise IncompatibleError(
+            f"the results of blocks are added item by item, but one has {len(a)} items and another "
+            f"{len(b)}: to collect a value from each block, return {{block.number: value}}"
+        )
+    return getattr(type(a), "_make", type(a))(map(_add, a, b))
+
+
+def _merge(left: Any, right: Any) -> Any:
+    """Add two nodes of a `TreeSum`, where None stands for blocks without a result."""
+    return right if left is None else left if right is None else _add(left, right)
+
+
+def count_bytes(value: Any) -> int:
+    """Return the size in bytes of the arrays and strings in nested lists, tuples and dicts."""
+    if isinstance(value, dict):
+        value = value.values()
+    elif not isinstance(value, tuple | list):
+        return len(value) if isinstance(value, str) else int(getattr(value, "nbytes", 0))
+    return sum(map(count_bytes, value))
+
+
+class TreeSum(Generic[T]):
+    """A sum over blocks whose result does not depend on where or in which order they are added.
+
+    Floating-point addition is not associative, so the additions follow a fixed binary tree over the
+    block indices. Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to
+    ``(i + 1) * 2**level``, computed as its left child plus its right child. A worker merges every
+    pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
+    reduction.
+
+    Sums of integers do not depend on their order. Such a value can say so with an attribute
+    ``zero``, its neutral element. `nodes` then adds up all values, so that only one is sent.
+
+    Examples
+    --------
+    >>> total = TreeSum(3)
+    >>> for block in (2, 0, 1):
+    ...     total.add((0, block), 0.1 * (block + 1))
+    >>> total.value
+    0.6000000000000001
+    """
+
+    def __init__(self, n_blocks: int) -> None:
+        if n_blocks < 1:
+            raise ValueError(f"TreeSum(n_blocks=...) must be at least 1, got {n_blocks}")
+        self.n_blocks = n_blocks
+        self._top = (n_blocks - 1).bit_length()
+        self._nodes: dict[Node, Any] = {}
+        # Every node that was added, and all nodes above it. This set detects overlapping nodes.
+        self._touched: set[Node] = set()
+
+    def add(self, node: Node, value: T) -> None:
+        """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
+        level, index = node
+        if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
+            raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
+        path = [(up, index >> (up - level)) for up in range(level, self._top + 1)]
+        if node in self._touched or not self._nodes.keys().isdisjoint(path):
+            raise ValueError(f"node {node} was added before, or a part of it")
+        self._touched.update(path)
+        total: Any = value
+        while level < self._top:
+            sibling = (level, index ^ 1)
+            if sibling[1] << level < self.n_blocks:
+                if sibling not in self._nodes:
+                    break
+                other = self._nodes.pop(sibling)
+                total = _merge(other, total) if index & 1 else _merge(total, other)
+            level = level + 1
+            index = index >> 1
+        self._nodes[level, index] = total
+
+    def update(self, nodes: Iterable[tuple[Node, T]]) -> None:
+        """Add several nodes."""
+        for node, value in nodes:
+            self.add(node, value)
+
+    @property
+    def nodes(self) -> list[tuple[Node, T]]:
+        """The nodes that have not been merged yet, in block order."""
+        nodes = sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
+        if len(nodes) < 2 or (zero := getattr(nodes[0][1], "zero", None)) is None:
+            return nodes
+        total = reduce(_merge, (value for _, value in nodes))
+        return [(nodes[0][0], total), *((node, zero) for node, _ in nodes[1:])]
+
+    @property
+    def value(self) -> T:
+        """The sum over all blocks. Raises a ValueError if a block is still missing."""
+        if (self._top, 0) not in self._nodes:
+            raise ValueError(f"some of {self.n_blocks} blocks have not been added")
+        whole: T = self._nodes[self._top, 0]
+        return whole
