@@ -154,7 +154,7 @@ def combine_callbacks(callbacks: Sequence[Callback]) -> Callback:
     return forward
 
 
-def run(
+def run_solver(
     solver: Solver[S],
     executor: Executor,
     spec: RunSpec,

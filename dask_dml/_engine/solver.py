@@ -1,6 +1,6 @@
 """The solver interface, solver states and the convergence check.
 
-The loop in `loop.run` asks a solver for its next query, runs the query, and tells the solver the
+The loop in `run_solver` asks a solver for its next query, runs the query, and tells the solver the
 result. A state is plain data, so it can be checkpointed between rounds and restored exactly.
 """
 

@@ -64,7 +64,7 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeT
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.loop import Callback, RunSpec, run
+from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._engine.query import A, Query, Step
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
 from dask_dml._engine.solver import Solver
@@ -148,8 +148,10 @@ class Run:
     def train(
         self, solver: Solver[Any], spec: RunSpec, summary: RoundResult[Any], passes: float = 1.0
     ) -> tuple[Any, float]:
-        """Run the solver until it stops; see `run`."""
-        return run(solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints)
+        """Run the solver until it stops; see `run_solver`."""
+        return run_solver(
+            solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints
+        )
 
     def descend(
         self, descent: LocalSGD[Any], spec: RunSpec, summary: RoundResult[Any]

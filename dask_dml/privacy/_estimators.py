@@ -27,7 +27,7 @@ from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
-from dask_dml._engine.loop import Callback, RunSpec, run
+from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import (
     Positive,
@@ -271,7 +271,7 @@ class PrivateModel(Storable):
         sizes = 0, len(columns), 0  # The numbers of rows and blocks are confidential.
         spec = RunSpec(run_id, "private gradient descent", loss, *sizes, solver.n_rounds, 0.0)
         no_summary: RoundResult[Any] = RoundResult(None, 0.0, {}, 0)
-        state, _ = run(solver, gate, spec, no_summary, callbacks)
+        state, _ = run_solver(solver, gate, spec, no_summary, callbacks)
         self._warn_if_mostly_noise(table, state, fit.rho, len(columns))
         self._set_model(schema, *solver.compute_model(state))
         self.n_iter_, self.environment_ = state.n_iter, describe_environment()

@@ -17,7 +17,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
-from dask_dml._engine.loop import Callback, RunSpec, run
+from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import (
     CONVERGED,
@@ -166,9 +166,9 @@ def minimize(
     passes: float = 1.0,
     keeper: StateKeeper | None = None,
 ) -> Outcome:
-    """Minimize an objective from the starting point `first`; see `run` and `Minimization`."""
+    """Minimize an objective from the point `first`; see `run_solver` and `Minimization`."""
     method = Minimization(problem, optimizer, first)
-    state, passes = run(method, executor, spec, summary, listeners, passes, keeper)
+    state, passes = run_solver(method, executor, spec, summary, listeners, passes, keeper)
     return Outcome(problem, state.solver, passes, *method.last_hessian)
 
 
