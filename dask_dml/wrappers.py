@@ -32,7 +32,7 @@ from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, 
 from dask_dml._base.runtime import default_runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import DaskSource, dask_source
-from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.compute import compute_tasks, sent_once_if_large
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import (
@@ -40,7 +40,7 @@ from dask_dml._data.dask_arrays import (
     delayed_chunks,
     flatten_samples,
     known_lengths,
-    map_rows,
+    map_row_blocks,
 )
 from dask_dml._data.dask_frames import (
     as_partition_argument,
@@ -269,7 +269,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None
             mapped = map_frame(apply, blocks, empty.dtype, columns)
             return as_predictions(mapped, self._model) if method == "predict" else mapped
-        result = map_rows(apply, blocks, empty.dtype, empty.shape[1:])
+        result = map_row_blocks(apply, blocks, empty.dtype, empty.shape[1:])
         if scipy.sparse.issparse(empty):
             return da.Array(result.dask, result.name, result.chunks, meta=empty)
         return result
@@ -297,7 +297,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if meta is None:
             parts = blocks.to_delayed().ravel() if frame is None else frame.to_delayed()
             tasks = (delayed(partial(_without_rows, apply), pure=False)(part) for part in parts)
-            metas = (run([task], is_local=False)[0] for task in tasks)
+            metas = (compute_tasks([task], is_local=False)[0] for task in tasks)
             meta = next((each for each in metas if each is not None), None)
         if meta is None:
             raise DataError(
@@ -433,7 +433,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
             read = delayed(partial(_read_labels, needs_classes))
             # Convert y on its own, so that reading the labels does not compute X as well.
             (column,) = lazy_arrays(y=y).values()
-            results = run([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
+            results = compute_tasks([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
             lengths, labels = zip(*results, strict=True)
             classes = np.unique(np.concatenate(labels))
         for name, array in arrays.items():

@@ -17,7 +17,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._data.base_dataset import BaseDataset
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import unwrap_if_array
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
@@ -58,7 +58,7 @@ def to_memory(*given: Any) -> list[Any]:
     # Graph optimization is disabled, so that tasks shared between the values run only once.
     tasks = [np.array(opened[n].to_delayed(optimize_graph=False)).tolist() for n in lazy]
     computed = [*map(widen_and_fill, given)]
-    for n, parts in zip(lazy, run(tasks, is_local=False) if tasks else (), strict=True):
+    for n, parts in zip(lazy, compute_tasks(tasks, is_local=False) if tasks else (), strict=True):
         if is_dask_frame(opened[n]):
             from dask.dataframe.dispatch import concat
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from dask_dml._data.dataset import Dataset
-from dask_dml._data.dataset import open_dataset as open_store
+from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._supervision.scope import current_policy
@@ -135,7 +134,7 @@ def open_dataset(
                     f"open_dataset({name}=...) needs the stores of several parties, but got one "
                     f"store: leave it out, or give a list, [{without_secrets(repr(store))}, ...]"
                 )
-        return open_store(store, storage_options)
+        return open_single_dataset(store, storage_options)
     if len(store) < 2:
         raise IncompatibleError(
             f"open_dataset joins a list of two or more stores, and {len(store)} were given: give "

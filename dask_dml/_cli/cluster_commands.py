@@ -31,7 +31,7 @@ from dask_dml._cli.common import (
     wants_json,
 )
 from dask_dml._compat.distributed import fetch_workers, get_versions, is_connected
-from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
@@ -71,7 +71,7 @@ def doctor_command(dataset: str | None) -> None:
     Checks package versions, plugins, ports, the link to the workers, clocks, memory, read speed and
     block sizes. A remedy is printed for each problem, and the exit status is 1 if there is any.
     """
-    opened = None if dataset is None else open_dataset(dataset)
+    opened = None if dataset is None else open_single_dataset(dataset)
     if opened is not None:
         require_features(opened)
     findings = []
@@ -351,7 +351,7 @@ def _write_random_dataset(folder: str) -> str:
 
 def _fit(path: str, policy: FaultPolicy, client: Client) -> tuple[Any, ...]:
     """Fit a linear model on a dataset, and return its coefficients and objective history."""
-    dataset = open_dataset(path)
+    dataset = open_single_dataset(path)
     kind = LogisticRegression if dataset.classes is not None else LinearRegression
     model = kind(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy)).fit(dataset)
     return model.coef_, model.intercept_, model.history_["objective"].to_numpy()

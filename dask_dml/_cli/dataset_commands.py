@@ -24,7 +24,7 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.model_text import describe_model
 from dask_dml._data.chunking import Layout
-from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.io.file_schema import shorten_list
 from dask_dml._data.io.ingest import ingest
 from dask_dml._data.io.read_frame import are_table_files, read_frame
@@ -141,7 +141,7 @@ def info_command(store: str) -> None:
     if read_manifest(location).get("kind") == "model":
         print_result(load_arrays(location)[1], describe_model(load_model(location)))
         return
-    dataset = open_dataset(store)
+    dataset = open_single_dataset(store)
     use_cluster()
     _print_dataset(dataset)
 
@@ -168,7 +168,7 @@ def repartition_command(
 
     If the copy is interrupted, run the same command again to resume it.
     """
-    dataset = open_dataset(store)
+    dataset = open_single_dataset(store)
     started = time.perf_counter()
     use_cluster()
     print_status(f"copying {dataset.url}")

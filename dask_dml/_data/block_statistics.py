@@ -16,7 +16,7 @@ import scipy.sparse
 from dask.delayed import delayed
 from numpy.typing import NDArray
 
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.io.write_dataset import dense_block
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import BlockMatrix, is_csr, stack_rows
@@ -104,7 +104,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     summaries = [[summary for summary, _ in row] for row in parts]
     samples = [[sample for _, sample in column] for column in zip(*parts, strict=True)]
     sampled = [delayed(_summarize_sample)(delayed(stack_rows)(column)) for column in samples]
-    by_row, by_column = run([summaries, sampled], is_local)
+    by_row, by_column = compute_tasks([summaries, sampled], is_local)
     blocks = tuple(Summary.concatenate(row) for row in by_row)
     first, *others = (block.statistics for block in blocks)
     quantiles, rare_quantiles = map(Quantiles.concatenate, zip(*by_column, strict=True))
@@ -154,7 +154,9 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
 def count_classes(y: da.Array, classes: Sequence[Any]) -> list[list[int]]:
     """Count the rows of each class in each block."""
     count = delayed(_count_in_block, pure=False)
-    counts: list[list[int]] = run([count(block, classes) for block in y.to_delayed()], False)
+    counts: list[list[int]] = compute_tasks(
+        [count(block, classes) for block in y.to_delayed()], False
+    )
     return counts
 
 

@@ -74,7 +74,7 @@ def is_cluster(workers: Sequence[Worker]) -> bool:
     return [worker.name for worker in workers] != [THIS_PROCESS]
 
 
-def run(tasks: list[Any], is_local: bool) -> list[Any]:
+def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
     """Compute delayed tasks, and make sure that none is left running after an error.
 
     With ``is_local``, the tasks run on threads of this process. Otherwise they run on the current
@@ -94,7 +94,7 @@ def run(tasks: list[Any], is_local: bool) -> list[Any]:
 def compute(*values: Any) -> tuple[Any, ...]:
     """Compute those of ``values`` that are Dask collections, in a supervised scope.
 
-    Unlike `run`, this leaves it to Dask to optimize their graphs, which DataFrames need.
+    Unlike `compute_tasks`, this leaves it to Dask to optimize their graphs, which DataFrames need.
     """
     if not any(map(is_dask_collection, values)):
         return values
@@ -104,7 +104,7 @@ def compute(*values: Any) -> tuple[Any, ...]:
 
 def compute_number(value: Any) -> float:
     """Return a scalar as a float, and compute it first if it is lazy."""
-    return float(run([value], is_local=False)[0] if is_dask_collection(value) else value)
+    return float(compute_tasks([value], is_local=False)[0] if is_dask_collection(value) else value)
 
 
 def key_about(name: str, subject: str) -> tuple[str, ...]:
@@ -112,9 +112,9 @@ def key_about(name: str, subject: str) -> tuple[str, ...]:
     return f"{name}-{uuid.uuid4().hex}", "about", subject
 
 
-def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
+def compute_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
-    return run([add_in_tree(parts)], is_local)[0]
+    return compute_tasks([add_in_tree(parts)], is_local)[0]
 
 
 def add_in_tree(parts: Sequence[Any], additions_per_task: int = _ADDITIONS_PER_TASK) -> Any:

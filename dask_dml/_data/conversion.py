@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.xarray import is_unread
 from dask_dml._data.cf_encoding import refuse_undecoded
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.dask_arrays import (
     LazyRows,
     align_row_chunks,
@@ -344,7 +344,9 @@ def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
     lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
     whole = {name: a if a.ndim == 1 else a.rechunk({1: -1}) for name, a in lazy.items()}
     chunks = [blocks.ravel().tolist() for blocks in delayed_chunks(*whole.values())]
-    computed = dict(zip(whole, run(chunks, is_local=False) if chunks else (), strict=True))
+    computed = dict(
+        zip(whole, compute_tasks(chunks, is_local=False) if chunks else (), strict=True)
+    )
     return {
         name: np.concatenate(computed[name]) if name in computed else plain_values(values, name)
         for name, values in given.items()

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from scipy.sparse import hstack, vstack
 
 from dask_dml._data.chunking import BLOCK_BYTES
-from dask_dml._data.compute import current_workers, run, sent_once_if_large
+from dask_dml._data.compute import compute_tasks, current_workers, sent_once_if_large
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
@@ -146,7 +146,7 @@ def flatten_samples(X: Any) -> Any:
     width = math.prod(X.shape[1:])
     if not isinstance(X, da.Array):
         return np.asarray(X).reshape(len(X), width)
-    return map_rows(flatten_samples, with_whole_samples(X), X.dtype, width)
+    return map_row_blocks(flatten_samples, with_whole_samples(X), X.dtype, width)
 
 
 def ravel_column(values: da.Array, argument: str) -> da.Array:
@@ -264,7 +264,7 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
     setattr(LazyRows, f"__{_name}__", _with_inferred_lengths(getattr(da.Array, f"__{_name}__")))
 
 
-def map_rows(
+def map_row_blocks(
     function: Callable[..., Any],
     X: Any,
     dtype: Any,
@@ -393,7 +393,7 @@ def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
         return list(arrays)
     shape_of = delayed(np.shape, pure=False)
     tasks = [list(map(shape_of, chunks.ravel())) for chunks in delayed_chunks(*unknown)]
-    shapes = run(tasks, is_local=False)
+    shapes = compute_tasks(tasks, is_local=False)
     known = {}
     for array, chunk_shapes in zip(unknown, shapes, strict=True):
         grid = np.array(chunk_shapes, dtype=np.int64).reshape(*array.numblocks, array.ndim)

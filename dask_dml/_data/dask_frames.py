@@ -20,7 +20,7 @@ from dask.base import tokenize
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
 
-from dask_dml._data.compute import compute, run, sent_once_if_large
+from dask_dml._data.compute import compute, compute_tasks, sent_once_if_large
 from dask_dml._data.dask_arrays import LazyRows, known_lengths, with_whole_samples
 from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
 from dask_dml._matrix.categorical import CodedMatrix
@@ -74,7 +74,7 @@ def delayed_partitions(frame: Any) -> list[Delayed]:
 def count_rows(frame: Any) -> tuple[int, ...]:
     """Compute the length of each partition of a dask frame, with the partitioning fixed first."""
     count = delayed(len, pure=False)
-    return tuple(run([count(part) for part in delayed_partitions(frame)], is_local=False))
+    return tuple(compute_tasks([count(part) for part in delayed_partitions(frame)], is_local=False))
 
 
 def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
@@ -349,8 +349,8 @@ def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) 
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
-    `map_rows`, this result can be converted back to an aligned frame. ``columns`` names the columns
-    of the result; if it is None, the result has shape (n,).
+    `map_row_blocks`, this result can be converted back to an aligned frame. ``columns`` names the
+    columns of the result; if it is None, the result has shape (n,).
     """
     parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     encoding = FrameEncoding(

@@ -258,7 +258,7 @@ class Dataset(BaseDataset):
         repartition(
             source, self._manifest, location, layout, grid, overwrite, memory_bytes, callbacks
         )
-        return open_dataset(location)
+        return open_single_dataset(location)
 
     def __repr__(self) -> str:
         down, across = self.grid.shape
@@ -330,7 +330,7 @@ class Dataset(BaseDataset):
         return blocks
 
 
-def open_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -> Dataset:
+def open_single_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -> Dataset:
     """Open one store; see `dask_dml.open_dataset`."""
     location = resolve_location(store, storage_options)
     return read_store(location, "dataset", partial(_open_arrays, location))

@@ -15,7 +15,7 @@ from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.dask_frames import check_partition_sizes, is_dask_frame
 from dask_dml._data.inputs import open_rows
@@ -27,7 +27,7 @@ def hash_data(X: object, *others: object) -> str:
     check_partition_sizes(*filter(is_dask_frame, data))
     parts = [part for values in filter(is_dask_collection, data) for part in _list_parts(values)]
     tasks = [delayed(_hash_values, pure=False)(part) for part in parts]
-    lazy_hashes = run(tasks, is_local=False) if tasks else ()
+    lazy_hashes = compute_tasks(tasks, is_local=False) if tasks else ()
     in_memory = [None if is_dask_collection(values) else values for values in data]
     return _hash_values([*lazy_hashes, *in_memory])
 

@@ -30,7 +30,7 @@ from dask_dml._data.dask_arrays import (
     align_row_chunks,
     as_chunked_array,
     known_lengths,
-    map_rows,
+    map_row_blocks,
     ravel_column,
     refuse_extra_dimensions,
 )
@@ -99,9 +99,9 @@ def open_rows(
     # object with a shape is an array of features rather than a store.
     is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
     if isinstance(X, str | os.PathLike) or is_store:
-        from dask_dml._data.dataset import open_dataset
+        from dask_dml._data.dataset import open_single_dataset
 
-        X = open_dataset(X)
+        X = open_single_dataset(X)
     elif isinstance(X, TransformedRows):
         X = X.joined
     elif not isinstance(X, BaseDataset):
@@ -223,7 +223,7 @@ class Rows:
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
         else:
-            y = map_rows(_make_zeros, X.blocks[:, :1] if self.is_lazy else X, np.int8)
+            y = map_row_blocks(_make_zeros, X.blocks[:, :1] if self.is_lazy else X, np.int8)
         return replace(self, y=y)
 
     def target_and_weight(self, estimator: Any) -> tuple[Any, Any]:

@@ -10,7 +10,7 @@ from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import check_partition_sizes, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import R_MISSING_INTEGER
@@ -52,7 +52,9 @@ def _choose_for_frame(frame: Any) -> IntegerType | None:
     (frozen,) = freeze_frames(frame)
     check_partition_sizes(frozen)
     check = delayed(_frame_fits, pure=False)
-    partitions_fit = run([check(part, dtype) for part in frozen.to_delayed()], is_local=False)
+    partitions_fit = compute_tasks(
+        [check(part, dtype) for part in frozen.to_delayed()], is_local=False
+    )
     return dtype if all(partitions_fit) else None
 
 

@@ -16,7 +16,7 @@ from dask.typing import Key
 from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
-from dask_dml._data.dataset import Dataset, lock_dataset, open_dataset
+from dask_dml._data.dataset import Dataset, lock_dataset, open_single_dataset
 from dask_dml._data.packing import packed_function
 from dask_dml._data.parties.access import granting_access, party_worker_addresses
 from dask_dml._data.parties.join import PartyReader
@@ -96,7 +96,7 @@ class PartyWorkers(PartyReader):
             )
         opened = {}
         shown = without_secrets(store)
-        results = self._run_on(party, open_dataset, store, storage_options)
+        results = self._run_on(party, open_single_dataset, store, storage_options)
         for address, result in results.items():
             if not isinstance(result, Dataset):
                 raise StoreError(

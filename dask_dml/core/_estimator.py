@@ -36,7 +36,7 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.dask_arrays import (
     has_column_chunks,
-    map_rows,
+    map_row_blocks,
     mean_of_rows,
     refuse_calibration,
     with_whole_samples,
@@ -606,7 +606,8 @@ class Estimator(FitsNearWorkers, Storable):
     ) -> Any:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
-        See `map_rows` for ``dtype`` and ``width``. Only a `ColumnSum` leaves column chunks apart.
+        See `map_row_blocks` for ``dtype`` and ``width``. Only a `ColumnSum` leaves column chunks
+        apart.
         """
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
@@ -623,7 +624,7 @@ class Estimator(FitsNearWorkers, Storable):
                 return function.map_chunks(features, dtype, widths)
             if isinstance(features, da.Array):
                 features = with_whole_samples(features)
-            return map_rows(function, features, dtype, width)
+            return map_row_blocks(function, features, dtype, width)
 
         if rows.parties is not None and isinstance(self, RowTransformer) and widths:
             placement = self._runtime().place(rows.parties)

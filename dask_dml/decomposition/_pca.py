@@ -21,7 +21,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import map_rows, with_whole_samples
+from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -201,7 +201,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         if has_partitions(rows.X):
             restored: Any = map_frame(restore, rows.X, dtype, columns)
         else:
-            restored = map_rows(restore, features, dtype, len(columns))
+            restored = map_row_blocks(restore, features, dtype, len(columns))
         return like_rows(restored, X, self, columns)
 
     def _result_dtype(self, rows: Rows) -> np.dtype[Any]:

@@ -27,7 +27,7 @@ from dask_dml._data.columns.category_codes import (
     get_table_meta,
 )
 from dask_dml._data.conversion import lazy_arrays, unwrap_array
-from dask_dml._data.dask_arrays import align_row_chunks, map_rows, with_whole_samples
+from dask_dml._data.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import (
     as_predictions,
     is_dask_frame,
@@ -492,7 +492,7 @@ class TreeEstimator(RunParameters, Estimator):
             raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
         features = rows.X if rows.dataset is None else rows.features(self)
         lazy = align_row_chunks(**lazy_arrays(X=features, offset=offset))
-        return map_rows(apply, with_whole_samples(lazy["X"]), dtype, width, lazy["offset"])
+        return map_row_blocks(apply, with_whole_samples(lazy["X"]), dtype, width, lazy["offset"])
 
 
 @with_parameters

@@ -17,7 +17,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.block_source import ArraySource, DaskSource
 from dask_dml._data.compute import compute, sent_once_if_large
-from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_arrays import map_row_blocks
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
@@ -253,7 +253,7 @@ class BaseForest(TreeEstimator):
             )
         n_classes = len(getattr(self, "classes_", ()))
         convert = self._probabilities()[0] if n_classes else self._prediction()[0]
-        predictions = map_rows(convert, raw, np.float64, n_classes)
+        predictions = map_row_blocks(convert, raw, np.float64, n_classes)
         setattr(self, self._oob_name, predictions)
         if isinstance(raw, np.ndarray) and np.isnan(raw).any():
             warnings.warn(

@@ -34,7 +34,7 @@ from dask_dml._compat.sklearn import (
     validate_params,
 )
 from dask_dml._data.columns.summarize import sum_partitions
-from dask_dml._data.compute import run_sum
+from dask_dml._data.compute import compute_sum
 from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.distinct_values import CodeLookup
@@ -342,7 +342,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         validate_params(self)
         counts = with_whole_samples(rows.features())
         count = delayed(count_columns, pure=False)
-        totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()]).finish()
+        totals = compute_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()]).finish()
         documents = totals.get_documents_by_column(counts.shape[1])
         self._fit_idf(documents, sum(totals.lengths), _float_type(counts.dtype))
         return self

@@ -18,7 +18,7 @@ from dask_dml._data.block_statistics import (
     count_classes,
     summarize,
 )
-from dask_dml._data.dataset import open_dataset
+from dask_dml._data.dataset import open_single_dataset
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.io.write_dataset import read_rows
 from dask_dml._matrix.statistics import (
@@ -245,7 +245,7 @@ def profile(data: Any) -> Profile:
     rows = open_rows(data, argument="data", reads_files=True)
     dataset = rows.dataset
     if dataset is None and np.ndim(rows.X) == 0:
-        dataset = open_dataset(data)  # raises an error that lists the supported inputs
+        dataset = open_single_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
         numbers, raw_columns = read_raw_table(rows.X) if is_raw_table(rows.X) else (rows.X, None)
         given = read_rows(numbers, "data", feature_names=rows.coordinates)

@@ -24,7 +24,7 @@ from dask_dml._data.compute import compute_number
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import (
     has_column_chunks,
-    map_rows,
+    map_row_blocks,
 )
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -94,14 +94,14 @@ class FittedLinearModel(Estimator):
             """Multiply each column block in `parts` by its own slice of the coefficients."""
             slices = predictor.split([part.shape[1] for part in parts])
             return [
-                map_rows(contribute, part, np.float64, len(coef))
+                map_row_blocks(contribute, part, np.float64, len(coef))
                 for contribute, part in zip(slices, parts, strict=True)
             ]
 
         def predict(features: Any) -> Any:
             if has_column_chunks(features):
                 return predictor.map_chunks(features, dtype, across)
-            return map_rows(predictor, features, dtype, *across)
+            return map_row_blocks(predictor, features, dtype, *across)
 
         if not isinstance(rows.dataset, OwnedDataset):
             return self._apply(predict, rows)

@@ -12,7 +12,7 @@ from sklearn.base import BaseEstimator, is_classifier, is_regressor
 
 from dask_dml._base.interop import as_standard, takes_lazy_data
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_arrays import map_row_blocks
 from dask_dml._data.dask_frames import is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
@@ -71,7 +71,7 @@ class _BlockwiseModel:
         if is_of_frame(features):
             columns = range(empty.shape[1]) if empty.ndim == 2 else None
             return map_frame(predict, open_blocks(features), empty.dtype, columns)
-        return map_rows(predict, open_blocks(features), empty.dtype, empty.shape[1:])
+        return map_row_blocks(predict, open_blocks(features), empty.dtype, empty.shape[1:])
 
     def _make_empty_result(self, method: str) -> NDArray[Any]:
         if not is_classifier(self._fitted):

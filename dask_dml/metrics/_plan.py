@@ -28,7 +28,7 @@ from dask.task_spec import Task, TaskRef
 from dask.utils import funcname
 from numpy.typing import NDArray
 
-from dask_dml._data.compute import REDUCTION_FAN_IN, run
+from dask_dml._data.compute import REDUCTION_FAN_IN, compute_tasks
 from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
@@ -168,7 +168,7 @@ class GraphPlan(Plan):
         return Delayed(key, graph, layer=self._token)
 
     def compute(self, result: Any) -> Any:
-        return run([self.to_delayed(result)], is_local=False)[0]
+        return compute_tasks([self.to_delayed(result)], is_local=False)[0]
 
     def add_chunks(self, *arrays: da.Array) -> list[list[Any]]:
         """Return references to the chunks of each array, which must span all its columns."""

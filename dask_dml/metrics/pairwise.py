@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import (
     align_row_chunks,
-    map_rows,
+    map_row_blocks,
     with_known_chunks,
     with_whole_samples,
 )
@@ -147,7 +147,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     check_same_coordinates(X=X, Y=Y)
     rows = open_rows(X)
     points = open_rows(Y, argument="Y").features()
-    points = run([points], is_local=False)[0] if isinstance(points, da.Array) else points
+    points = compute_tasks([points], is_local=False)[0] if isinstance(points, da.Array) else points
     if not rows.is_lazy:
         return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
     if options.get("axis", 1) != 1:
@@ -156,7 +156,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
             "swap X and Y if X is the small one"
         )
     find = partial(_find_nearest, points=points, options=options)
-    nearest = map_rows(find, with_whole_samples(rows.features()), np.float64, 2)
+    nearest = map_row_blocks(find, with_whole_samples(rows.features()), np.float64, 2)
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 
@@ -208,7 +208,7 @@ def silhouette_score(
         drawn = draw_sample(lengths, sample_size or _SAMPLE_ROWS, seed)
         starts = np.cumsum((0, *lengths[:-1]))
         indices = np.concatenate([a + b for a, b in zip(drawn, starts, strict=True)])
-        X, labels = run([array[indices] for array in lazy], is_local=False)
+        X, labels = compute_tasks([array[indices] for array in lazy], is_local=False)
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
     return float(sklearn.metrics.silhouette_score(X, labels, **options))

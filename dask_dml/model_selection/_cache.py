@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.distributed import run_without_waiting
 from dask_dml._compat.sklearn import get_scorer_settings, is_passthrough_scorer
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
-from dask_dml._data.compute import current_workers, run
+from dask_dml._data.compute import compute_tasks, current_workers
 from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
 from dask_dml._data.dask_frames import (
@@ -91,7 +91,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
         budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
         sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
         must_persist = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
-        if must_persist or sum(map(max, run(sizes, is_local=False))) <= budget_bytes:
+        if must_persist or sum(map(max, compute_tasks(sizes, is_local=False))) <= budget_bytes:
             cached_parts = iter(_persist_parts(parts))
         else:
             cached_parts = iter(
@@ -109,7 +109,7 @@ def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
     """Load chunks or partitions, and wait, so that a failed read does not fail every fit anew."""
     persisted: Sequence[Delayed] = dask.persist(*parts)
     try:
-        run([delayed(id, pure=False)(part) for part in persisted], is_local=False)
+        compute_tasks([delayed(id, pure=False)(part) for part in persisted], is_local=False)
     except BaseException:
         for future in futures_of(persisted):  # The traceback would keep them.
             future.release()
@@ -194,7 +194,9 @@ def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path)
     ]
     write = delayed(_write, pure=False)
     read = delayed(_PartFile.read, pure=False)
-    run([write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False)
+    compute_tasks(
+        [write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False
+    )
     return [*map(read, files)]
 
 

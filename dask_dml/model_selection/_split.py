@@ -26,7 +26,7 @@ from dask.delayed import delayed
 from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array, warn_of_order
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
@@ -333,11 +333,15 @@ def _split_frames(
         n_train = n_rows - n_test if test + train > 1.0 - 1e-6 else math.floor(train * n_rows)
         thresholds = n_train, n_train + n_test
     elif rule == "time":
-        to_values, values = _to_sortable(pd.concat(run(given[-1].to_delayed(), is_local=False)))
+        to_values, values = _to_sortable(
+            pd.concat(compute_tasks(given[-1].to_delayed(), is_local=False))
+        )
         thresholds = _compute_thresholds(values, fractions, f"time={key.name!r}")
     elif rule == "groups":
         to_values = partial(_hash_groups, seed=seed)
-        hashes = run([delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False)
+        hashes = compute_tasks(
+            [delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False
+        )
         thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
     # Each task receives one partition of the frame to split, and the matching partitions of
     # `companions`. The last companion is the stratify, group or time column, if there is one. If

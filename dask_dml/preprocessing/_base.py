@@ -50,7 +50,7 @@ from dask_dml._data.dask_arrays import (
     count_joined_bytes,
     has_column_chunks,
     known_lengths,
-    map_rows,
+    map_row_blocks,
     refuse_extra_dimensions,
     with_whole_samples,
 )
@@ -335,7 +335,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         restore = partial(_restore, super().inverse_transform, np.empty((0, len(names)), dtype))
         if has_partitions(rows):
             return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
-        return map_rows(restore, with_whole_samples(rows), dtype, len(names))
+        return map_row_blocks(restore, with_whole_samples(rows), dtype, len(names))
 
     def _restore_rows(self, X: NDArray[Any]) -> NDArray[Any]:
         return np.asarray(super().inverse_transform(X))

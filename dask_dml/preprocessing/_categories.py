@@ -20,7 +20,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
 from dask_dml._data.columns.category_keys import ABSENT
-from dask_dml._data.compute import run_sum, sent_once_if_large
+from dask_dml._data.compute import compute_sum, sent_once_if_large
 from dask_dml._data.conversion import (
     column_names,
     is_frame,
@@ -288,7 +288,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
             self.classes_ = np.asarray(self.dtype_.categories)
         elif isinstance(y := _as_blocks(y), da.Array):
             count = delayed(_count_labels, pure=False)
-            counts = run_sum([count(chunk) for chunk in delayed_chunks(y)[0]]).finish()
+            counts = compute_sum([count(chunk) for chunk in delayed_chunks(y)[0]]).finish()
             self.classes_ = np.asarray(counts.values)
         else:
             super().fit(y)

@@ -22,7 +22,7 @@ from dask_dml._compat.sklearn import with_default_output
 from dask_dml._data.columns.summaries import SummaryOptions
 from dask_dml._data.columns.summarize import PartialSummary, summarize_partition
 from dask_dml._data.columns.surrogate import SurrogateSample, choose_options
-from dask_dml._data.compute import add_in_tree, run
+from dask_dml._data.compute import add_in_tree, compute_tasks
 from dask_dml._data.dtypes import float_type
 from dask_dml._matrix.operations import column_edges
 from dask_dml._monitoring.stages import track_call
@@ -47,7 +47,7 @@ def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
-        parts = run(tasks, is_local=False)
+        parts = compute_tasks(tasks, is_local=False)
     parameters = step.get_params(deep=False)
     for name in [name for name in vars(parts[0]) if name not in parameters]:
         setattr(step, name, _join_attribute(parts, name))

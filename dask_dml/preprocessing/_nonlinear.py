@@ -19,7 +19,7 @@ from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.conversion import unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
-from dask_dml._data.dask_arrays import map_rows, with_whole_samples
+from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._matrix.operations import empty_csr
 from dask_dml.preprocessing._base import NumberTransformer
@@ -177,7 +177,7 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
         if not isinstance(X, da.Array):
             return self._apply(X)
         row = self._apply(np.ones((1, X.shape[1]), X.dtype))
-        return map_rows(self._apply, with_whole_samples(X), row.dtype, row.shape[1:])
+        return map_row_blocks(self._apply, with_whole_samples(X), row.dtype, row.shape[1:])
 
     def _apply(self, rows: Any) -> Any:
         if self.validate and len(rows):

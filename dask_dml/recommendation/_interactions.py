@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from pandas.api.types import is_integer_dtype, is_numeric_dtype
 from scipy.sparse import csr_array
 
-from dask_dml._data.compute import run_sum
+from dask_dml._data.compute import compute_sum
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import delayed_partitions, is_dask_frame
 from dask_dml._data.distinct_values import Values, concatenate_values, pack_values
@@ -138,7 +138,7 @@ class Schema:
     def find_ids(self, frame: Any) -> Ids:
         """Check a table, and return its ids in sorted order."""
         if is_dask_frame(frame):
-            ids = run_sum([*map(delayed(self._check, pure=False), list_partitions(frame))])
+            ids = compute_sum([*map(delayed(self._check, pure=False), list_partitions(frame))])
         else:
             ids = self._check(frame)
         return Ids(_sort(np.asarray(ids.users)), _sort(np.asarray(ids.items)), ids.n_rows)

@@ -38,7 +38,7 @@ from dask_dml._data.columns.encoders import (
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary
-from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.compute import compute_tasks, sent_once_if_large
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
@@ -436,7 +436,7 @@ def encode_table(
     if check is not None and check.raises:
         inspect = sent_once_if_large(partial(_inspect_partition, encoder, check))
         tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
-        warn_of_columns(check.judge(run(tasks, is_local=False)))
+        warn_of_columns(check.judge(compute_tasks(tasks, is_local=False)))
     elif check is not None:
         collected = PartitionFindings(check.judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)

@@ -38,7 +38,7 @@ from dask_dml._data.columns.summaries import (
     join_targets,
 )
 from dask_dml._data.columns.target_sums import TargetSums
-from dask_dml._data.compute import add_in_tree, run, sent_once_if_large
+from dask_dml._data.compute import add_in_tree, compute_tasks, sent_once_if_large
 from dask_dml._data.conversion import call_on_partitions
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dtypes import (
@@ -77,7 +77,7 @@ def sum_partitions(summarize: Any, frame: Any, y: Any = None, is_local: bool = F
     summarize = sent_once_if_large(summarize)
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
     total = add_in_tree(call_on_partitions(summarize, frame, y), additions_per_task=1)
-    return run([delayed(finish, pure=False)(total)], is_local)[0]
+    return compute_tasks([delayed(finish, pure=False)(total)], is_local)[0]
 
 
 @runtime_checkable

@@ -21,7 +21,7 @@ from dask_dml._data.columns.parse_text import (
     TextSummary,
     summarize_text,
 )
-from dask_dml._data.compute import key_about, run, run_sum
+from dask_dml._data.compute import compute_sum, compute_tasks, key_about
 from dask_dml._data.io import csv as csv_files
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
@@ -280,7 +280,7 @@ def _scan_csv(
     scans = [_plan_scan(head.file, partial(_scan_csv_file, head, names, options)) for head in heads]
     with using_cluster():
         check_parts_fit(heads, names)
-        scan = run_sum(scans)
+        scan = compute_sum(scans)
     are_commas_separators = all(part.sep == "," for part in scan.parts)
     types, doubts = choose_types(scan.summaries, options, are_commas_separators)
     if doubts and options.warns:
@@ -456,7 +456,7 @@ def _read_parquet_verbatim(
 
 def scan_files(scan: Callable[[File], Any], files: Iterable[File]) -> list[Any]:
     """Return ``scan(file)`` for each file, computed in one task each."""
-    return run([_plan_scan(file, partial(scan, file)) for file in files], is_local=False)
+    return compute_tasks([_plan_scan(file, partial(scan, file)) for file in files], is_local=False)
 
 
 def _plan_scan(file: File, scan: Callable[[], object]) -> Delayed:

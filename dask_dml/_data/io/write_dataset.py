@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 
 from dask_dml._data.chunking import BlockGrid, Layout, make_grid
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_tasks
 from dask_dml._data.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import (
@@ -28,7 +28,7 @@ from dask_dml._data.dask_arrays import (
     with_known_chunks,
 )
 from dask_dml._data.dask_frames import is_dask_frame, open_blocks
-from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.dtypes import (
     check_numeric,
     default_names,
@@ -410,7 +410,9 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
         return Target(block_dtype(y.dtype, "y") if kind == "f" else y.dtype.newbyteorder("="))
     if kind == "b":
         return Target.of_labels(np.array([False, True]))
-    parts = run([delayed(_distinct_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local)
+    parts = compute_tasks(
+        [delayed(_distinct_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local
+    )
     labels = pd.unique(np.concatenate(parts))
     if len(labels) > MAX_LABELS:
         raise DataError(
@@ -513,9 +515,9 @@ def write_rows(
             for sampled, row_block in zip(drawn, row_blocks, strict=True):
                 with using_cluster():
                     computed = dask.compute(*row_block)
-                written += run([write(sampled, computed)], is_local=True)
+                written += compute_tasks([write(sampled, computed)], is_local=True)
         else:
-            written = run([*map(write, drawn, row_blocks)], rows.is_local)
+            written = compute_tasks([*map(write, drawn, row_blocks)], rows.is_local)
         check_all_chunks_arrived(arrays, location)
         starts = np.cumsum((0, *grid.row_chunks))
         numbers = [start + own for start, own in zip(starts, drawn, strict=False)]
@@ -540,7 +542,7 @@ def write_rows(
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(group, "dataset", [*arrays, *samples], manifest)
-    return open_dataset(location)
+    return open_single_dataset(location)
 
 
 def _plan_features(
@@ -562,7 +564,7 @@ def _plan_features(
                 "X.map_blocks(lambda block: block.toarray()))"
             )
         blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
-        counts = np.concatenate(run([*map(delayed(row_counts), blocks)], rows.is_local))
+        counts = np.concatenate(compute_tasks([*map(delayed(row_counts), blocks)], rows.is_local))
         nbytes = sparse_nbytes(int(counts.sum()), n_rows, dtype)
     mean_nbytes = nbytes / (n_rows * n_columns)
     grid = make_grid(n_rows, n_columns, mean_nbytes, chunks, layout)

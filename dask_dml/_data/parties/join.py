@@ -24,7 +24,7 @@ from dask_dml._data.block_source import needs_cluster
 from dask_dml._data.chunking import BlockGrid, Layout
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dask_arrays import concatenate_columns
-from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import choose_row_chunks, select_rows
 from dask_dml._data.integer_features import widen_integers
@@ -62,7 +62,7 @@ class PartyReader:
 
     def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
         """Open a party's store, and check that all of the party's processes can read it."""
-        return open_dataset(store, storage_options)
+        return open_single_dataset(store, storage_options)
 
     def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function in one of the party's processes."""

@@ -22,7 +22,7 @@ from dask.delayed import delayed
 from tqdm import tqdm
 
 from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, chunk_region
-from dask_dml._data.compute import Worker, current_workers, is_cluster, run
+from dask_dml._data.compute import Worker, compute_tasks, current_workers, is_cluster
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import Features, SparseFeatures
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local
@@ -224,7 +224,9 @@ def _run(
         report(0)
         for start in range(0, len(remaining), n_batch):
             batch = remaining[start : start + n_batch]
-            run([delayed(task.call, pure=False, traverse=False)() for task in batch], is_local)
+            compute_tasks(
+                [delayed(task.call, pure=False, traverse=False)() for task in batch], is_local
+            )
             report(sum(task.nbytes for task in batch))
 
 
