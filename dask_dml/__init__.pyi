@@ -29,8 +29,8 @@ from ._base.runtime import Runtime as Runtime
 from ._base.supervision import supervise as supervise
 from ._data.dataset import Dataset as Dataset
 from ._data.io.write_dataset import write_dataset as write_dataset
+from ._data.parties.federated_dataset import JoinedRows as JoinedRows
 from ._data.parties.federated_dataset import OwnedDataset as OwnedDataset
-from ._data.parties.join import JoinedRows as JoinedRows
 from ._engine.checkpoint import Checkpoint as Checkpoint
 from ._export.files import export as export
 from ._jobs.api import attach as attach

@@ -22,7 +22,7 @@ from dask_dml._data.conversion import unwrap_if_array
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import widen_and_fill
-from dask_dml._data.parties.results import TransformedRows
+from dask_dml._data.parties.federated_dataset import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
 
 

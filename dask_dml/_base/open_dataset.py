@@ -13,7 +13,7 @@ from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:
-    from dask_dml._data.parties.join import JoinedRows
+    from dask_dml._data.parties.federated_dataset import JoinedRows
 
 
 @overload

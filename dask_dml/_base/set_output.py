@@ -21,7 +21,7 @@ from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._data.dtypes import as_pandas
-from dask_dml._data.parties.results import TransformedRows
+from dask_dml._data.parties.federated_dataset import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
 from dask_dml.errors import IncompatibleError

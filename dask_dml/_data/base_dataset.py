@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    import dask.array as da
+    from numpy.typing import NDArray
+
+    from dask_dml._data.chunking import BlockGrid
 
 
 class Parties(NamedTuple):
@@ -17,12 +23,35 @@ class Parties(NamedTuple):
 
 
 class BaseDataset:
-    """Base class of `Dataset`, and of the subsets and joins of datasets."""
+    """Base class of `Dataset`, which describes the attributes, and of its subsets and joins."""
 
-    url: str
+    X: da.Array
+    y: da.Array | None
+    sample_weight: da.Array | None
+    ids: da.Array | None
+    grid: BlockGrid
+    block_nbytes: tuple[int, ...]
     feature_names: list[str]
-    sample_shape: tuple[int, ...]  # see `Dataset`
-    owner: str | None = None  # see `Dataset`
+    sample_shape: tuple[int, ...]
+    target: str | None
+    classes: NDArray[Any] | None
+    url: str
+    owner: str | None = None
+
+    @property
+    def n_rows(self) -> int:
+        """Number of rows."""
+        return self.grid.n_rows
+
+    @property
+    def n_columns(self) -> int:
+        """Number of columns."""
+        return self.grid.n_columns
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """Number of rows and number of columns."""
+        return self.n_rows, self.n_columns
 
     @property
     def parties(self) -> Parties | None:

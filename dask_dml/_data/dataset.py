@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid, Layout, Overview, as_html, check_layout, make_grid
 from dask_dml._data.compute import current_workers
+from dask_dml._data.indexing import DatasetRows, select_indices, select_rows
 from dask_dml._data.parties.access import access_error
 from dask_dml._data.targets import count_numbers
 from dask_dml._data.zarr.feature_formats import features_of
@@ -28,7 +29,6 @@ from dask_dml._data.zarr.store import ZarrArray, lock_array, read_chunk, read_st
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
-    from dask_dml._data.indexing import DatasetRows
     from dask_dml._data.zarr.rechunk import ProgressCallback
 
 
@@ -118,7 +118,6 @@ class Dataset(BaseDataset):
         self.layout: Layout = manifest["layout"]
         self.feature_names: list[str] = list(manifest["feature_names"])
         self.target: str | None = manifest["target"]
-        self.n_rows, self.n_columns = self.shape = grid.n_rows, grid.n_columns
         self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
         values = manifest["features"].get("values")
@@ -173,8 +172,6 @@ class Dataset(BaseDataset):
 
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select rows by position, as scikit-learn's cross-validation splitters do."""
-        from dask_dml._data.indexing import select_indices, select_rows
-
         return select_rows(self, select_indices(key, np.arange(self.n_rows)))
 
     def repartition(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import dask.array as da
 import numpy as np
@@ -20,9 +20,6 @@ from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.dask_arrays import with_whole_samples
 from dask_dml._data.dask_frames import count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
-
-if TYPE_CHECKING:
-    from dask_dml._data.dataset import Dataset
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -43,27 +40,12 @@ class DatasetView(BaseDataset):
     classes: NDArray[Any] | None
     url: str
 
-    @property
-    def n_rows(self) -> int:
-        """Number of rows."""
-        return self.grid.n_rows
-
-    @property
-    def n_columns(self) -> int:
-        """Number of columns."""
-        return self.grid.n_columns
-
-    @property
-    def shape(self) -> tuple[int, int]:
-        """Number of rows and number of columns."""
-        return self.n_rows, self.n_columns
-
 
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows`."""
 
-    dataset: Dataset
+    dataset: BaseDataset
     rows: NDArray[np.int64]  # row indices into the dataset, in any order; shape (n,)
 
     def __getitem__(self, key: Any) -> DatasetRows:
@@ -72,7 +54,7 @@ class DatasetRows(DatasetView):
 
 
 def select_rows(
-    dataset: Dataset, rows: NDArray[np.int64], row_chunks: tuple[int, ...] | None = None
+    dataset: BaseDataset, rows: NDArray[np.int64], row_chunks: tuple[int, ...] | None = None
 ) -> DatasetRows:
     """Select rows of a dataset by position, in any order.
 

@@ -41,10 +41,11 @@ from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.access import access_error
 from dask_dml._data.parties.federated_dataset import (
     OwnedDataset,
+    TransformedRows,
     require_features,
     require_target,
 )
-from dask_dml._data.parties.results import TransformedRows, refuse_party_results
+from dask_dml._data.parties.results import refuse_party_results
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError

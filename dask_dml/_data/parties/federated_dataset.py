@@ -1,18 +1,20 @@
-"""`OwnedDataset`, a dataset whose columns are in the stores of different parties.
+"""Datasets whose columns or rows are in the stores of different parties.
 
 The module `join` opens the stores and matches their rows by id.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import dask.array as da
 
 from dask_dml._data.base_dataset import BaseDataset, Parties
-from dask_dml._data.chunking import Layout, as_html
+from dask_dml._data.chunking import BlockGrid, Layout, as_html
+from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import DatasetView
+from dask_dml._data.parties.results import PartyArray, Placement
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
@@ -159,7 +161,94 @@ class OwnedDataset(JoinedDataset):
         return "dask_dml.OwnedDataset", stores, self.target_party.name, self.ids is None
 
 
-def require_target(dataset: Dataset | DatasetView) -> da.Array:
+@dataclass(frozen=True, repr=False, eq=False)
+class JoinedRows(JoinedDataset):
+    """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
+
+    It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
+    ordered as in the first store. If it was opened with ``owners=`` on a cluster, computing ``X``,
+    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`.
+
+    Attributes
+    ----------
+    owners : tuple of Party
+        The parties, in the order of their rows.
+    X, y, sample_weight, ids, layout, grid, feature_names, sample_shape, target, classes
+        See `Dataset`. An optional attribute is None if any store lacks it.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     north, south = f"{folder}/north.zarr", f"{folder}/south.zarr"
+    ...     _ = dml.write_dataset(north, np.ones((3, 2)), np.array([0, 1, 1]))
+    ...     _ = dml.write_dataset(south, np.ones((2, 2)), np.array([1, 0]))
+    ...     joined = dml.open_dataset([north, south], join="rows")
+    >>> joined.shape
+    (5, 2)
+    >>> [party.name for party in joined.owners]
+    ['north', 'south']
+    """
+
+    owners: tuple[Party, ...]
+    layout: Layout = "horizontal"
+
+    @property
+    def parties(self) -> Parties | None:
+        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
+        if not self.owners[0].is_pinned:
+            return None
+        names = tuple(party.name for party in self.owners)
+        by_chunk = tuple(party.name for party in self.owners for _ in party.dataset.grid.row_chunks)
+        return Parties(names, by_chunk)
+
+    def with_features(self, X: da.Array, placement: Placement) -> TransformedRows:
+        """Wrap ``X`` in an array that records which party owns each of its rows.
+
+        ``X`` holds dense features that were computed from this dataset, such as by a transformer.
+        """
+        marked = TransformedRows.wrap(X, placement)
+        row_chunks = self.grid.row_chunks
+        n_columns = X.shape[1]
+        marked.joined = replace(
+            self,
+            X=X,
+            grid=BlockGrid(row_chunks, (n_columns,)),
+            block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
+            feature_names=default_names(n_columns),
+            sample_shape=(n_columns,),
+        )
+        return marked
+
+    def __repr__(self) -> str:
+        rows = " + ".join(f"{o.dataset.n_rows:,} of {o.name!r}" for o in self.owners)
+        return (
+            f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
+            f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"
+        )
+
+    def __dask_tokenize__(self) -> tuple[Any, ...]:
+        return "dask_dml.JoinedRows", self.X.name, [(o.name, o.dataset) for o in self.owners]
+
+
+class TransformedRows(PartyArray):
+    """Transformed features of federated data, which are as private as the original ones.
+
+    Nothing is computed in advance. ``joined`` is a federated dataset that has this array as its
+    features, from which the next step of a pipeline loads sealed blocks.
+    """
+
+    joined: JoinedRows
+
+    @property
+    def is_locked(self) -> bool:
+        """Whether ordinary Dask computations on the array fail; see `require_access`."""
+        return any(party.dataset.owner is not None for party in self.joined.owners)
+
+
+def require_target(dataset: BaseDataset) -> da.Array:
     """Return the target of a dataset, or raise DataError if it has none."""
     if dataset.y is None and isinstance(dataset, OwnedDataset):
         raise DataError(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain, count, pairwise
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,9 +19,8 @@ import numpy as np
 from dask.optimization import cull
 from numpy.typing import NDArray
 
-from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import needs_cluster
-from dask_dml._data.chunking import BlockGrid, Layout
+from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dask_arrays import concatenate_columns
 from dask_dml._data.dataset import Dataset, open_single_dataset
@@ -30,12 +29,12 @@ from dask_dml._data.indexing import choose_row_chunks, select_rows
 from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
-    JoinedDataset,
+    JoinedRows,
     OwnedDataset,
     Party,
     require_features,
 )
-from dask_dml._data.parties.results import PartyArray, Placement, TransformedRows
+from dask_dml._data.parties.results import PartyArray, Placement
 from dask_dml._data.zarr.feature_formats import working_type
 from dask_dml._data.zarr.locations import options_of, resolve_location
 from dask_dml.errors import DataError, IncompatibleError
@@ -380,78 +379,6 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
         hashlib.blake2b(repr(part.tolist()).encode()).hexdigest()
         for part in np.split(y, np.cumsum(row_chunks)[:-1])
     ]
-
-
-@dataclass(frozen=True, repr=False, eq=False)
-class JoinedRows(JoinedDataset):
-    """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
-
-    It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
-    ordered as in the first store. If it was opened with ``owners=`` on a cluster, computing ``X``,
-    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`.
-
-    Attributes
-    ----------
-    owners : tuple of Party
-        The parties, in the order of their rows.
-    X, y, sample_weight, ids, layout, grid, feature_names, sample_shape, target, classes
-        See `Dataset`. An optional attribute is None if any store lacks it.
-
-    Examples
-    --------
-    >>> import tempfile
-    >>> import numpy as np
-    >>> import dask_dml as dml
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     north, south = f"{folder}/north.zarr", f"{folder}/south.zarr"
-    ...     _ = dml.write_dataset(north, np.ones((3, 2)), np.array([0, 1, 1]))
-    ...     _ = dml.write_dataset(south, np.ones((2, 2)), np.array([1, 0]))
-    ...     joined = dml.open_dataset([north, south], join="rows")
-    >>> joined.shape
-    (5, 2)
-    >>> [party.name for party in joined.owners]
-    ['north', 'south']
-    """
-
-    owners: tuple[Party, ...]
-    layout: Layout = "horizontal"
-
-    @property
-    def parties(self) -> Parties | None:
-        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
-        if not self.owners[0].is_pinned:
-            return None
-        names = tuple(party.name for party in self.owners)
-        by_chunk = tuple(party.name for party in self.owners for _ in party.dataset.grid.row_chunks)
-        return Parties(names, by_chunk)
-
-    def with_features(self, X: da.Array, placement: Placement) -> TransformedRows:
-        """Wrap ``X`` in an array that records which party owns each of its rows.
-
-        ``X`` holds dense features that were computed from this dataset, such as by a transformer.
-        """
-        marked = TransformedRows.wrap(X, placement)
-        row_chunks = self.grid.row_chunks
-        n_columns = X.shape[1]
-        marked.joined = replace(
-            self,
-            X=X,
-            grid=BlockGrid(row_chunks, (n_columns,)),
-            block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
-            feature_names=default_names(n_columns),
-            sample_shape=(n_columns,),
-        )
-        return marked
-
-    def __repr__(self) -> str:
-        rows = " + ".join(f"{o.dataset.n_rows:,} of {o.name!r}" for o in self.owners)
-        return (
-            f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
-            f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"
-        )
-
-    def __dask_tokenize__(self) -> tuple[Any, ...]:
-        return "dask_dml.JoinedRows", self.X.name, [(o.name, o.dataset) for o in self.owners]
 
 
 def join_rows(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 import dask
 import dask.array as da
@@ -19,18 +19,25 @@ from dask_dml._data.dask_arrays import with_whole_samples
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import IncompatibleError
 
-if TYPE_CHECKING:
-    from dask_dml._data.parties.join import JoinedRows, PartyReader
-
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 _MARK = "dml-federated"
+
+
+class ArrayReader(Protocol):
+    """Computes dask arrays where their parties' data may be read, as a `PartyReader` does."""
+
+    def read(self, party: str, array: da.Array) -> NDArray[Any]:
+        """Compute an array at one party, and fetch its values."""
+
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        """Compute and keep each row chunk at the party that is given for it."""
 
 
 @dataclass(frozen=True)
 class Placement:
     """Computes arrays with one row per sample on the workers of the parties that own the rows."""
 
-    reader: PartyReader
+    reader: ArrayReader
     chunk_parties: tuple[str, ...]  # the party of each row chunk
 
     def pin(self, array: da.Array) -> PartyArray:
@@ -106,21 +113,6 @@ class PartyArray(da.Array):
         copied = self.wrap(self, self.placement)
         vars(copied).update(vars(self))
         return copied
-
-
-class TransformedRows(PartyArray):
-    """Transformed features of federated data, which are as private as the original ones.
-
-    Nothing is computed in advance. ``joined`` is a federated dataset that has this array as its
-    features, from which the next step of a pipeline loads sealed blocks.
-    """
-
-    joined: JoinedRows
-
-    @property
-    def is_locked(self) -> bool:
-        """Whether ordinary Dask computations on the array fail; see `require_access`."""
-        return any(party.dataset.owner is not None for party in self.joined.owners)
 
 
 def is_federated(values: object) -> bool:
