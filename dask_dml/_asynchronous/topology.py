@@ -63,7 +63,7 @@ class TrainingPlan:
             )
         if staleness is not None and not (isinstance(staleness, int) and staleness >= 1):
             raise ValueError(f"Runtime(staleness=...) must be an integer >= 1, got {staleness!r}")
-        _check_option("rule", self.rule, ("tracking", "d-psgd", "plain"))
+        _check_option("rule", self.rule, ("tracking", "plain"))
         _check_option("compression", self.compression, (None, "int8"))
         has_peers = self.topology != "master-worker"
         with_server = "consistency='bounded' or 'async'"

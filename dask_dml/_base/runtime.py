@@ -62,7 +62,7 @@ class Runtime:
     staleness : int, optional
         With ``consistency="bounded"``, how many gradient evaluations a block may be ahead of the
         slowest block. Must be at least 1.
-    rule : {"tracking", "d-psgd", "plain"}
+    rule : {"tracking", "plain"}
         The update rule of the peers. Only "tracking" (gradient tracking) reaches the optimum when
         the data is not identically distributed across workers.
     mixing : None, "metropolis" or array-like of shape (n_peers, n_peers), optional

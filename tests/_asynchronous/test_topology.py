@@ -32,7 +32,7 @@ def test_an_asynchronous_fit_in_this_process_has_a_certified_optimum():
         ({"compression": "int8"}, "compression=.*no effect.*'sync'.*'async'"),
         ({"consistency": "async", "compression": "zip"}, "'zip'.*'int8'"),
         ({"consistency": "async", "staleness": 3}, "staleness=3.*None"),
-        ({"topology": "peer-to-peer", "rule": "gossip"}, "rule='gossip'.*'tracking', 'd-psgd'"),
+        ({"topology": "peer-to-peer", "rule": "gossip"}, "rule='gossip'.*'tracking', 'plain'"),
         ({"rule": "plain"}, "rule=.*no effect with topology='master-worker'.*'peer-to-peer'"),
         ({"mixing": "metropolis"}, "mixing=.*no effect"),
         ({"topology": "peer-to-peer", "groups": [["a"]]}, "groups=.*use topology='hybrid'"),

@@ -98,7 +98,7 @@ def minimize_asynchronously(
     if plan.rule == "tracking":
         outcome = run_synchronously(after, start)
     else:
-        # "d-psgd" and "plain" stop short of the optimum. Keep their result as it is, and run zero
+        # The rule "plain" stops short of the optimum. Keep its result as it is, and run zero
         # Newton iterations just to bound its optimality gap.
         outcome = run_synchronously(Newton(Goal.from_problem(problem, 0.0, 0)), start)
         reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)

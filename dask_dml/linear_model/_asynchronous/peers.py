@@ -3,10 +3,10 @@
 Each peer has its own parameters and communicates only with its neighbors. With the default rule,
 "tracking", each peer also tracks the gradient of the whole objective: it averages its estimate with
 its neighbors' and adds the change in its local gradient. All peers therefore converge to the
-optimum, however heterogeneous their data are. The rules "d-psgd" and "plain" lack this correction,
-and stop at some distance from the optimum.
+optimum, however heterogeneous their data are. The rule "plain" lacks this correction, and stops
+at some distance from the optimum.
 
-See Nedić, Olshevsky & Shi 2017 (gradient tracking); Lian et al. 2017 (D-PSGD).
+See Nedić, Olshevsky & Shi 2017 (gradient tracking).
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
 
-# Initial step size for each update rule, where 1 is a full Newton step. With larger steps, peers
+# The initial step size, where 1 is a full Newton step. With larger steps, peers
 # with heterogeneous data drift apart faster than averaging with neighbors brings them together.
-_INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
+_INITIAL_STEP_SIZE = 0.5
 # At regular intervals, the peers check the largest decrease of the objective that any of them still
 # predicts (see `Leader`). They reduce the step size if that value has not fallen for `_PATIENCE`
 # checks, or has grown by `_DIVERGENCE_FACTOR`.
@@ -47,7 +47,7 @@ class PeerFit:
     n_blocks: int
     # The fit stops when every peer predicts that the objective can fall by less than this.
     tol: float
-    rule: str = "tracking"  # one of "tracking", "d-psgd", "plain"
+    rule: str = "tracking"  # or "plain"
     # The weights with which peers average their parameters: the name of a scheme, an (N, N) matrix
     # for N peers, or None for the default. See `check_mixing`.
     mixing: str | Array | None = None
@@ -127,9 +127,8 @@ class Leader:
 
     def train(self) -> Program[Message]:
         """Take steps until all peers have converged, and return the result."""
-        step = _INITIAL_STEP_SIZE[self._fit.rule]
         n_back = 0
-        while (point := (yield from self._descend(step / 4.0**n_back))) is None:
+        while (point := (yield from self._descend(_INITIAL_STEP_SIZE / 4.0**n_back))) is None:
             n_back += 1
         objectives = self._exchange.objectives
         values = {"n_rounds": self._gossip.n_swaps, "n_back": n_back, "passes": len(objectives)}
@@ -199,8 +198,6 @@ class Leader:
         point, tracked = np.split((yield from self._mix(sent)), [len(point)])
         new = yield from self._evaluate(point)
         tracked = tracked + new - own
-        if self._fit.rule == "d-psgd":
-            tracked[:-1] = new[:-1]
         self._exchange.objectives.append(tracked[-1])
         return point, new, tracked
 

@@ -53,9 +53,8 @@ def test_a_ring_takes_more_rounds_to_the_same_optimum(many):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", ["d-psgd", "plain"])
-def test_other_rules_stop_near_the_optimum_if_rows_are_unlike(many, rule):
-    result = many.begin(many.fit(rule=rule)).play()
+def test_the_plain_rule_stops_near_the_optimum_on_heterogeneous_data(many):
+    result = many.begin(many.fit(rule="plain")).play()
     assert 1e-5 < many.gap(result) < 1e-2
 
 

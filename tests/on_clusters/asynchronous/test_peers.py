@@ -69,7 +69,7 @@ def test_a_peer_that_is_killed_is_replaced(client, check):
 @pytest.mark.slow
 def test_a_rule_that_stops_short_of_the_optimum_says_how_far(client, sorted_rows, local):
     slow = np.array([[0.9, 0.1], [0.1, 0.9]])
-    runtime = dml.Runtime(topology="peer-to-peer", rule="d-psgd", mixing=slow)
+    runtime = dml.Runtime(topology="peer-to-peer", rule="plain", mixing=slow)
     with pytest.warns(ConvergenceWarning, match="biased rule.*only with Runtime.rule='tracking'"):
         fitted = LogisticRegression(runtime=runtime).fit(*sorted_rows)
     found, least = (
