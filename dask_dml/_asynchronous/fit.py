@@ -7,9 +7,6 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-import numpy as np
-from numpy.typing import NDArray
-
 from dask_dml._asynchronous.membership import Trainer
 from dask_dml._asynchronous.progress import Sweep, TrainingStatus
 from dask_dml._asynchronous.rounds import Rounds
@@ -39,7 +36,6 @@ class TrainingResult:
     # These fields belong to the Newton-type methods of linear models.
     n_back: int = 0  # number of steps that were too large and had to be rolled back
     n_rounds: int = 0  # exchanges between peers since the membership last changed
-    journal: NDArray[np.uint32] = field(default_factory=lambda: np.empty((0, 2), np.uint32))
 
     # These fields belong to SGD.
     reason: str = ""

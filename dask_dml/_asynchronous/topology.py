@@ -15,7 +15,6 @@ import math
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from os import PathLike
 from typing import Any
 
 import numpy as np
@@ -46,7 +45,6 @@ class TrainingPlan:
     mixing: Any = None
     groups: Sequence[Sequence[str]] | None = None
     compression: str | None = None
-    journal: str | PathLike[str] | None = None
 
     def __post_init__(self) -> None:
         consistencies = _check_option("topology", self.topology, _ALLOWED)
@@ -72,7 +70,6 @@ class TrainingPlan:
             ("mixing", self.mixing is not None, has_peers, "topology='peer-to-peer' or 'hybrid'"),
             ("groups", self.groups is not None, self.topology == "hybrid", "topology='hybrid'"),
             ("compression", self.compression is not None, self.has_server, with_server),
-            ("journal", self.journal is not None, self.has_server, with_server),
         ):
             if is_given and not has_effect:
                 raise IncompatibleError(
@@ -98,7 +95,6 @@ class TrainingPlan:
     def check_sgd(self, estimator: str, has_checkpoint: bool) -> None:
         """Raise an `IncompatibleError` unless SGD can follow this plan."""
         for is_given, option in (
-            (self.journal is not None, "follow a journal"),
             (self.rule != "tracking", f"use rule={self.rule!r}"),
             (
                 has_checkpoint and not self.is_synchronous,

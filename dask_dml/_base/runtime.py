@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
-from os import PathLike
 from typing import Any, Literal, Self
 
 import dask
@@ -26,7 +25,6 @@ from dask_dml._supervision.client import current_client, is_in_task, require_syn
 from dask_dml._supervision.policy import FaultPolicy, annotations_of
 from dask_dml._supervision.scope import current_policy
 from dask_dml._utils.param_validation import wrong_argument
-from dask_dml._utils.paths import refuse_url
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
 
@@ -73,16 +71,12 @@ class Runtime:
     compression : {None, "int8"}
         "int8" quantizes each value of an update to one byte instead of eight. The rounding error is
         carried over to the next update (error feedback). Only for asynchronous SGD.
-    journal : str or Path, optional
-        A file that records the order in which gradients arrive. If it already exists, the fit
-        replays that order and gives a bit-for-bit identical result on any number of workers. Only
-        for "bounded" and "async".
     driver : {"auto", "client", "worker"}
         Where the solver runs, which exchanges messages with the workers in every round. "auto"
         measures the link to the workers: if it is slow or closed, as from a laptop to a cloud, the
         fit runs on a worker and the client only watches. A worker with the Dask resource
-        ``dml-driver`` is preferred. Fits with a `journal` or on the data of several parties are
-        always driven by the client. ``history_.attrs["driver"]`` records the choice.
+        ``dml-driver`` is preferred. Fits on the data of several parties are always driven by the
+        client. ``history_.attrs["driver"]`` records the choice.
 
     Raises
     ------
@@ -110,7 +104,6 @@ class Runtime:
     mixing: Any = TrainingPlan.mixing
     groups: Sequence[Sequence[str]] | None = TrainingPlan.groups
     compression: str | None = TrainingPlan.compression
-    journal: str | PathLike[str] | None = TrainingPlan.journal
     driver: str = "auto"
     plan: TrainingPlan = field(init=False, repr=False, compare=False)
 
@@ -123,7 +116,6 @@ class Runtime:
                 "Runtime(client=...) must be a distributed.Client, 'local' or None, got "
                 f"{type(self.client).__name__}"
             )
-        refuse_url(self.journal, "Runtime(journal=...)")
         if not isinstance(self.faults, FaultPolicy):
             raise TypeError(
                 "Runtime(faults=...) must be a dask_dml.FaultPolicy, got "
@@ -133,17 +125,16 @@ class Runtime:
             raise ValueError(
                 f"Runtime(driver=...) must be 'auto', 'client' or 'worker', got {self.driver!r}"
             )
-        if self.driver == "worker" and self.stays_in_client:
-            other = "client='local'" if self.client == "local" else "journal=..."
+        if self.driver == "worker" and self.client == "local":
             raise IncompatibleError(
-                f"Runtime(driver='worker') runs the fit on a worker, but {other} needs it in this "
-                "process: remove one of the two"
+                "Runtime(driver='worker') runs the fit on a worker, but client='local' needs it in "
+                "this process: remove one of the two"
             )
 
     @property
     def stays_in_client(self) -> bool:
         """Whether these settings rule out a driver on a worker."""
-        return self.driver == "client" or self.client == "local" or self.journal is not None
+        return self.driver == "client" or self.client == "local"
 
     def __repr__(self) -> str:
         given, usual = (

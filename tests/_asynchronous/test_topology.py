@@ -36,7 +36,6 @@ def test_an_asynchronous_fit_in_this_process_has_a_certified_optimum():
         ({"rule": "plain"}, "rule=.*no effect with topology='master-worker'.*'peer-to-peer'"),
         ({"mixing": "metropolis"}, "mixing=.*no effect"),
         ({"topology": "peer-to-peer", "groups": [["a"]]}, "groups=.*use topology='hybrid'"),
-        ({"journal": "fit.journal"}, "journal=.*no effect.*use consistency='bounded' or 'async'"),
     ],
 )
 def test_combinations_that_do_not_exist_are_named(options, match):
@@ -66,13 +65,6 @@ def test_fits_that_need_rounds_in_step_are_refused_before_data_is_read(model):
     model.set_params(runtime=dml.Runtime(client="local", consistency="async"))
     with pytest.raises(IncompatibleError, match=r"synchronous sums.*async master-worker"):
         model.fit("no such dataset")
-
-
-def test_a_journal_of_other_rows_is_refused(tmp_path):
-    runtime = dml.Runtime(client="local", consistency="async", journal=tmp_path / "fit.journal")
-    model = LogisticRegression(runtime=runtime).fit(X, Y)
-    with pytest.raises(IncompatibleError, match="different row chunks: remove"):
-        model.fit(X[:-1], Y[:-1])
 
 
 def test_rows_that_do_not_fit_in_memory_are_streamed(monkeypatch):

@@ -14,7 +14,6 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import dask.array as da
 import numpy as np
 import pandas as pd
 import scipy.sparse
@@ -57,13 +56,6 @@ def resume(folder: Path) -> np.ndarray:
     return model.fit(X, Y).coef_
 
 
-def follow(folder: Path) -> np.ndarray:
-    folder.mkdir(exist_ok=True)
-    runtime = dml.Runtime(client="local", consistency="async", journal=folder / "fit.journal")
-    model = LogisticRegression(runtime=runtime)
-    return model.fit(da.from_array(X, chunks=(20, 3)), da.from_array(Y, chunks=20)).coef_
-
-
 # How each kind is saved, and read again as an array.
 KINDS: dict[str, tuple[Callable[[Path], object], Callable[[Path], np.ndarray]]] = {
     "model": (lambda at: LogisticRegression(runtime=LOCAL).fit(X, Y).save(at), predict(X)),
@@ -86,7 +78,6 @@ KINDS: dict[str, tuple[Callable[[Path], object], Callable[[Path], np.ndarray]]] 
     "dense": (lambda at: dml.write_dataset(at, X, Y, chunks=(30, 3)), read_rows),
     "sparse": (lambda at: dml.write_dataset(at, SPARSE, Y, chunks=(30, 3)), read_rows),
     "checkpoint": (resume, resume),
-    "journal": (follow, follow),
 }
 
 
@@ -106,7 +97,7 @@ def damage(random: np.random.Generator, folder: Path, may_swap: bool) -> str:
     content = bytearray(file.read_bytes())
     at = int(random.integers(max(1, len(content))))
     how = random.choice(["flip", "flip", "cut", "empty", "delete", "random", "swap"])
-    if how == "delete" and len(files) > 1:  # without its journal, a fit begins a new one
+    if how == "delete":
         file.unlink()
     elif how == "swap" and may_swap:
         file.write_bytes(other.read_bytes())

@@ -196,11 +196,6 @@ def test_bad_arguments_are_named(call, match):
             "SGDClassifier cannot use rule='plain'",
         ),
         (
-            SGDClassifier(),
-            {"consistency": "async", "journal": "j"},
-            "SGDClassifier cannot follow a journal",
-        ),
-        (
             LogisticRegression(),
             {"consistency": "async", "transport": "udp"},
             "needs exact gradients",

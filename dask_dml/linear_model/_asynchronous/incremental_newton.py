@@ -7,42 +7,28 @@ gradient for a block, that block's model changes and the minimizer moves. The op
 point of this process, so the result matches a synchronous fit even if some gradients were stale.
 A *sweep* is a period in which every block reports at least one gradient.
 
-A journal records the order in which the gradients arrived. Replaying it reproduces the result bit
-for bit.
-
 See Mokhtari, Eisen & Ribeiro 2018 (IQN); Soori et al. 2020 (DAve-QN).
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from os import PathLike
-from pathlib import Path
-from tempfile import TemporaryFile
 from typing import Any
 from zlib import crc32
 
 import numpy as np
 import scipy.linalg
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Responder
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation, evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
-
-# The order in which gradients reached the server, with one row per gradient, shape (n_reports, 2).
-# A row holds the block's index and the gradient's staleness: the number of other gradients that
-# arrived while this one was being computed.
-Journal = NDArray[np.uint32]
 
 # The fit stops when the predicted relative decrease of the objective falls to this fraction of
 # `tol`. The margin is needed because the optimality gap is checked afterwards with an upper bound,
@@ -78,15 +64,11 @@ class AsynchronousFit:
     tol: float  # tolerance on the relative optimality gap
     # How many more gradients a block may have sent than the slowest block; None means no limit.
     staleness: int | None = None
-    # To reproduce an earlier fit, the order in which its gradients arrived; otherwise None.
-    journal: Journal | None = None
 
     what = "asynchronous gradients of blocks"
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
-        journal = self.journal
-        state = AsynchronousState(self) if journal is None else ReplayedState(self, journal)
-        return ServerHost(registration, state).handle, self._train(registration)
+        return ServerHost(registration, AsynchronousState(self)).handle, self._train(registration)
 
     def _train(self, registration: Registration) -> Program[Message]:
         """Report the gradients of this worker's blocks to the server until the fit ends."""
@@ -155,8 +137,8 @@ class AsynchronousState(ServerState):
         self._fit = fit
         hessian = fit.hessian + choose_ridge(fit.hessian) * np.eye(d)
         self._model = ObjectiveModel(hessian, fit.problem.convexity * fit.point, -fit.gradients)
-        # One row per gradient received, with its block and its staleness; see `Journal`.
-        self._journal = np.empty((0, 2), np.uint32)
+        # The version number of the current point, which is the number of gradients applied so far.
+        self._version = 0
         # The most recent points, newest last. Each gradient received produces a new point. Older
         # points are kept while workers may still be computing gradients at them.
         self._points = (fit.point + self._model.minimum())[np.newaxis]
@@ -183,11 +165,6 @@ class AsynchronousState(ServerState):
         # The objective after each sweep over the blocks. It is approximate, because the blocks'
         # losses were evaluated at different points.
         self._objectives = np.empty(0)
-
-    @property
-    def _version(self) -> int:
-        """Version number of the current point, which is the number of gradients applied so far."""
-        return len(self._journal)
 
     def log_sweeps(self, log: SweepLog) -> None:
         if self.result is None:
@@ -224,7 +201,7 @@ class AsynchronousState(ServerState):
         if "added" in arrays:
             self._corrections[block, number] = arrays["added"], arrays["removed"]
         self._numbers[block] += 1
-        self._journal = np.vstack([self._journal, np.array([[block, age]], np.uint32)])
+        self._version += 1
         self._arrived[block] = self._version
         point = self._next_point()
         n_needed = self._version + 1 - self._first_needed()
@@ -233,7 +210,7 @@ class AsynchronousState(ServerState):
             self.result = Message(
                 "finished",
                 {"passes": self._version / len(self._numbers), "n_back": self._n_back},
-                {"point": point, "journal": self._journal, "objectives": self._objectives},
+                {"point": point, "objectives": self._objectives},
             )
 
     def _next_point(self) -> Array:
@@ -290,15 +267,10 @@ class AsynchronousState(ServerState):
         """Whether the fit has converged, or every block has sent `_MAX_REPORTS` gradients."""
         return self._has_converged or int(self._numbers.min()) >= _MAX_REPORTS
 
-    def _next_version(self, block: int) -> int:
-        """Return the version number of the point at which to compute a block's next gradient."""
-        return self._version
-
     def _next_task(self, member: int) -> Message:
         block, _ = self._choose(member)
-        version = self._next_version(block)
-        values = {"block": block, "number": int(self._numbers[block]), "version": version}
-        return Message("evaluate", values, {"point": self._points[version - self._version - 1]})
+        values = {"block": block, "number": int(self._numbers[block]), "version": self._version}
+        return Message("evaluate", values, {"point": self._points[-1]})
 
     def answer(self, message: Message) -> Message:
         if message.kind != "describe":
@@ -313,49 +285,6 @@ class AsynchronousState(ServerState):
             "corrections": self._corrections[block, :number],
         }
         return Message("model", {"number": number}, arrays)
-
-
-class ReplayedState(AsynchronousState):
-    """Server state that reproduces an earlier fit by applying gradients in the recorded order.
-
-    ``journal`` gives that order. A gradient that arrives early is buffered until its turn.
-    """
-
-    def __init__(self, fit: AsynchronousFit, journal: Journal) -> None:
-        super().__init__(fit)
-        self._blocks = journal[:, 0].astype(int)
-        self._versions = np.arange(len(journal)) - journal[:, 1]
-        # Gradients that arrived before their turn, indexed by their position in the recorded order.
-        # If some are lost when the server moves to a new host, the workers recompute them.
-        self._early: list[Message | None] = [None] * len(journal)
-
-    def _apply(self, message: Message) -> None:
-        due = self._blocks[self._version :] == message.values["block"]
-        self._early[self._version + int(due.argmax())] = message
-        while self.result is None and (next_one := self._early[self._version]) is not None:
-            self._early[self._version] = None
-            super()._apply(next_one)
-
-    def _first_needed(self) -> int:
-        return int(self._versions[self._version :].min(initial=self._version))
-
-    def _is_over(self) -> bool:
-        return self._version == len(self._blocks)
-
-    def _choose(self, member: int) -> tuple[int, bool]:
-        turn = self._next_turn(np.flatnonzero(self._owners == member))
-        return int(self._blocks[turn]), turn >= 0 and self._versions[turn] <= self._version
-
-    def _next_version(self, block: int) -> int:
-        return int(self._versions[self._next_turn([block])])
-
-    def _next_turn(self, blocks: ArrayLike) -> int:
-        """Return the earliest journal entry for which one of these blocks still owes a gradient.
-
-        The result is an index into the journal, or -1 if there is no such entry.
-        """
-        turns = self._version + np.flatnonzero(np.isin(self._blocks[self._version :], blocks))
-        return next((turn for turn in turns.tolist() if self._early[turn] is None), -1)
 
 
 # -- quadratic models -----------------------------------------------------------------------------
@@ -468,75 +397,3 @@ class ObjectiveModel:
         point = self._inverse @ self._total
         # One step of iterative refinement compensates for rounding errors in the updated inverse.
         return np.asarray(point + self._inverse @ (self._total - self.hessian @ point))
-
-
-# -- the journal ----------------------------------------------------------------------------------
-
-# A journal file has four parts: this header line, a fingerprint of the data's row chunks, one entry
-# per gradient, and a checksum of the fingerprint and entries. All numbers are 32-bit little-endian.
-_HEADER = b"journal of dask_dml\n"
-
-
-def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) -> Journal | None:
-    """Read the order in which gradients arrived in an earlier fit.
-
-    If the file does not exist yet, check that it can be created, and return None.
-    """
-    if path is None:
-        return None
-    file = Path(path)
-    argument = f"Runtime(journal={str(path)!r})"
-    try:
-        try:
-            file.stat()  # From Python 3.14, `exists` hides errors such as a name that is too long.
-        except FileNotFoundError:
-            with TemporaryFile(dir=file.resolve().parent):
-                return None
-        if not file.is_file():
-            raise IncompatibleError(f"{argument} is not a file: give the path of a file")
-        with file.open("rb") as opened:
-            is_journal = opened.read(len(_HEADER)) == _HEADER
-            content = opened.read() if is_journal else b""
-    except OSError as error:
-        raise IncompatibleError(
-            f"{argument} cannot be used: {error}. Give a path in an existing folder that is "
-            "writable"
-        ) from error
-    entries = content[:-4]
-    checksum = content[-4:]
-    if not is_journal:
-        problem = "is not a journal file, and will not be overwritten: give another path"
-    elif len(entries) % 8 or checksum != crc32(entries).to_bytes(4, "little"):
-        problem = "is a damaged journal: restore a copy, or remove it to start a new one"
-    elif entries[:8] != _signature(row_chunks).astype("<u4").tobytes():
-        problem = (
-            "belongs to a fit with different row chunks: remove the file to start a new journal, "
-            "or fit the data that it was written for"
-        )
-    else:
-        return np.frombuffer(entries[8:], "<u4").reshape(-1, 2).astype(np.uint32)
-    raise IncompatibleError(f"{argument} {problem}")
-
-
-def write_journal(path: str | PathLike[str], row_chunks: Sequence[int], journal: Journal) -> None:
-    """Save the order in which a fit's gradients arrived.
-
-    A write error only gives a warning, so that the fitted model is not lost.
-    """
-    content = np.vstack([_signature(row_chunks), journal]).astype("<u4").tobytes()
-    try:
-        with atomic_path(Path(path)) as staged:
-            staged.write_bytes(_HEADER + content + crc32(content).to_bytes(4, "little"))
-    except OSError as error:
-        warnings.warn(
-            f"Runtime(journal={str(path)!r}) could not be written ({error}). The model is complete "
-            "without it",
-            RuntimeWarning,
-            stacklevel=2,
-        )
-
-
-def _signature(row_chunks: Sequence[int]) -> Journal:
-    """Return a fingerprint of the row chunks, used to detect a journal written for other data."""
-    digest = crc32(np.array(row_chunks, np.int64).tobytes())
-    return np.array([len(row_chunks), digest], np.uint32)

@@ -26,10 +26,7 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
 from dask_dml.linear_model._asynchronous.incremental_newton import (
     AsynchronousFit,
-    Journal,
     choose_ridge,
-    read_journal,
-    write_journal,
 )
 from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
@@ -64,8 +61,7 @@ def minimize_asynchronously(
     """Train asynchronously on the workers, then bound the optimality gap in synchronous rounds.
 
     See `minimize` for the parameters, and `choose_solver` for ``local_fraction``. Raises
-    `IncompatibleError` if the problem has too many coefficients, or if the file given as
-    ``Runtime(journal=...)`` belongs to a different fit.
+    `IncompatibleError` if the problem has too many coefficients.
     """
     d = problem.n_coordinates
     if d > _MAX_COORDINATES:
@@ -74,8 +70,6 @@ def minimize_asynchronously(
             f"Hessian, but the model has {d:,} coefficients: use the default runtime for more "
             f"than {_MAX_COORDINATES:,}"
         )
-    row_chunks = executor.source.row_chunks
-    journal = read_journal(plan.journal, row_chunks)
     emit = combine_callbacks(listeners)
     emit(FitStarted(run, summary))
     rounds = Rounds(run, emit, passes)
@@ -89,11 +83,9 @@ def minimize_asynchronously(
     # a better starting point.
     if before is not None and np.array_equal(start, problem.start()):
         start = run_synchronously(before, start).state.point
-    trainer = _make_trainer(plan, problem, start, executor, rounds, journal)
+    trainer = _make_trainer(plan, problem, start, executor, rounds)
     if trainer is not None:
         result = fit_asynchronously(trainer, executor, plan.transport, rounds)
-        if plan.journal is not None and journal is None:
-            write_journal(plan.journal, row_chunks, result.journal)
         start = result.point
     if plan.rule == "tracking":
         outcome = run_synchronously(after, start)
@@ -113,7 +105,6 @@ def _make_trainer(
     point: Array,
     executor: Executor,
     rounds: Rounds,
-    journal: Journal | None,
 ) -> Trainer | None:
     """Build the configuration that the workers need to train asynchronously from `point`.
 
@@ -145,6 +136,4 @@ def _make_trainer(
     losses = [problem.losses(block) for block in per_block.blocks]
     value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
     gradients = np.stack([loss.gradient for loss in losses])
-    return AsynchronousFit(
-        problem, point, value, gradients, hessian, fraction, tol, plan.staleness, journal
-    )
+    return AsynchronousFit(problem, point, value, gradients, hessian, fraction, tol, plan.staleness)

@@ -1,7 +1,8 @@
-"""Asynchronous fits reach the optimum with slow, lost and stopped members, and can be replayed."""
+"""Asynchronous fits reach the optimum with slow, lost and stopped peers."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
 
 import dask.array as da
@@ -13,7 +14,10 @@ import dask_dml as dml
 from dask_dml._loss.losses import LogisticLoss, PoissonLoss
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
-from dask_dml.linear_model._asynchronous.incremental_newton import AsynchronousFit
+from dask_dml.linear_model._asynchronous.incremental_newton import (
+    AsynchronousFit,
+    AsynchronousState,
+)
 from dask_dml.linear_model._objective.request import Ask
 
 N_BLOCKS = 12
@@ -47,20 +51,36 @@ def rows():
     return Rows(LogisticLoss())
 
 
+def play_with_a_straggler(rows, fit):
+    """Return the run, its result, and the block of each gradient in the order of arrival."""
+    blocks_by_host = defaultdict(list)
+    apply = AsynchronousState._apply
+
+    def record_and_apply(state, message):
+        blocks_by_host[state].append(message.values["block"])
+        apply(state, message)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AsynchronousState, "_apply", record_and_apply)
+        run, result = rows.play(fit, block_s=[0.02, 0.02, 0.02, 0.2])
+    # The replica starts from a snapshot, so only the primary has applied every gradient.
+    return run, result, np.array(max(blocks_by_host.values(), key=len))
+
+
 @pytest.mark.slow
 def test_nobody_waits_for_a_slow_member(rows):
     _, result = rows.play()
-    slow, late = rows.play(block_s=[0.02, 0.02, 0.02, 0.2])
+    slow, late, arrivals = play_with_a_straggler(rows, rows.fit)
     assert max(rows.gap(result), rows.gap(late)) < 1e-9
     assert slow.network.clock.now_s < 5 * 3 * 0.2  # five gradients of each of its three blocks
-    n_reports = np.bincount(late.arrays["journal"][:, 0])
+    n_reports = np.bincount(arrivals)
     assert n_reports[:9].min() > 2 * n_reports[9:].max()
 
 
 def test_staleness_bounds_how_far_blocks_are_apart(rows):
-    _, result = rows.play(replace(rows.fit, staleness=2), block_s=[0.02, 0.02, 0.02, 0.2])
+    _, result, arrivals = play_with_a_straggler(rows, replace(rows.fit, staleness=2))
     assert rows.gap(result) < 1e-9
-    reports = result.arrays["journal"][:, :1] == np.arange(N_BLOCKS)
+    reports = arrivals[:, np.newaxis] == np.arange(N_BLOCKS)
     done = reports.cumsum(axis=0)
     assert np.ptp(done, axis=1).max() == 2
 
@@ -80,18 +100,6 @@ def test_members_that_are_killed_or_stopped_change_no_optimum(rows):
 @pytest.mark.timeout(3600)
 def test_fits_end_under_ten_thousand_schedules(rows):
     check_schedules(rows, range(40, 10_040))
-
-
-@pytest.mark.slow
-def test_a_journal_gives_the_same_bits_on_another_number_of_members(rows):
-    for seed in range(5):
-        _, first = rows.play(seed=seed, strikes=2)
-        journal = first.arrays["journal"]
-        assert journal[0].nbytes <= 16
-        for n_members in (1, 3):
-            fit = replace(rows.fit, journal=journal)
-            _, again = rows.play(fit, n_members, seed=100 + seed, strikes=seed)
-            np.testing.assert_array_equal(again.arrays["point"], first.arrays["point"])
 
 
 @pytest.mark.slow

@@ -100,17 +100,6 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
 
 
 @pytest.mark.slow
-def test_a_journal_gives_the_same_bits_without_the_cluster(client, data, local, tmp_path):
-    path = tmp_path / "fit.journal"
-    runtime = dml.Runtime(consistency="async", journal=path)
-    first = LogisticRegression(runtime=runtime).fit(*data)
-    again = LogisticRegression(
-        runtime=dml.Runtime(client="local", consistency="async", journal=path)
-    )
-    np.testing.assert_array_equal(again.fit(*data).coef_, first.coef_)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 200))]
 )
