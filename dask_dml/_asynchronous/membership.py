@@ -50,7 +50,7 @@ HOLD_S = 0.2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Call:
+class SendMessage:
     """Instruction to send a message and wait for the reply.
 
     The generator that yields this receives the reply, or None on timeout. With a timeout of 0, a
@@ -85,13 +85,13 @@ class Until:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Start:
+class Spawn:
     """Instruction to run another `Program` (a generator) in the background in this process."""
 
     program: Generator[Any, Any, object]
 
 
-Instruction: TypeAlias = Call | OnBlock | Until | Start
+Instruction: TypeAlias = SendMessage | OnBlock | Until | Spawn
 Program: TypeAlias = Generator[Instruction, Any, T]
 # A request handler. It takes another process's message and returns a generator whose return value
 # is the reply.
@@ -316,7 +316,7 @@ class Registration:
         """
         reply: Message | None = None
         while reply is None and n_tries:
-            reply = yield Call(peer.address, message, self.view.reply_s + hold_s)
+            reply = yield SendMessage(peer.address, message, self.view.reply_s + hold_s)
             n_tries -= 1
         if reply is None:
             values = {"member": self.number, "accused": peer.number, "address": peer.address}
@@ -334,7 +334,7 @@ class Registration:
     def _ask(self, message: Message) -> Program[None]:
         reply: Message | None = None
         while reply is None:
-            reply = yield Call(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)
+            reply = yield SendMessage(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)
         if reply.kind == "finished":
             self.result = reply
             return

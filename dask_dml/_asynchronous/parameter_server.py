@@ -22,9 +22,9 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Start, Until
+from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Spawn, Until
 from dask_dml._asynchronous.progress import SweepLog
-from dask_dml._asynchronous.transport.message import Message, decode, encode
+from dask_dml._asynchronous.transport.message import Message, decode_message, encode_message
 from dask_dml._utils import serialization
 
 # Maximum number of updates by which a primary may be ahead of its replica.
@@ -199,7 +199,7 @@ class ServerHost:
             is_copied = not (self._needs_snapshot or self._unconfirmed)
             if not (is_copied or self._is_copying):
                 self._is_copying = True
-                yield Start(self._send_copy(replica))
+                yield Spawn(self._send_copy(replica))
             is_near = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
             if is_copied or is_near:
                 return True
@@ -217,7 +217,9 @@ class ServerHost:
             "n_updates": self._n_updates,
         }
         missing = [self.state.save()] if self._needs_snapshot else unconfirmed
-        arrays = {str(n): np.frombuffer(encode(each), np.uint8) for n, each in enumerate(missing)}
+        arrays = {
+            str(n): np.frombuffer(encode_message(each), np.uint8) for n, each in enumerate(missing)
+        }
         try:
             reply = yield from self._registration.call(replica, Message("copy", values, arrays))
         finally:
@@ -232,7 +234,7 @@ class ServerHost:
         if values["generation"] < self._registration.view.generation or self._is_primary:
             return _MOVED
         self._replica = None
-        received = [decode(array.tobytes()) for array in message.arrays.values()]
+        received = [decode_message(array.tobytes()) for array in message.arrays.values()]
         if values["after"] < 0:
             self.state.load(received[0])
         elif values["after"] == self._n_updates:

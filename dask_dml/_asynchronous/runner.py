@@ -24,19 +24,25 @@ from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.membership import (
     RENDEZVOUS,
-    Call,
     OnBlock,
     Program,
     Registration,
     Rendezvous,
     Responder,
-    Start,
+    SendMessage,
+    Spawn,
     Trainer,
     Until,
 )
 from dask_dml._asynchronous.progress import Heartbeat
 from dask_dml._asynchronous.transport.factory import open_transport
-from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
+from dask_dml._asynchronous.transport.message import (
+    Handler,
+    Message,
+    Transport,
+    decode_message,
+    encode_message,
+)
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.block_stream import index_blocks
@@ -86,14 +92,14 @@ class ClusterNetwork:
         if worker.status == Status.closed or is_loop_closed(worker):
             return Message("unknown")
         request = call_scheduler(
-            worker, "dml_directory", run=self.run, phase=self.phase, message=encode(message)
+            worker, "dml_directory", run=self.run, phase=self.phase, message=encode_message(message)
         )
         future = in_loop(worker, asyncio.wait_for(request, timeout_s))
         try:
             reply = future.result(timeout_s)  # The event loop itself may be blocked or stopped.
         except (OSError, RuntimeError, CancelledError):  # a timeout, or the worker is closing
             return None
-        return Message("unknown") if reply is None else decode(reply)
+        return Message("unknown") if reply is None else decode_message(reply)
 
 
 class LocalNetwork:
@@ -289,7 +295,7 @@ class PeerRunner:
                 finally:
                     self._turn.acquire()
 
-    def _perform(self, step: Call | OnBlock | Start) -> Any:
+    def _perform(self, step: SendMessage | OnBlock | Spawn) -> Any:
         if isinstance(step, OnBlock):
             watch = Stopwatch()
             self._is_computing = True
@@ -298,7 +304,7 @@ class PeerRunner:
             self.busy_s += watch.seconds
             self._n_steps += 1
             return result
-        if isinstance(step, Start):
+        if isinstance(step, Spawn):
             threading.Thread(
                 target=self._run_secondary, args=(step.program,), name="dml-peer", daemon=True
             ).start()

@@ -30,10 +30,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._asynchronous.membership import (
-    Call,
     Program,
     Registration,
     Responder,
+    SendMessage,
 )
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
@@ -172,7 +172,9 @@ class AsynchronousDescent:
             # - after a lost datagram, because a firewall may be blocking UDP.
             if self.has_datagrams and part.epoch > 0 and values["has_arrived"]:
                 server = registration.view.hosts_of(0)[0].address
-                yield Call(server, Message("change", report, {"change": arrays.pop("change")}), 0.0)
+                yield SendMessage(
+                    server, Message("change", report, {"change": arrays.pop("change")}), 0.0
+                )
             sender = {"worker": registration.worker}
             answer = yield from link.call("update", report | sender, arrays)
             if answer.kind != "finished":

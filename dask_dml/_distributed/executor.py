@@ -16,7 +16,7 @@ from distributed import Client
 from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.runner import ClusterNetwork, NetworkHandle
-from dask_dml._asynchronous.transport.message import Message, decode, encode
+from dask_dml._asynchronous.transport.message import Message, decode_message, encode_message
 from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._compat.distributed import (
     address_of,
@@ -336,12 +336,12 @@ class ClusterExecutor(Executor):
         return any(map(count_running_tasks, fetch_workers(self.client).values()))
 
     def _ask_rendezvous(self, phase: int, message: Message, timeout_s: float) -> Message | None:
-        request = encode(message)
+        request = encode_message(message)
         try:
             reply = self.monitor.ask("dml_directory", timeout_s, phase=phase, message=request)
         except (OSError, RuntimeError, CancelledError):
             return None  # If the scheduler is gone, the round raises a better error.
-        return decode(reply)
+        return decode_message(reply)
 
     def publish(self, event: FaultEvent) -> None:
         self.monitor.publish(event)

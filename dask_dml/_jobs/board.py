@@ -36,14 +36,14 @@ from dask_dml._jobs.driver import start_driver
 from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
     MAX_LOG_LINES,
-    Assignment,
+    BoardReply,
     CannotDriveError,
-    Instruction,
+    DriverAssignment,
+    DriverReport,
+    JobOutcome,
     JobSettings,
     JobSummary,
     LogMessage,
-    Outcome,
-    Report,
     as_log_lines,
 )
 from dask_dml._jobs.replicas import apply_changes, drop_copy
@@ -82,11 +82,11 @@ _POLL_S = 0.05
 
 
 @dataclass(eq=False)
-class _Job:
+class _JobState:
     settings: JobSettings
     call: bytes
     status: str = QUEUED
-    outcome: Outcome | None = None
+    outcome: JobOutcome | None = None
     started_s: float | None = None
     progressed_s: float | None = None
     superseded_by: str = ""  # the token of the later job that has taken its name
@@ -101,7 +101,7 @@ class _Job:
     client: str = ""
     n_reports: int = 0
     is_departure_planned: bool = False  # of that worker
-    has_new_state: bool = False  # see `Report`
+    has_new_state: bool = False  # see `DriverReport`
     unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
     # The worker that should receive the driver's state, the worker that last received it, all
     # workers that ever did, and the scheduler's own copy.
@@ -206,10 +206,10 @@ class JobBoard(SchedulerPlugin):
         self._scheduler = scheduler
         # For the client of each replaced driver, the tasks that it has not released yet.
         self._abandoned: dict[str, set[TaskState]] = {}
-        self._jobs: dict[str, _Job] = {}  # by token, oldest first
+        self._jobs: dict[str, _JobState] = {}  # by token, oldest first
         # The jobs that have had a driver and are not cleaned up. A cancelled job keeps its worker
         # until it has stopped, since that may take a restart.
-        self._started: set[_Job] = set()
+        self._started: set[_JobState] = set()
         self._tasks: set[asyncio.Task[object]] = set()
         handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
         scheduler.handlers.update(handlers)
@@ -270,10 +270,10 @@ class JobBoard(SchedulerPlugin):
         """
         scheduler.clients[client].wants_what.update(self._abandoned.pop(client, ()))
 
-    def _list_active(self) -> list[_Job]:
+    def _list_active(self) -> list[_JobState]:
         return [job for job in self._jobs.values() if not job.has_ended]
 
-    def _list_driven_by(self, worker: str) -> list[_Job]:
+    def _list_driven_by(self, worker: str) -> list[_JobState]:
         return [job for job in self._list_active() if job.worker == worker]
 
     # -- requests of clients ----------------------------------------------------------------
@@ -286,7 +286,7 @@ class JobBoard(SchedulerPlugin):
                 "the same version on both"
             )
         if token not in self._jobs:  # A request is repeated if its reply gets lost.
-            new = _Job(loads(settings), call)
+            new = _JobState(loads(settings), call)
             if conflict := self._describe_conflict(new):
                 return conflict
             for other in self._jobs.values():
@@ -300,7 +300,7 @@ class JobBoard(SchedulerPlugin):
         await job.wait_until(lambda: job.pseudo_client in self._scheduler.clients or job.has_ended)
         return ""
 
-    def _describe_conflict(self, job: _Job) -> str:
+    def _describe_conflict(self, job: _JobState) -> str:
         for other in self._list_active():
             remedy = f"or wait for {other.name!r} or cancel it (dask_dml.attach, dask dml cancel)"
             if other.name == job.name:
@@ -343,7 +343,7 @@ class JobBoard(SchedulerPlugin):
         n_new = count_new()
         return job.status, [*islice(reversed(job.batches), n_new)][::-1], job.n_batches
 
-    def dml_job_fetch(self, token: str) -> Outcome | None:
+    def dml_job_fetch(self, token: str) -> JobOutcome | None:
         """Return the outcome of a job that has ended."""
         job = self._jobs.get(token)
         return None if job is None else job.outcome
@@ -384,18 +384,18 @@ class JobBoard(SchedulerPlugin):
 
     # -- reports of drivers -----------------------------------------------------------------
 
-    def dml_job_report(self, pickled: bytes) -> Instruction | None:
-        """Take a driver's `Report`. Returns None if that driver is no longer needed."""
-        report: Report = loads(pickled)
+    def dml_job_report(self, pickled: bytes) -> BoardReply | None:
+        """Take a driver's `DriverReport`. Returns None if that driver is no longer needed."""
+        report: DriverReport = loads(pickled)
         job = self._jobs.get(report.token)
         if job is None or job.has_ended or job.attempt != report.attempt or not job.worker:
             return None
         if report.number > job.n_reports:
             self._accept_report(job, report)
         self._choose_standby(job)
-        return Instruction(job.is_cancelled, job.standby)
+        return BoardReply(job.is_cancelled, job.standby)
 
-    def _accept_report(self, job: _Job, report: Report) -> None:
+    def _accept_report(self, job: _JobState, report: DriverReport) -> None:
         job.n_reports = report.number
         job.client = report.client
         job.holder = report.holder or job.holder
@@ -413,14 +413,14 @@ class JobBoard(SchedulerPlugin):
             # What the driver has written to an output stands, even if a cancellation was under way.
             is_overruled = job.is_cancelled and not job.has_opened_output
             job.has_reported_end = True
-            self._end(job, Outcome(CANCELLED) if is_overruled else report.outcome)
+            self._end(job, JobOutcome(CANCELLED) if is_overruled else report.outcome)
         elif job.is_cancelled:
             self._cancel(job)  # Its client may have been unknown so far.
         job.notify()
 
     # -- choosing workers -------------------------------------------------------------------
 
-    def _rank_workers(self, job: _Job) -> list[WorkerState]:
+    def _rank_workers(self, job: _JobState) -> list[WorkerState]:
         """Return the workers that may host the job's driver or its state, the best one first."""
 
         def rank(ws: WorkerState) -> tuple[bool, int, str]:
@@ -435,7 +435,7 @@ class JobBoard(SchedulerPlugin):
         )
         return sorted(allowed, key=rank)
 
-    def _choose_standby(self, job: _Job) -> None:
+    def _choose_standby(self, job: _JobState) -> None:
         others = [ws for ws in self._rank_workers(job) if ws.address != job.worker]
         driver = self._scheduler.workers.get(job.worker)
         if driver is None or any(ws.address == job.standby for ws in others):
@@ -444,7 +444,7 @@ class JobBoard(SchedulerPlugin):
         job.standby = elsewhere[0].address if elsewhere else ""
         job.standbys.add(job.standby)
 
-    def _choose_host(self, job: _Job) -> str | None:
+    def _choose_host(self, job: _JobState) -> str | None:
         """Return the best worker whose process drives no other job, if there is one.
 
         Failing that, a job may join the one that has submitted it, which may be waiting for it.
@@ -458,17 +458,17 @@ class JobBoard(SchedulerPlugin):
                     return str(ws.address)
         return None
 
-    def _iter_ancestors(self, job: _Job) -> Iterator[_Job]:
+    def _iter_ancestors(self, job: _JobState) -> Iterator[_JobState]:
         while (parent := self._jobs.get(job.settings.parent)) is not None:
             yield parent
             job = parent
 
-    def _is_next(self, job: _Job) -> bool:
+    def _is_next(self, job: _JobState) -> bool:
         """Whether no older job is about to take a worker."""
         older = takewhile(lambda other: other is not job, self._list_active())
         return not any(other.is_waiting and self._choose_host(other) for other in older)
 
-    async def _wait_for_host(self, job: _Job) -> str | None:
+    async def _wait_for_host(self, job: _JobState) -> str | None:
         """Return the worker that should host the next driver, or None if the job was cancelled."""
         limit_s = job.settings.policy.wait_for_workers_s
         if not self._rank_workers(job):
@@ -493,7 +493,7 @@ class JobBoard(SchedulerPlugin):
             await asyncio.sleep(_POLL_S)
         return None
 
-    def _check_shortage(self, job: _Job, waited_s: float) -> None:
+    def _check_shortage(self, job: _JobState, waited_s: float) -> None:
         workers = self._scheduler.workers
         if workers and workers.keys() <= job.unfit.keys():
             worker = next(iter(workers))
@@ -511,17 +511,17 @@ class JobBoard(SchedulerPlugin):
 
     # -- supervising ------------------------------------------------------------------------
 
-    def _spawn(self, work: Coroutine[Any, Any, object], job: _Job) -> asyncio.Task[object]:
+    def _spawn(self, work: Coroutine[Any, Any, object], job: _JobState) -> asyncio.Task[object]:
         def fail(evidence: str) -> None:
             error = ClusterError(f"the scheduler could not run job {job.name!r}: {evidence}")
-            self._end(job, Outcome.of_error(error))
+            self._end(job, JobOutcome.of_error(error))
 
         task = run_in_background(work, fail)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _supervise(self, job: _Job) -> None:
+    async def _supervise(self, job: _JobState) -> None:
         """Run a job to its end, and keep it until it is forgotten or expires."""
         await asyncio.wait([self._spawn(self._run(job), job)])  # `_spawn` handles any error.
         self._started.discard(job)
@@ -537,13 +537,13 @@ class JobBoard(SchedulerPlugin):
             # The other handlers stay, or Dask would log a traceback for each late request.
             del self._scheduler.handlers["dml_job_submit"]
 
-    async def _run(self, job: _Job) -> None:
+    async def _run(self, job: _JobState) -> None:
         try:
             await self._hold_input(job)
             await self._start_plugins(job)
             await self._keep_driving(job)
         except (ClusterError, FitError) as error:
-            self._end(job, Outcome.of_error(error))
+            self._end(job, JobOutcome.of_error(error))
         client = await self._stop_driver(job) if job.is_cancelled else ""
         # This comes before the remaining steps, which take minutes if a machine is frozen.
         if job.attempt and job.settings.pickled_output and not job.has_reported_end:
@@ -551,7 +551,7 @@ class JobBoard(SchedulerPlugin):
         if job.is_cancelled:
             await self._stop_computations(job, client)
 
-    async def _hold_input(self, job: _Job) -> None:
+    async def _hold_input(self, job: _JobState) -> None:
         """Keep the job's input on the cluster."""
         scheduler = self._scheduler
         settings = job.settings
@@ -573,7 +573,7 @@ class JobBoard(SchedulerPlugin):
         scheduler.client_desires_keys(keys, job.pseudo_client)
         job.notify()
 
-    async def _start_plugins(self, job: _Job) -> None:
+    async def _start_plugins(self, job: _JobState) -> None:
         """Have the dashboard show the job, and the fault monitor watch the workers."""
         scheduler = self._scheduler
         await scheduler.register_scheduler_plugin(DashboardPlugin(), idempotent=True)
@@ -588,7 +588,7 @@ class JobBoard(SchedulerPlugin):
                 demands=dumps((job.settings.policy, Restriction())),
             )
 
-    async def _keep_driving(self, job: _Job) -> None:
+    async def _keep_driving(self, job: _JobState) -> None:
         """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
         lost_worker = ""
         n_failures = 0
@@ -624,7 +624,7 @@ class JobBoard(SchedulerPlugin):
                 )
             job.set_status(QUEUED, f"{worker} was lost; retry {n_failures} of {retries}")
 
-    def _assign(self, job: _Job, worker: str, lost_worker: str) -> Assignment:
+    def _assign(self, job: _JobState, worker: str, lost_worker: str) -> DriverAssignment:
         """Begin the job's next attempt."""
         self._started.add(job)
         job.attempt += 1
@@ -640,7 +640,7 @@ class JobBoard(SchedulerPlugin):
         inputs = filter(None, map(self._scheduler.tasks.get, job.settings.keys))
         if failed := [task.key for task in inputs if task.state == "erred"]:
             self._scheduler.stimulus_retry(failed)
-        return Assignment(
+        return DriverAssignment(
             settings=job.settings,
             attempt=job.attempt,
             call=job.call,
@@ -649,12 +649,14 @@ class JobBoard(SchedulerPlugin):
             records=dict(job.records),
         )
 
-    async def _start_driver(self, job: _Job, worker: str, assignment: Assignment) -> None:
+    async def _start_driver(
+        self, job: _JobState, worker: str, assignment: DriverAssignment
+    ) -> None:
         pool = self._scheduler.rpc
         # The package is first imported in a thread, so as not to block the worker's event loop.
         await run_on_worker(pool, worker, _START_S, importer())
         if job.is_cancelled:
-            self._end(job, Outcome(CANCELLED))
+            self._end(job, JobOutcome(CANCELLED))
             return
         reply = await run_on_worker(pool, worker, _START_S, start_driver, __version__, assignment)
         if isinstance(reply, OSError):
@@ -664,7 +666,7 @@ class JobBoard(SchedulerPlugin):
             job.worker = ""
             job.notify()
 
-    def _disconnect_driver(self, job: _Job) -> None:
+    def _disconnect_driver(self, job: _JobState) -> None:
         """Release the tasks of a replaced driver, whose process may be stopped but connected."""
         if (client := self._scheduler.clients.get(job.client)) is not None:
             self._abandoned[job.client] = client.wants_what
@@ -672,7 +674,7 @@ class JobBoard(SchedulerPlugin):
             stream.abort()
         job.client = ""
 
-    def _end(self, job: _Job, outcome: Outcome) -> None:
+    def _end(self, job: _JobState, outcome: JobOutcome) -> None:
         """Record a job's outcome, and release everything else that it has on the cluster."""
         if job.has_ended:
             return
@@ -688,7 +690,7 @@ class JobBoard(SchedulerPlugin):
 
     # -- stopping a cancelled job -----------------------------------------------------------
 
-    def _cancel(self, job: _Job) -> None:
+    def _cancel(self, job: _JobState) -> None:
         if job.has_ended:
             return
         job.is_cancelled = True
@@ -696,17 +698,17 @@ class JobBoard(SchedulerPlugin):
             job.unfinished_tasks.update(task.key for task in list_unfinished(client.wants_what))
         job.notify()
 
-    async def _stop_driver(self, job: _Job) -> str:
+    async def _stop_driver(self, job: _JobState) -> str:
         """End the job, with or without its driver's answer. Returns the ID of that one's client."""
         await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
         client = job.client
         if not job.has_ended:
             job.stuck_workers.add(job.worker)
             self._disconnect_driver(job)
-            self._end(job, Outcome(CANCELLED))
+            self._end(job, JobOutcome(CANCELLED))
         return client
 
-    async def _stop_computations(self, job: _Job, client: str) -> None:
+    async def _stop_computations(self, job: _JobState, client: str) -> None:
         """Stop the tasks of the driver's client, and restart the workers on which that fails."""
         # Dask releases the driver's tasks when it has noticed that its client is gone.
         deadline_s = time.monotonic() + _DEATH_NOTICE_S
@@ -721,7 +723,7 @@ class JobBoard(SchedulerPlugin):
             if (obstacle := await self._restart(worker, job))
         ]
         if failures:
-            job.outcome = Outcome(CANCELLED, error="; ".join(failures))
+            job.outcome = JobOutcome(CANCELLED, error="; ".join(failures))
             job.warn(job.outcome.error)
             logger.warning("Job %r was cancelled, but %s", job.name, job.outcome.error)
 
@@ -733,7 +735,7 @@ class JobBoard(SchedulerPlugin):
         replies = await asyncio.gather(*requests)
         return {worker for worker, reply in zip(workers, replies, strict=True) if reply is False}
 
-    async def _restart(self, worker: str, job: _Job) -> str:
+    async def _restart(self, worker: str, job: _JobState) -> str:
         """Restart a worker and return "", or return the reason why that would do harm."""
         scheduler = self._scheduler
         if (ws := scheduler.workers.get(worker)) is None:
@@ -755,7 +757,7 @@ class JobBoard(SchedulerPlugin):
         return f"its nanny failed with {reply!r}" if isinstance(reply, Exception) else ""
 
 
-def _record_end(settings: JobSettings, outcome: Outcome | None) -> None:
+def _record_end(settings: JobSettings, outcome: JobOutcome | None) -> None:
     """Write to a job's output how it has ended, since it had no driver to do so."""
     try:
         loads(settings.pickled_output).record_end(settings.token, outcome)
@@ -763,7 +765,7 @@ def _record_end(settings: JobSettings, outcome: Outcome | None) -> None:
         logger.warning("The scheduler cannot update %s: %s", settings.output_url, error)
 
 
-def _check_for_endless_restarts(job: _Job, worker: str, departures_s: Sequence[float]) -> None:
+def _check_for_endless_restarts(job: _JobState, worker: str, departures_s: Sequence[float]) -> None:
     """Raise a `FitError` if workers keep leaving before the job has anything to resume from."""
     span_s = departures_s[-1] - departures_s[0]
     if len(departures_s) >= _MAX_FRUITLESS_DEPARTURES and span_s >= _MIN_FRUITLESS_S:

@@ -44,15 +44,15 @@ from dask_dml._engine.job_context import EventForwarder, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._jobs.interruption import stop_thread
 from dask_dml._jobs.messages import (
-    Assignment,
+    BoardReply,
     CannotDriveError,
+    DriverAssignment,
+    DriverReport,
     EventMessage,
-    Instruction,
-    Outcome,
-    Report,
+    JobOutcome,
 )
 from dask_dml._jobs.outbox import Outbox
-from dask_dml._jobs.pickling import ReceivedCall, Result
+from dask_dml._jobs.pickling import CallResult, ReceivedCall
 from dask_dml._jobs.replicas import Replicas, SchedulerCopy, StandbyCopy
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.job_statuses import CANCELLED, FINISHED
@@ -72,7 +72,7 @@ _IDLE_S = 0.5
 _SEND_S = 60.0
 
 
-def start_driver(version: str, assignment: Assignment, dask_worker: Worker) -> None:
+def start_driver(version: str, assignment: DriverAssignment, dask_worker: Worker) -> None:
     """Start a driver in the background. This runs in the worker's event loop."""
     if version != __version__:
         raise ClusterError(f"it has dask_dml {__version__}, not {version}")
@@ -89,7 +89,7 @@ def start_driver(version: str, assignment: Assignment, dask_worker: Worker) -> N
 class Driver:
     """One attempt to run a job on this worker."""
 
-    def __init__(self, worker: Worker, assignment: Assignment) -> None:
+    def __init__(self, worker: Worker, assignment: DriverAssignment) -> None:
         self.address: str = worker.address
         self.token = assignment.settings.token
         self.replicas = Replicas(self._describe_restart(assignment.lost_worker))
@@ -105,7 +105,7 @@ class Driver:
         self._is_cancelled = False
         self._is_dismissed = False  # whether the job has moved on, or the worker is closing
         self._is_stuck = False
-        self._outcome: Outcome | None = None
+        self._outcome: JobOutcome | None = None
 
     def _describe_restart(self, lost_worker: str) -> FaultEvent | None:
         if not lost_worker:
@@ -142,28 +142,28 @@ class Driver:
             event = replace(event, summary=replace(summary, total=None, placement=None))
         self._outbox.send(EventMessage(receiver, event))
 
-    def _call_with_replicas(self, client: Client) -> Outcome:
+    def _call_with_replicas(self, client: Client) -> JobOutcome:
         assignment = self._assignment
         on_standby = self._standby_copy.fetch(assignment.holder) if assignment.holder else {}
         self.replicas.start_from(on_standby or assignment.records)
         max_bytes = assignment.settings.max_state_bytes
         self._scheduler_copy = SchedulerCopy(assignment.records, max_bytes)
         received = self._make_call(self._unpickle_call(client), client)
-        return Outcome(FINISHED, received.pickle_result())
+        return JobOutcome(FINISHED, received.pickle_result())
 
-    def _call_with_output(self, writer: OutputWriter, client: Client) -> Outcome:
+    def _call_with_output(self, writer: OutputWriter, client: Client) -> JobOutcome:
         received = self._unpickle_call(client)
         hash_data = cache(received.call.hash_data)
         writer.open(hash_data)
         self._has_opened_output = True
         if (model := writer.load_model(received.call.args[0])) is not None:
-            received.result = Result(model)
-            return Outcome(FINISHED, received.pickle_result())
+            received.result = CallResult(model)
+            return JobOutcome(FINISHED, received.pickle_result())
         writer.record_data(hash_data)
         received = self._make_call(received, client)
         self._check_stopped()
         error = writer.save_model(received.result.shared)
-        return Outcome(FINISHED, received.pickle_result(), error)
+        return JobOutcome(FINISHED, received.pickle_result(), error)
 
     def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
         """Run a call, and return it or the fresh copy that had to be run in its place."""
@@ -201,7 +201,7 @@ class Driver:
             else:
                 self._outcome = self._supervise(self._call_with_replicas)
         except Exception as error:  # noqa: BLE001 - the client raises it
-            self._outcome = Outcome.of_error(error)
+            self._outcome = JobOutcome.of_error(error)
 
     def _check_folders(self) -> None:
         for folder in self._assignment.settings.folders:
@@ -211,7 +211,7 @@ class Driver:
                     "does not see: use a URL such as s3://..., or a shared file system"
                 )
 
-    def _supervise_with_output(self, output: Output) -> Outcome:
+    def _supervise_with_output(self, output: Output) -> JobOutcome:
         writer = output.create_writer(self._assignment, self.replicas, self._outbox)
         self._writer = writer
         outcome = None
@@ -221,12 +221,12 @@ class Driver:
             moves_on = self._is_dismissed or self._is_worker_closing
             writer.close(None if moves_on and not self._is_cancelled else outcome)
         if outcome.status == CANCELLED and writer.lost_lease is not None:
-            return Outcome.of_error(writer.lost_lease)
+            return JobOutcome.of_error(writer.lost_lease)
         return outcome._replace(error=output.redact(outcome.error))
 
-    def _supervise(self, function: Callable[[Client], Outcome]) -> Outcome:
+    def _supervise(self, function: Callable[[Client], JobOutcome]) -> JobOutcome:
         """Call a function in a thread of its own, until it returns or the job should stop."""
-        outcome: Future[Outcome] = Future()
+        outcome: Future[JobOutcome] = Future()
 
         def call() -> None:
             try:
@@ -234,7 +234,7 @@ class Driver:
             except BaseException as error:  # noqa: BLE001 - the client raises it
                 if not self._should_stop:
                     self._outbox.log("".join(traceback.format_exception(error)))
-                    outcome.set_result(Outcome.of_error(error))
+                    outcome.set_result(JobOutcome.of_error(error))
 
         with self._outbox.capturing():
             with connect_from_worker(self._worker) as client, using_client(client):
@@ -245,7 +245,7 @@ class Driver:
                         return outcome.result()
             # Closing the client has cancelled the call's tasks, and ended any wait for them.
             self._is_stuck = not stop_thread(thread)
-        return Outcome(CANCELLED)
+        return JobOutcome(CANCELLED)
 
     # -- the thread that reports ------------------------------------------------------------
 
@@ -274,7 +274,7 @@ class Driver:
             if self._outbox.has_messages:
                 return
 
-    def _make_report(self, number: int) -> Report:
+    def _make_report(self, number: int) -> DriverReport:
         outcome = self._outcome  # This is read first, so that no message can follow it.
         if outcome is not None:
             self._standby_copy.wait()  # The board then removes that copy.
@@ -284,7 +284,7 @@ class Driver:
         lines = self._outbox.take_lines()
         if lines and self._writer is not None:
             lines = self._writer.output.redact("\n".join(lines)).splitlines()
-        return Report(
+        return DriverReport(
             token=self.token,
             attempt=self._assignment.attempt,
             number=number,
@@ -300,7 +300,7 @@ class Driver:
             is_stuck=self._is_stuck,
         )
 
-    def _send(self, report: Report) -> Instruction | None:
+    def _send(self, report: DriverReport) -> BoardReply | None:
         """Send a report until it arrives. Returns None if this driver is no longer needed."""
         pickled = pickle.dumps(report)
         # A worker that closes can make the call fail, which must not count as the job's failure.
@@ -312,7 +312,7 @@ class Driver:
                 logger.info("job %r could not report: %r", self._assignment.settings.name, error)
                 time.sleep(_IDLE_S)
             else:
-                return None if reply is None else Instruction(*reply)
+                return None if reply is None else BoardReply(*reply)
         return None
 
     @property

@@ -32,15 +32,15 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.zarr.job_folder import read_stored_job
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
+    ClientMessage,
     EventMessage,
+    JobOutcome,
     LogMessage,
-    Message,
-    Outcome,
     OutputMessage,
     WarningMessage,
 )
 from dask_dml._jobs.output import read_log
-from dask_dml._jobs.pickling import PickledCall, Result, unpickle_result
+from dask_dml._jobs.pickling import CallResult, PickledCall, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._supervision.policy import FaultPolicy
@@ -124,8 +124,8 @@ class Job:
         self._functions: dict[str, Any] = {}  # for `load_model`; likewise
         self._patience_s = patience_s
         self._status = QUEUED  # as last seen
-        self._outcome: Outcome | None = None
-        self._result = Result()
+        self._outcome: JobOutcome | None = None
+        self._result = CallResult()
         self._n_batches = 0  # the number of batches of messages that were handled
         self._bars: dict[str, ProgressBar] = {}
 
@@ -289,12 +289,12 @@ class Job:
                     error.add_note(str(failure))
                 raise
 
-    def _collect(self, timeout_s: float) -> Result:
+    def _collect(self, timeout_s: float) -> CallResult:
         """Wait for the job, and return its whole result."""
         if self._outcome is None:
             with reconnecting_for(self._client, self._patience_s):
                 self._watch(time.monotonic() + timeout_s)
-                outcome = Outcome(*self._ask_about_job("dml_job_fetch"))
+                outcome = JobOutcome(*self._ask_about_job("dml_job_fetch"))
                 if outcome.status == FINISHED:
                     self._result = unpickle_result(outcome.content, self._client, self._call)
                     outcome = outcome._replace(content=b"")
@@ -327,7 +327,7 @@ class Job:
                 if isinstance(bar, ProgressBar):
                     bar.close()
 
-    def _handle(self, message: Message) -> None:
+    def _handle(self, message: ClientMessage) -> None:
         match message:
             case EventMessage(str(name), event):
                 self._bars.setdefault(name, ProgressBar())(event)

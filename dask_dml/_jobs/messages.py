@@ -65,7 +65,7 @@ class JobSummary(TypedDict):
     output: str
 
 
-class Outcome(NamedTuple):
+class JobOutcome(NamedTuple):
     """How a job has ended."""
 
     status: str
@@ -78,7 +78,7 @@ class Outcome(NamedTuple):
         return self.status == FINISHED and bool(self.error)
 
     @classmethod
-    def of_error(cls, error: BaseException) -> Outcome:
+    def of_error(cls, error: BaseException) -> JobOutcome:
         """Pickle an error with its traceback, in a form that the client can always read."""
         pickled = b""
         with suppress(Exception):  # Objects that cannot be pickled raise all kinds of errors.
@@ -115,7 +115,7 @@ def as_log_lines(text: str) -> list[str]:
 # -- between the board and drivers ----------------------------------------------------------------
 
 
-class Assignment(NamedTuple):
+class DriverAssignment(NamedTuple):
     """What the job board tells a new driver."""
 
     settings: JobSettings
@@ -126,7 +126,7 @@ class Assignment(NamedTuple):
     records: Mapping[str, bytes]  # the scheduler's copy, which may be older
 
 
-class Report(NamedTuple):
+class DriverReport(NamedTuple):
     """What a driver tells the board, several times a second."""
 
     token: str
@@ -140,11 +140,11 @@ class Report(NamedTuple):
     has_opened_output: bool
     holder: str  # the worker that has last received a copy of the state
     changes: Changes  # for the scheduler's copy
-    outcome: Outcome | None
+    outcome: JobOutcome | None
     is_stuck: bool  # whether the call was cancelled, but still computes
 
 
-class Instruction(NamedTuple):
+class BoardReply(NamedTuple):
     """The job board's reply to a report."""
 
     is_cancelled: bool
@@ -182,4 +182,4 @@ class OutputMessage(NamedTuple):
     text: str
 
 
-Message = EventMessage | WarningMessage | LogMessage | OutputMessage
+ClientMessage = EventMessage | WarningMessage | LogMessage | OutputMessage

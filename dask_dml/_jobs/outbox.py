@@ -19,8 +19,8 @@ from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, Stage
 from dask_dml._jobs.messages import (
     MAX_LINE_LENGTH,
     MAX_LOG_LINES,
+    ClientMessage,
     LogMessage,
-    Message,
     OutputMessage,
     WarningMessage,
     as_log_lines,
@@ -48,7 +48,7 @@ class Outbox:
         """Whether there is something for the client."""
         return bool(self._messages)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: ClientMessage) -> None:
         """Queue a message for the client."""
         self._messages.append(cloudpickle.dumps(message))
 
@@ -75,7 +75,7 @@ class Outbox:
                 self.log(f"training has ended: {reason}")
 
     def take_batch(self) -> bytes:
-        """Remove the queued messages, and return them as the ``batch`` of a `Report`."""
+        """Remove the queued messages, and return them as the ``batch`` of a `DriverReport`."""
         messages = _drain(self._messages)
         return pickle.dumps(messages) if messages else b""
 

@@ -59,8 +59,8 @@ from dask_dml._jobs.estimators import (
 )
 from dask_dml._jobs.messages import (
     MAX_LOG_LINES,
-    Assignment,
-    Outcome,
+    DriverAssignment,
+    JobOutcome,
     as_log_lines,
     summarize_error,
 )
@@ -176,7 +176,7 @@ class Output:
         job = replace(job, updated_s=time.time(), error=self.redact(job.error))
         _write_file(self.location, STATUS_FILE, json.dumps(asdict(job), indent=2))
 
-    def record_end(self, token: str, outcome: Outcome) -> None:
+    def record_end(self, token: str, outcome: JobOutcome) -> None:
         """Write how a submission has ended, unless the output is no longer its own."""
         stored = read_stored_job(self.location)
         if stored is None or stored.token != token or stored.status == FINISHED:
@@ -188,7 +188,7 @@ class Output:
         _write_file(self.location, LOG_FILE, f"{read_log(self.location)}{self.redact(line)}\n")
 
     def create_writer(
-        self, assignment: Assignment, replicas: Replicas, outbox: Outbox
+        self, assignment: DriverAssignment, replicas: Replicas, outbox: Outbox
     ) -> OutputWriter:
         """Return the object through which a driver uses this output."""
         return OutputWriter(self, assignment, replicas, outbox)
@@ -213,7 +213,7 @@ class OutputWriter:
     """
 
     def __init__(
-        self, output: Output, assignment: Assignment, replicas: Replicas, outbox: Outbox
+        self, output: Output, assignment: DriverAssignment, replicas: Replicas, outbox: Outbox
     ) -> None:
         self.lost_lease: StoreExistsError | None = None
         self.output = output
@@ -415,7 +415,7 @@ class OutputWriter:
             )
         return ""
 
-    def close(self, outcome: Outcome | None) -> None:
+    def close(self, outcome: JobOutcome | None) -> None:
         """Write how the job has ended. Without an ``outcome``, another driver continues it."""
         self._threads.close()
         if not self._has_lease:
@@ -425,7 +425,7 @@ class OutputWriter:
         if outcome is not None:
             self._attempt("status", partial(self._write_end, outcome))
 
-    def _write_end(self, outcome: Outcome) -> None:
+    def _write_end(self, outcome: JobOutcome) -> None:
         self._check_lease()
         if outcome.status == FINISHED and not outcome.error:
             leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))

@@ -188,7 +188,7 @@ class ReceivedCall:
         self.call, self._inputs = unpickler.load()
         self._runtimes, self._generators, self._global_state = unpickler.load()
         self.keys = unpickler.keys
-        self.result = Result()
+        self.result = CallResult()
 
     def keep_random_state(self, records: RecordStore) -> None:
         """Use the global random state of the job's first submission, so as to continue its fit."""
@@ -206,7 +206,7 @@ class ReceivedCall:
         states = [each.get_state() for each in (generator, *self._generators)]
         # A call that was stopped does not get here: the generator may serve the next job by now.
         generator.set_state(before)
-        self.result = Result(shared, private, states)
+        self.result = CallResult(shared, private, states)
 
     def pickle_result(self) -> bytes:
         """Pickle ``result`` for `unpickle_result`."""
@@ -231,7 +231,7 @@ class ReceivedCall:
         return pickler.file.getvalue()
 
 
-class Result(NamedTuple):
+class CallResult(NamedTuple):
     """The two parts of a result, and the states in which the call has left its generators."""
 
     shared: Any = None
@@ -239,7 +239,7 @@ class Result(NamedTuple):
     random_states: Sequence[Any] = ()
 
 
-def unpickle_result(content: bytes, client: Client, call: PickledCall | None) -> Result:
+def unpickle_result(content: bytes, client: Client, call: PickledCall | None) -> CallResult:
     """Return the result of a job. Without the ``call``, only its first part can be read."""
     if call is None:
         unpickler = _Unpickler(
@@ -248,7 +248,7 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
             callback=lambda _: ignore_event,
             runtime=lambda reference: pickle.loads(reference[1]),  # noqa: S301 - from our driver
         )
-        return Result(unpickler.load())
+        return CallResult(unpickler.load())
     unpickler = _Unpickler(
         content,
         client,
@@ -260,4 +260,4 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
     private, states, lazy = unpickler.load()
     for estimator, name, value in lazy:
         vars(estimator)[name] = value
-    return Result(shared, private, states)
+    return CallResult(shared, private, states)

@@ -200,7 +200,7 @@ def _chain_solvers(
     )
 
 
-def get_metric(name: str, scoring: Any, metrics: Mapping[str, T]) -> T:
+def look_up_scoring(name: str, scoring: Any, metrics: Mapping[str, T]) -> T:
     """Look up the metric named by the `scoring` parameter."""
     if isinstance(scoring, str) and scoring in metrics:
         return metrics[scoring]

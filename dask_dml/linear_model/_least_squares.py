@@ -36,7 +36,7 @@ from dask_dml.linear_model._base import LinearRegressor, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     CrossValidated,
     JointlySolved,
-    get_metric,
+    look_up_scoring,
     penalty_values,
     read_penalties,
 )
@@ -308,7 +308,9 @@ class RidgeCV(JointlySolved, LinearRegressor):
         super()._check_arguments()
         self._values()
         if self.scoring is not None:
-            get_metric("RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error")))
+            look_up_scoring(
+                "RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error"))
+            )
         for argument in ("store_cv_results", "alpha_per_target"):
             if self.cv is not None and getattr(self, argument):
                 raise IncompatibleError(

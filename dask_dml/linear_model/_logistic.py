@@ -28,7 +28,7 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     JointlySolved,
-    get_metric,
+    look_up_scoring,
     penalty_values,
     read_penalties,
 )
@@ -328,7 +328,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     def _scorer(self) -> folds.Metric:
         is_accuracy = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
         scoring = "accuracy" if is_accuracy else self.scoring
-        return get_metric("LogisticRegressionCV", scoring, _METRICS)
+        return look_up_scoring("LogisticRegressionCV", scoring, _METRICS)
 
     def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
         if self.scoring in _BINARY_METRICS and len(summary.classes) > 2:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dask_dml._asynchronous.membership import RENDEZVOUS, Registration, Rendezvous, Start, Until
+from dask_dml._asynchronous.membership import RENDEZVOUS, Registration, Rendezvous, Spawn, Until
 from dask_dml._asynchronous.parameter_server import ServerHost
 from dask_dml._asynchronous.transport.message import Message
 
@@ -35,7 +35,7 @@ def play(program, directory, wait=lambda condition: condition()):
             return end.value
         if isinstance(step, Until):
             answer = wait(step.condition)
-        elif isinstance(step, Start):
+        elif isinstance(step, Spawn):
             answer = play(step.program, directory, wait)
         else:
             answer = directory.handle(step.message) if step.to == RENDEZVOUS else None

@@ -7,7 +7,12 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from dask_dml._asynchronous.transport.message import Handler, Message, decode, encode
+from dask_dml._asynchronous.transport.message import (
+    Handler,
+    Message,
+    decode_message,
+    encode_message,
+)
 
 
 class MemoryNetwork:
@@ -38,10 +43,10 @@ class MemoryNetwork:
 
     def carry(self, message: Message, deliver: Callable[[Message], object]) -> None:
         """Deliver a copy of a message later: once, twice or never."""
-        frame = encode(message)
+        frame = encode_message(message)
         n_copies = 1 + (self.random.random() < self.duplicates)
         for _ in range(n_copies * (self.random.random() >= self.loss)):
-            copy = decode(frame)
+            copy = decode_message(frame)
             timer = threading.Timer(self.random.uniform(0, self.delay_s), deliver, [copy])
             timer.daemon = True
             timer.start()

@@ -61,7 +61,7 @@ class Transport(ABC):
         """Stop serving requests and close all connections."""
 
 
-def encode(message: Message) -> bytes:
+def encode_message(message: Message) -> bytes:
     """Serialize a message. The format does not use pickle, so decoding cannot execute code."""
     return b"".join(encode_in_pieces(message))
 
@@ -79,7 +79,7 @@ def encode_in_pieces(message: Message) -> list[Any]:
     return pack((message.kind, dict(message.values)), arrays)
 
 
-def decode(frame: bytes | bytearray | memoryview) -> Message:
+def decode_message(frame: bytes | bytearray | memoryview) -> Message:
     """Deserialize a message. If ``frame`` is writable, the arrays are views into it."""
     try:
         (kind, values), arrays = unpack(frame)

@@ -18,8 +18,8 @@ from dask_dml._asynchronous.transport.message import (
     Message,
     MessageAuthenticator,
     Transport,
-    decode,
-    encode,
+    decode_message,
+    encode_message,
 )
 from dask_dml._compat.distributed import LoopRunner
 from dask_dml._utils.paths import without_secrets
@@ -139,7 +139,7 @@ class MQTransport(Transport):
         logger.debug("message broker: %r", error)
 
     def _publish(self, to: str, message: Message, reply: str = "") -> None:
-        publishing = self._publish_fragments(to, encode(message), reply)
+        publishing = self._publish_fragments(to, encode_message(message), reply)
         try:
             asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
         except RuntimeError:  # the transport was closed
@@ -173,7 +173,7 @@ class MQTransport(Transport):
         frame = self._incomplete.pop(call, bytearray())
         frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
         if (len(frame),) == LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES):
-            return decode(frame)
+            return decode_message(frame)
         self._incomplete[call] = frame
         return None
 

@@ -20,9 +20,9 @@ from dask_dml._asynchronous.transport.message import (
     Message,
     MessageAuthenticator,
     Transport,
-    decode,
-    encode,
+    decode_message,
     encode_in_pieces,
+    encode_message,
 )
 from dask_dml._utils.serialization import LENGTH
 from dask_dml.errors import MessageError, TransportError
@@ -216,7 +216,7 @@ def _send(connection: socket.socket, pieces: Sequence[Any]) -> None:
 
 def _receive(connection: socket.socket) -> Message:
     (size,) = LENGTH.unpack(_receive_bytes(connection, LENGTH.size))
-    return decode(_receive_bytes(connection, size))
+    return decode_message(_receive_bytes(connection, size))
 
 
 def _receive_bytes(connection: socket.socket, size: int) -> bytearray:
@@ -261,7 +261,9 @@ class UDPTransport(TCPTransport):
             return super().call(to, message, timeout_s)
         host, _, port = to.split("|")
         try:
-            self._socket.sendto(self._authenticator.sign(to, encode(message)), (host, int(port)))
+            self._socket.sendto(
+                self._authenticator.sign(to, encode_message(message)), (host, int(port))
+            )
         except OSError as error:
             self.dropped["not sent"] += 1
             logger.info("a datagram to %s was not sent: %s", to, error)
@@ -277,5 +279,5 @@ class UDPTransport(TCPTransport):
                 if rejection := self._authenticator.verify(self.address, datagram):
                     self.dropped[rejection] += 1
                 else:
-                    self._own_handler(decode(datagram[MAC_HEADER_BYTES:]))
+                    self._own_handler(decode_message(datagram[MAC_HEADER_BYTES:]))
         return self._own_handler(message)

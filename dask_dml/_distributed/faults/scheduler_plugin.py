@@ -34,7 +34,7 @@ from distributed.active_memory_manager import (
 from distributed.scheduler import WorkerState, heartbeat_interval
 
 from dask_dml._asynchronous.membership import Rendezvous
-from dask_dml._asynchronous.transport.message import decode, encode
+from dask_dml._asynchronous.transport.message import decode_message, encode_message
 from dask_dml._compat.distributed import dumps, loads
 from dask_dml._distributed.faults.detector import (
     PROBE_S,
@@ -267,11 +267,11 @@ class FaultMonitor(SchedulerPlugin):
         if run not in self._runs:
             return None
         rendezvous = self._runs[run].rendezvous_by_phase.setdefault(phase, Rendezvous())
-        request = decode(message)
+        request = decode_message(message)
         if request.kind == "heartbeat":
             progress = {name: request.values[name] for name in ("worker", "steps")}
             self._scheduler.log_event(STEPS_TOPIC, {"run": run, **progress})
-        return encode(rendezvous.handle(request))
+        return encode_message(rendezvous.handle(request))
 
     def _get_run(self, run: str) -> _Run:
         if run not in self._runs:

@@ -18,7 +18,7 @@ from support.requirements import skip_unless_in_ci
 from support.wires import MemoryNetwork
 
 from dask_dml._asynchronous.transport.factory import open_transport
-from dask_dml._asynchronous.transport.message import Message, encode
+from dask_dml._asynchronous.transport.message import Message, encode_message
 from dask_dml._asynchronous.transport.nats_broker import LocalBroker
 from dask_dml.errors import IncompatibleError, MessageError, TransportError
 
@@ -198,7 +198,7 @@ def test_ports_brokers_and_settings_that_do_not_work_are_named(monkeypatch):
 
 def test_bytes_that_are_no_message_end_the_connection_and_are_counted():
     wire = open_transport("tcp", HOST, echo)
-    frame = encode(Message("ask", {}, {"x": np.ones(3)}))
+    frame = encode_message(Message("ask", {}, {"x": np.ones(3)}))
     try:
         for bad in (b"GET / HTTP/1.1\r\n\r\n", frame[:20] + b"\xff" * (len(frame) - 20)):
             with socket.create_connection((HOST, int(wire.address.split("|")[1]))) as connection:

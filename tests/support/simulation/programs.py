@@ -12,11 +12,11 @@ from typing import Any
 
 from dask_dml._asynchronous.membership import (
     RENDEZVOUS,
-    Call,
     OnBlock,
     Program,
     Rendezvous,
-    Start,
+    SendMessage,
+    Spawn,
     Until,
 )
 from dask_dml._asynchronous.transport.message import Message
@@ -146,10 +146,10 @@ class SimulatedProcess:
                 self.call(lambda: self.run(program, on_end, result))
 
         match step:
-            case Call(to, message, timeout_s):
+            case SendMessage(to, message, timeout_s):
                 self._network.send(to, message, go_on)
                 clock.after(timeout_s, go_on, None)
-            case Start(other):
+            case Spawn(other):
                 clock.after(0.0, self.call, lambda: self.run(other, lambda _: None))
                 clock.after(0.0, go_on, None)
             case OnBlock(block, function):
