@@ -19,7 +19,7 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._base.set_output import in_container, names_out
 from dask_dml._data.columns.branches import (
-    Features,
+    BranchOutput,
     has_integers,
     has_non_numeric_values,
     join_features,
@@ -47,7 +47,7 @@ from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._base import LazyTransformer, open_table
+from dask_dml.preprocessing._base import LazyTransformer, open_for_transformer
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 
@@ -218,7 +218,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         target = self._get_target(table, y)
         # Later steps may use y even if the shared pass does not.
         y = y if target is None else target
-        summary = table.surrogate if isinstance(table.surrogate, _Summary) else None
+        summary = table.surrogate if isinstance(table.surrogate, _SharedSummary) else None
         if summary is None and (summarize := _shared_summarizer(branches)):
             with track_call(self) as call:
                 call.begin("learning the columns")
@@ -248,7 +248,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         ]
         return self._join(features, before)
 
-    def _join(self, features: Sequence[Features], table: FrameEncoding) -> Any:
+    def _join(self, features: Sequence[BranchOutput], table: FrameEncoding) -> Any:
         layout = "sparse" if self.sparse_output_ else "dense"
         if self._order is not None and _have_codes([each.meta for each in features]):
             layout = "codes"
@@ -336,7 +336,7 @@ class _Branch(NamedTuple):
         """
         first, *later = flatten_pipeline(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
-            open_table(self._input)  # raises, since this step needs 2D input
+            open_for_transformer(self._input)  # raises, since this step needs 2D input
         return first._summarizer(self.table, later) if hasattr(first, "_summarizer") else None
 
     @property
@@ -351,7 +351,7 @@ class _Branch(NamedTuple):
         is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)
         return is_passed_on and not (is_known or has_non_numeric_values(self.table.source))
 
-    def fit_transform(self, summary: Any, y: Any) -> Features:
+    def fit_transform(self, summary: Any, y: Any) -> BranchOutput:
         """Fit and apply the transformer's pipeline steps in order.
 
         If ``summary`` is given, the first step is fitted from these precomputed column statistics.
@@ -365,7 +365,7 @@ class _Branch(NamedTuple):
                 table, surrogate=SurrogateSample.of_summary(summary, table.source, False)
             )
         if _passes_through(self.transformer):
-            return Features(table.frame, unchanged, table.source, table.surrogate).weighted(
+            return BranchOutput(table.frame, unchanged, table.source, table.surrogate).weighted(
                 self.weight
             )
         is_opened = summary is not None or isinstance(steps[0], LazyTransformer)
@@ -378,10 +378,12 @@ class _Branch(NamedTuple):
                 X = in_container(X, table.frame, step)
         return self._features(X, X.shape[1])
 
-    def transform(self, n_features: int) -> Features:
+    def transform(self, n_features: int) -> BranchOutput:
         """Apply the fitted transformer lazily."""
         if _passes_through(self.transformer):
-            return Features(self.table.frame, unchanged, self.table.source).weighted(self.weight)
+            return BranchOutput(self.table.frame, unchanged, self.table.source).weighted(
+                self.weight
+            )
         is_lazy = next(_foreign_steps(self.transformer), None) is None
         return self._features(
             self.transformer.transform(self._input) if is_lazy else None, n_features
@@ -396,16 +398,16 @@ class _Branch(NamedTuple):
         frame = self.table.frame
         return frame[frame.columns[0]] if self.is_scalar else frame
 
-    def _features(self, result: Any, n_features: int) -> Features:
+    def _features(self, result: Any, n_features: int) -> BranchOutput:
         if has_partitions(result):
             is_sparse = (
                 getattr(flatten_pipeline(self.transformer)[-1], "sparse_output", False) is True
             )
-            return Features.of_result(result, is_sparse).weighted(self.weight)
+            return BranchOutput.of_result(result, is_sparse).weighted(self.weight)
         # The transformer does not support lazy data, so it is applied to each partition.
         meta = np.empty((0, n_features))
         converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
-        return Features(self.table.frame, converter, meta).weighted(self.weight)
+        return BranchOutput(self.table.frame, converter, meta).weighted(self.weight)
 
 
 def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
@@ -417,7 +419,7 @@ def _transform_part(transformer: Any, is_scalar: bool, meta: Any, part: pd.DataF
 
 
 @dataclass(frozen=True)
-class _Summary:
+class _SharedSummary:
     """Each transformer's column statistics and a random sample of rows, for some partitions."""
 
     lengths: tuple[int, ...]
@@ -428,13 +430,13 @@ class _Summary:
     def __sizeof__(self) -> int:
         return sum(map(sizeof, (self.ranks, self.sample, *self.branches.values())))
 
-    def finish(self) -> _Summary:
+    def finish(self) -> _SharedSummary:
         return replace(self, branches={name: finish(each) for name, each in self.branches.items()})
 
-    def __add__(self, other: _Summary) -> _Summary:
+    def __add__(self, other: _SharedSummary) -> _SharedSummary:
         ranks = np.concatenate([self.ranks, other.ranks])
         rows = _draw_rows(ranks, self.sample.shape[1])
-        return _Summary(
+        return _SharedSummary(
             self.lengths + other.lengths,
             {name: summary + other.branches[name] for name, summary in self.branches.items()},
             ranks[rows],
@@ -464,14 +466,16 @@ def _shared_summarizer(branches: Sequence[_Branch]) -> Any:
     return partial(_summarize, tasks)
 
 
-def _summarize(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _Summary:
+def _summarize(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _SharedSummary:
     summaries = {
         name: summarize(part[columns], number, y=y if uses_target else None)
         for name, (summarize, columns, uses_target) in tasks.items()
     }
     ranks = rank_rows(np.arange(len(part)), seed=number)
     rows = _draw_rows(ranks, part.shape[1])
-    return _Summary((len(part),), summaries, ranks[rows], part.iloc[rows].reset_index(drop=True))
+    return _SharedSummary(
+        (len(part),), summaries, ranks[rows], part.iloc[rows].reset_index(drop=True)
+    )
 
 
 def _passes_through(transformer: Any) -> bool:

@@ -446,7 +446,7 @@ def _read_text(text: Any, form: NumberFormat) -> NDArray[np.float64]:
     if form == ANY_FORM:
         detected = parse_text.infer_number_format(parse_text.summarize_text(text), NEARLY_ALL)
         form = detected if detected and not detected.unit else form
-    floats = parse_text.read_numbers(text, form)
+    floats = parse_text.parse_numbers(text, form)
     is_unparsed = np.isnan(floats) & text.is_valid().to_numpy(zero_copy_only=False)
     if is_unparsed.any():
         unparsed = text.filter(is_unparsed).dictionary_encode()
@@ -465,7 +465,7 @@ def _read_float(value: Any, form: NumberFormat) -> float:
     if isinstance(value, str):
         if value in BOOLEANS or value.isdecimal():  # This also reads "01067" as 1067.
             return float(BOOLEANS.get(value, value))
-        return parse_text.read_number(value, form)
+        return parse_text.parse_number(value, form)
     if isinstance(value, int | np.integer) and value == R_MISSING_INTEGER:
         return np.nan
     try:
@@ -653,14 +653,14 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
     is_read = np.zeros(len(series), bool)
     if series.dtype != np.dtype(object) or _is_text(series):
         text = as_text(series)
-        times = parse_text.read_times(text, form, zone)
+        times = parse_text.parse_times(text, form, zone)
         if np.isnat(times).sum() > text.null_count:
             second = ISO
             if form == ISO:  # Other values in the column may disambiguate day and month.
                 form = second = (
                     parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
                 )
-            times = np.where(np.isnat(times), parse_text.read_times(text, second, zone), times)
+            times = np.where(np.isnat(times), parse_text.parse_times(text, second, zone), times)
         is_read = ~np.isnat(times)
     if not is_read.all():
         codes, values = factorize(series[~is_read])
@@ -673,7 +673,7 @@ def _read_time(value: Any, zone: str | None, form: str) -> Any:
     import pandas as pd
 
     if isinstance(value, str):
-        value = parse_text.read_time(value, form)
+        value = parse_text.parse_time(value, form)
     if value is None or isinstance(value, int | float):
         return np.datetime64("NaT", "us")
     with suppress(TypeError, ValueError, OverflowError):

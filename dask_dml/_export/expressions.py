@@ -77,7 +77,7 @@ class LookupTable(NamedTuple):
         return self.missing if math.isnan(key) else self.known.get(key, self.other)
 
 
-class Split(NamedTuple):
+class SplitNode(NamedTuple):
     """A tree node that sends a value left if it is at most ``test``, or one of ``test``."""
 
     operand: int
@@ -88,7 +88,7 @@ class Split(NamedTuple):
 
 
 # The root comes first, and children follow their parent. A leaf is its value.
-Nodes: TypeAlias = Sequence[Split | float]
+Nodes: TypeAlias = Sequence[SplitNode | float]
 
 
 @dataclass(frozen=True)
@@ -275,7 +275,7 @@ def sigmoid(x: Expression) -> Expression:
 
 def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:
     """Return ``values[k]`` if k of the sorted edges are at most x; missing values stay missing."""
-    nodes = list[Split | float]()
+    nodes = list[SplitNode | float]()
     ranges = [(0, len(edges))]
     for low, high in ranges:  # This builds a tree for binary search, level by level.
         if low == high:
@@ -283,6 +283,6 @@ def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]
             continue
         middle = (low + high) // 2
         below = math.nextafter(edges[middle], -math.inf)
-        nodes.append(Split(0, below, False, len(ranges), len(ranges) + 1))
+        nodes.append(SplitNode(0, below, False, len(ranges), len(ranges) + 1))
         ranges += [(low, middle), (middle + 1, high)]
     return if_missing(x, math.nan, tree([x], nodes))

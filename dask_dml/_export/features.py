@@ -43,7 +43,7 @@ class RawTable:
         return column
 
 
-class RawColumn(NamedTuple):
+class InputColumn(NamedTuple):
     """A raw column, whose type is decided by the step that uses it.
 
     ``imputed`` lists pairs of a marker, which is None for a missing value, and its replacement.
@@ -61,10 +61,10 @@ class Categorical(NamedTuple):
     names: Sequence[str]
 
 
-Feature: TypeAlias = Expression | RawColumn | Categorical
+Feature: TypeAlias = Expression | InputColumn | Categorical
 
 
-class Features(NamedTuple):
+class StepFeatures(NamedTuple):
     """The input or output of a step, and whether Python would hold its numbers as float32."""
 
     table: RawTable
@@ -75,7 +75,7 @@ class Features(NamedTuple):
         """Return all features as numbers."""
         return [*map(as_number, self.columns)]
 
-    def as_dtype(self, dtype: DTypeLike) -> Features:
+    def as_dtype(self, dtype: DTypeLike) -> StepFeatures:
         """Return the numbers as a step has them that computes in ``dtype``."""
         if np.dtype(dtype) == np.float16:
             raise CannotExportError("it computes in float16: convert to float32, and fit again")
@@ -83,7 +83,7 @@ class Features(NamedTuple):
         numbers = self.as_numbers()
         if is_float32 and not self.is_float32:
             numbers = [x if x.operation == "equals" else float32(x) for x in numbers]
-        return Features(self.table, numbers, is_float32)
+        return StepFeatures(self.table, numbers, is_float32)
 
 
 def as_number(feature: Feature, kind: InputKind = "number") -> Expression:

@@ -16,7 +16,7 @@ from dask_dml._export.expressions import (
     Expression,
     GraphOutputs,
     Nodes,
-    Split,
+    SplitNode,
     argmax,
     clip,
     constant,
@@ -35,7 +35,7 @@ from dask_dml._export.expressions import (
 )
 from dask_dml._export.features import (
     CannotExportError,
-    Features,
+    StepFeatures,
     as_number,
     map_categories,
     nan_if_negative,
@@ -58,7 +58,7 @@ from dask_dml.privacy._estimators import PrivateModel
 from dask_dml.privacy._schema import Range
 
 
-def translate_model(model: Any, features: Features) -> GraphOutputs:
+def translate_model(model: Any, features: StepFeatures) -> GraphOutputs:
     """Return the outputs of one of our fitted models."""
 
     def checked(scores: Sequence[Expression]) -> list[Expression]:
@@ -98,7 +98,7 @@ def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
     return [scores[0] * 0.0, scores[0]] if len(scores) == 1 else scores
 
 
-def _score_clusters(model: KMeans, features: Features) -> list[Expression]:
+def _score_clusters(model: KMeans, features: StepFeatures) -> list[Expression]:
     """Return scores that are highest for the nearest center."""
     mean = model.cluster_centers_.mean(axis=0, dtype=np.float64)
     centers = model.cluster_centers_ - mean
@@ -133,7 +133,7 @@ def one_versus_rest(shares: Sequence[Expression]) -> list[Expression]:
     return normalize([if_less(total, 1e-300, 1.0, share) for share in shares])
 
 
-def _translate_private(model: PrivateModel, features: Features) -> GraphOutputs:
+def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutputs:
     columns = []
     for raw, column in zip(features.columns, model._columns.values(), strict=True):
         if isinstance(column, Range):
@@ -183,7 +183,7 @@ def _finish_trees(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
     )
 
 
-def _score_trees(model: TreeEstimator, features: Features) -> list[Expression]:
+def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
     """Add up the trees in the same order as `predict`, so that ties between classes stay ties."""
     if model._has_offset:
         raise CannotExportError(
@@ -206,7 +206,7 @@ def _score_trees(model: TreeEstimator, features: Features) -> list[Expression]:
     return scores
 
 
-def _read_tree_features(model: TreeEstimator, features: Features) -> list[Expression]:
+def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
     """Return the binner's features: numbers as they are, and the bins of categorical ones."""
     numbers = []
     for j, feature in enumerate(features.columns):
@@ -231,7 +231,7 @@ def _encode(codes: dict[str, int], values: list[Any]) -> list[float]:
     return nan_if_negative(read_codes(values, codes, NO_CATEGORY, NO_CATEGORY))
 
 
-def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[Split | None]:
+def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | None]:
     """Convert each node's set of bins to a test, or to None for a leaf.
 
     Children are numbered within their tree, and features by their position in ``used``.
@@ -241,7 +241,7 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[Split | None]:
     bits = np.unpackbits(trees.words.astype("<u8").view(np.uint8), bitorder="little").view(np.bool_)
     children = (trees.children - trees.roots[trees.tree_of_node, 0]).tolist()
     positions = {column: position for position, column in enumerate(used)}
-    splits: list[Split | None] = [None] * len(children)
+    splits: list[SplitNode | None] = [None] * len(children)
     for node in np.flatnonzero(trees.is_split).tolist():
         c = int(trees.columns[node])
         first = 64 * trees.rules[node]
@@ -256,5 +256,5 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[Split | None]:
             test = tuple(np.flatnonzero(goes_left).tolist())
         elif not goes_left[-1]:
             test = float(binner.edges[binner.starts[c] + np.count_nonzero(goes_left[1:]) - 1])
-        splits[node] = Split(positions[c], test, bool(goes_left[0]), *sides)
+        splits[node] = SplitNode(positions[c], test, bool(goes_left[0]), *sides)
     return splits

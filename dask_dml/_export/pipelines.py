@@ -41,7 +41,7 @@ from dask_dml._export.expressions import (
     softmax,
     step_function,
 )
-from dask_dml._export.features import CannotExportError, Features, RawColumn, RawTable
+from dask_dml._export.features import CannotExportError, InputColumn, RawTable, StepFeatures
 from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
@@ -58,7 +58,9 @@ def translate_pipeline(pipeline: BaseEstimator) -> Graph:
     """Return the graph of a fitted estimator, pipeline or search."""
     names = list_columns(pipeline)
     table = RawTable()
-    outputs = _translate(pipeline, Features(table, [RawColumn(table, name) for name in names]))
+    outputs = _translate(
+        pipeline, StepFeatures(table, [InputColumn(table, name) for name in names])
+    )
     return Graph([table.inputs[name] for name in names if name in table.inputs], outputs)
 
 
@@ -92,7 +94,7 @@ def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
     return effective or steps
 
 
-def _translate(pipeline: BaseEstimator, features: Features) -> GraphOutputs:
+def _translate(pipeline: BaseEstimator, features: StepFeatures) -> GraphOutputs:
     *transformers, model = _list_steps(pipeline)
     for step in transformers:
         features = transform(step, features)
@@ -104,7 +106,7 @@ def _translate(pipeline: BaseEstimator, features: Features) -> GraphOutputs:
 # -- calibration ----------------------------------------------------------------------------------
 
 
-def _translate_calibrated(model: CalibratedClassifierCV, features: Features) -> GraphOutputs:
+def _translate_calibrated(model: CalibratedClassifierCV, features: StepFeatures) -> GraphOutputs:
     by_fold = []
     for fold in model.calibrated_classifiers_:
         outputs = _translate(fold.estimator, features)
@@ -165,12 +167,14 @@ def _scale_temperature(
 # -- decision thresholds --------------------------------------------------------------------------
 
 
-def _translate_fixed_threshold(model: FixedThresholdClassifier, features: Features) -> GraphOutputs:
+def _translate_fixed_threshold(
+    model: FixedThresholdClassifier, features: StepFeatures
+) -> GraphOutputs:
     return _apply_threshold(model, features, model.threshold, model.pos_label)
 
 
 def _translate_tuned_threshold(
-    model: TunedThresholdClassifierCV, features: Features
+    model: TunedThresholdClassifierCV, features: StepFeatures
 ) -> GraphOutputs:
     # The threshold may be the very score of many rows, which must reach it whatever their last bit.
     threshold = model.best_threshold_ - _TIE_TOLERANCE * abs(model.best_threshold_)
@@ -178,7 +182,7 @@ def _translate_tuned_threshold(
 
 
 def _apply_threshold(
-    model: BaseEstimator, features: Features, threshold: float | str, pos_label: object
+    model: BaseEstimator, features: StepFeatures, threshold: float | str, pos_label: object
 ) -> GraphOutputs:
     (classifier,) = get_wrapped(model)
     outputs = _translate(classifier, features)
@@ -216,7 +220,7 @@ _INVERSE_FUNCTIONS: dict[object, Callable[[Expression], Expression]] = {
 
 
 def _translate_transformed_target(
-    model: TransformedTargetRegressor, features: Features
+    model: TransformedTargetRegressor, features: StepFeatures
 ) -> GraphOutputs:
     targets = _translate(model.regressor_, features).predictions
     for step in reversed(flatten_pipeline(model.transformer_)):
@@ -254,7 +258,7 @@ def _inverse_transform(
     return [x * scales[k] + shifts[k] for k, x in enumerate(targets)]
 
 
-_META_ESTIMATORS: dict[type, Callable[[BaseEstimator, Features], GraphOutputs]] = {
+_META_ESTIMATORS: dict[type, Callable[[BaseEstimator, StepFeatures], GraphOutputs]] = {
     CalibratedClassifierCV: _translate_calibrated,
     FixedThresholdClassifier: _translate_fixed_threshold,
     TunedThresholdClassifierCV: _translate_tuned_threshold,

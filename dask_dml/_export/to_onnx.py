@@ -8,7 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._export.expressions import Expression, Graph, GraphOutputs, LookupTable, Nodes, Split
+from dask_dml._export.expressions import (
+    Expression,
+    Graph,
+    GraphOutputs,
+    LookupTable,
+    Nodes,
+    SplitNode,
+)
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError
@@ -34,7 +41,7 @@ def to_onnx(graph: Graph) -> bytes:
             f"column {reserved[0]!r} cannot be an input in ONNX, where a name must not be empty or "
             "that of an output: rename the column, and fit again"
         )
-    writer = _Writer("_" * (1 + max(len(name) - len(name.lstrip("_")) for name in names)))
+    writer = _OnnxWriter("_" * (1 + max(len(name) - len(name.lstrip("_")) for name in names)))
     for expression in graph.topological_order():
         writer.tensors[expression] = writer.translate(expression)
     outputs = _declare_outputs(writer, graph.outputs)
@@ -59,7 +66,7 @@ def _declare_input(name: str, kind: str) -> Any:
     return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
 
 
-def _declare_outputs(writer: _Writer, outputs: GraphOutputs) -> list[Any]:
+def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[Any]:
     double = _import_onnx().TensorProto.DOUBLE
     prediction = writer.tensors[outputs.predictions[0]]
     dtype = double
@@ -83,7 +90,7 @@ def _declare_outputs(writer: _Writer, outputs: GraphOutputs) -> list[Any]:
     return declared
 
 
-class _Writer:
+class _OnnxWriter:
     """Collects nodes and constants. No column's name starts with ``prefix``, and all others do."""
 
     def __init__(self, prefix: str) -> None:
@@ -200,10 +207,10 @@ class _Writer:
 
     def _tree(self, matrix: str, nodes: Nodes) -> str:
         if len(nodes) == 1:  # ONNX has no tree without a split.
-            nodes = [Split(0, 0.0, False, 1, 2), nodes[0], nodes[0]]
-        splits = [node for node in nodes if isinstance(node, Split)]
+            nodes = [SplitNode(0, 0.0, False, 1, 2), nodes[0], nodes[0]]
+        splits = [node for node in nodes if isinstance(node, SplitNode)]
         # ONNX numbers the splits and the leaves separately.
-        is_leaf = np.array([not isinstance(node, Split) for node in nodes])
+        is_leaf = np.array([not isinstance(node, SplitNode) for node in nodes])
         numbers = np.where(is_leaf, is_leaf.cumsum(), (~is_leaf).cumsum()) - 1
         left, right = np.array([(split.left, split.right) for split in splits]).T
         has_set = [isinstance(split.test, tuple) for split in splits]
@@ -223,7 +230,7 @@ class _Writer:
             nodes_falsenodeids=numbers[right].tolist(),
             nodes_falseleafs=is_leaf[right].astype(int).tolist(),
             leaf_targetids=[0] * int(is_leaf.sum()),
-            leaf_weights=np.array([node for node in nodes if not isinstance(node, Split)]),
+            leaf_weights=np.array([node for node in nodes if not isinstance(node, SplitNode)]),
             membership_values=np.array(members, np.float64) if members else None,
         )
         return self.flatten(column)

@@ -14,7 +14,14 @@ from string import Formatter
 from typing import Any, NamedTuple
 
 from dask_dml._export.dialects import WHITESPACE, Dialect, quote_name
-from dask_dml._export.expressions import CategoryValue, Expression, Graph, LookupTable, Nodes, Split
+from dask_dml._export.expressions import (
+    CategoryValue,
+    Expression,
+    Graph,
+    LookupTable,
+    Nodes,
+    SplitNode,
+)
 from dask_dml._export.spellings import read_number_value
 from dask_dml.errors import IncompatibleError
 
@@ -36,7 +43,7 @@ _REPEATING = ("tree", "lookup", "float32", "exp")
 
 def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[str]) -> str:
     """Return a query with the columns ``keep`` of ``table`` and the outputs of the model."""
-    writer = _Writer(dialect)
+    writer = _SqlWriter(dialect)
     expressions = graph.topological_order()
     _check_size(expressions)
     roots = [*graph.outputs.predictions, *graph.outputs.probabilities]
@@ -122,7 +129,7 @@ def _combine(text: str, parts: Collection[_Sql], cost: int = 0) -> _Sql:
     return _Sql(text, stage, columns, cost)
 
 
-class _Writer:
+class _SqlWriter:
     """Collects the columns of the stages."""
 
     def __init__(self, dialect: Dialect) -> None:
@@ -171,7 +178,7 @@ class _Writer:
             return self._look_up_category(expression.operands[0].parameter.name, parameter)
         operands = [self.done[each] for each in expression.operands]
         if operation == "tree":
-            splits = (node for node in parameter if isinstance(node, Split))
+            splits = (node for node in parameter if isinstance(node, SplitNode))
             for j in {split.operand for split in splits if isinstance(split.test, tuple)}:
                 operands[j] = self._derive(
                     self._dialect.member.format(operands[j].text), [operands[j]]
@@ -293,10 +300,10 @@ class _Writer:
     def _tree(self, operands: Sequence[str], nodes: Nodes, nesting: Sequence[int], at: int) -> str:
         """Write a subtree. The deeper child continues the same CASE, which limits the nesting."""
         cases = []
-        while isinstance(split := nodes[at], Split):
+        while isinstance(split := nodes[at], SplitNode):
             is_left = nesting[split.left] <= nesting[split.right]
             inner, at = (split.left, split.right) if is_left else (split.right, split.left)
-            if isinstance(child := nodes[inner], Split):
+            if isinstance(child := nodes[inner], SplitNode):
                 result = self._tree(operands, nodes, nesting, inner)
             else:
                 result = self._literal(child)
@@ -306,7 +313,7 @@ class _Writer:
         last = self._double(split)
         return f"CASE {' '.join(cases)} ELSE {last} END" if cases else last
 
-    def _test(self, x: str, split: Split, is_left: bool) -> str:
+    def _test(self, x: str, split: SplitNode, is_left: bool) -> str:
         """Return the condition under which a row goes to the left child, or to the right one."""
         if isinstance(split.test, tuple):  # Here x is a bin, which is never missing.
             members = ",".join(map(str, split.test))
@@ -339,7 +346,7 @@ def _count_nesting(nodes: Nodes) -> list[int]:
     """For each node, count how deeply its CASEs nest; at most log2 of its number of leaves."""
     nesting = [0] * len(nodes)
     for at, node in reversed([*enumerate(nodes)]):
-        if isinstance(node, Split):
+        if isinstance(node, SplitNode):
             low, high = sorted((nesting[node.left], nesting[node.right]))
             nesting[at] = max(low + 1, high)
     return nesting

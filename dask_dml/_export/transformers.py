@@ -37,8 +37,8 @@ from dask_dml._export.features import (
     UNSEEN,
     CannotExportError,
     Feature,
-    Features,
-    RawColumn,
+    InputColumn,
+    StepFeatures,
     as_number,
     map_categories,
 )
@@ -72,7 +72,7 @@ def is_identity(step: BaseEstimator) -> bool:
     return type(step) is FunctionTransformer and step.func is None
 
 
-def transform(step: Any, features: Features) -> Features:
+def transform(step: Any, features: StepFeatures) -> StepFeatures:
     """Return the output of a fitted transformer."""
     if is_identity(step):
         return features
@@ -91,7 +91,7 @@ def transform(step: Any, features: Features) -> Features:
         )
 
 
-def _translate_columns(step: Any, features: Features) -> Features:
+def _translate_columns(step: Any, features: StepFeatures) -> StepFeatures:
     outputs: dict[int, Feature] = {}
     is_float32 = True
     for name, transformer, _ in step.transformers_:
@@ -108,13 +108,13 @@ def _translate_columns(step: Any, features: Features) -> Features:
         positions = range(at.start, at.stop) if isinstance(at, slice) else at.tolist()
         outputs |= dict(zip(positions, branch.columns, strict=True))
         is_float32 &= branch.is_float32
-    return Features(features.table, [outputs[j] for j in sorted(outputs)], is_float32)
+    return StepFeatures(features.table, [outputs[j] for j in sorted(outputs)], is_float32)
 
 
 # -- scalers --------------------------------------------------------------------------------------
 
 
-def _map_numbers(features: Features, operator: str, constants: Any) -> Features:
+def _map_numbers(features: StepFeatures, operator: str, constants: Any) -> StepFeatures:
     """Apply an operator to each feature and its constant, unless ``constants`` is None."""
     if constants is None:
         return features
@@ -123,7 +123,9 @@ def _map_numbers(features: Features, operator: str, constants: Any) -> Features:
     return features._replace(columns=[*map(float32, results)] if features.is_float32 else results)
 
 
-def _as_in_training(scaler: Any, features: Features, statistic: NDArray[Any] | None) -> Features:
+def _as_in_training(
+    scaler: Any, features: StepFeatures, statistic: NDArray[Any] | None
+) -> StepFeatures:
     """Convert features to the dtype that a scaler was fitted on.
 
     scikit-learn's own scalers do not record it, but may have a ``statistic`` of that dtype. Failing
@@ -157,7 +159,7 @@ def _fits_in_bits(values: ArrayLike, n_bits: int) -> NDArray[np.bool_]:
     return np.asarray(np.ldexp(mantissas, n_bits) % 1.0 == 0.0)
 
 
-def _translate_standard_scaler(step: Any, features: Features) -> Features:
+def _translate_standard_scaler(step: Any, features: StepFeatures) -> StepFeatures:
     features = _as_in_training(step, features, statistic=None)
     dtype = np.float32 if features.is_float32 else np.float64
     if step.with_mean:
@@ -167,12 +169,12 @@ def _translate_standard_scaler(step: Any, features: Features) -> Features:
     return features
 
 
-def _translate_robust_scaler(step: Any, features: Features) -> Features:
+def _translate_robust_scaler(step: Any, features: StepFeatures) -> StepFeatures:
     features = _as_in_training(step, features, statistic=step.center_)
     return _map_numbers(_map_numbers(features, "__sub__", step.center_), "__truediv__", step.scale_)
 
 
-def _translate_min_max_scaler(step: Any, features: Features) -> Features:
+def _translate_min_max_scaler(step: Any, features: StepFeatures) -> StepFeatures:
     features = _as_in_training(step, features, statistic=step.data_min_)
     features = _map_numbers(_map_numbers(features, "__mul__", step.scale_), "__add__", step.min_)
     if not step.clip:
@@ -184,7 +186,7 @@ def _translate_min_max_scaler(step: Any, features: Features) -> Features:
 # -- the imputer ----------------------------------------------------------------------------------
 
 
-def _translate_imputer(step: Any, features: Features) -> Features:
+def _translate_imputer(step: Any, features: StepFeatures) -> StepFeatures:
     marker = None if pd.isna(step.missing_values) else step.missing_values
     if step._fit_dtype == np.float32:
         features = features.as_dtype(np.float32)
@@ -194,7 +196,7 @@ def _translate_imputer(step: Any, features: Features) -> Features:
     indicators = list[Callable[[], Expression]]()
     for feature, value in zip(features.columns, step.statistics_, strict=True):
         if isinstance(value, str | None):
-            if not isinstance(feature, RawColumn):
+            if not isinstance(feature, InputColumn):
                 raise CannotExportError("it imputes text that is not a raw column: put it first")
             imputed.append(feature._replace(imputed=(*feature.imputed, (marker, value))))
             indicators.append(partial(_mark_text, feature, marker))
@@ -225,7 +227,7 @@ def _mark_text(feature: Feature, marker: str | None) -> Expression:
 # -- encoders -------------------------------------------------------------------------------------
 
 
-def _translate_encoder(step: Any, features: Features) -> Features:
+def _translate_encoder(step: Any, features: StepFeatures) -> StepFeatures:
     """Tabulate an encoder by applying it to all its categories, and to an unseen one.
 
     This leaves the rules for dropped, infrequent and unknown categories to the encoder itself.
@@ -249,7 +251,7 @@ def _translate_encoder(step: Any, features: Features) -> Features:
             outputs += [equals(code, k) for k in range(own.shape[1])]
         else:
             outputs += [lookup(index, dict(enumerate(each)), each[-1], each[-1]) for each in own.T]
-    return Features(features.table, outputs, encoded.dtype == np.float32)
+    return StepFeatures(features.table, outputs, encoded.dtype == np.float32)
 
 
 def _name_times(categories: NDArray[Any]) -> NDArray[Any]:
@@ -309,7 +311,7 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
         exact = {float(x): i for x, i in known.items()}
         # PostgreSQL's clients read the float32 value 0.1 as the float64 value 0.1.
         return lookup(as_number(feature), with_float32_keys(exact), unseen, missing)
-    if isinstance(feature, RawColumn) and missing != unseen:
+    if isinstance(feature, InputColumn) and missing != unseen:
         # An imputer does not take None for NaN in a column of objects, so None has got this far.
         feature = feature._replace(imputed=tuple(p for p in feature.imputed if p[0] is not None))
     indices = known | {None: missing}
@@ -320,7 +322,7 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
 # -- projections ----------------------------------------------------------------------------------
 
 
-def multiply_centered(features: Features, center: Any, vectors: Any) -> list[Expression]:
+def multiply_centered(features: StepFeatures, center: Any, vectors: Any) -> list[Expression]:
     """Return ``(X - center) @ vectors.T``, which is missing unless all of X is finite."""
     # Subtracting first avoids cancellation, but one-hot features must stay as they are for `dot`.
     numbers = features.as_numbers()
@@ -330,16 +332,18 @@ def multiply_centered(features: Features, center: Any, vectors: Any) -> list[Exp
     return [finite(dot(centered, each) - (center - shifts) @ each) for each in vectors]
 
 
-def _translate_projection(step: Any, features: Features) -> Features:
+def _translate_projection(step: Any, features: StepFeatures) -> StepFeatures:
     vectors = step.components_ / step._whitening_scales[:, None]
     scores = multiply_centered(features, step._center, vectors)
     is_float32 = step.components_.dtype == np.float32
     features.table.checks.append(scores[0] * 0.0)
-    return Features(features.table, [*map(float32, scores)] if is_float32 else scores, is_float32)
+    return StepFeatures(
+        features.table, [*map(float32, scores)] if is_float32 else scores, is_float32
+    )
 
 
 PROJECTIONS = (decomposition.PCA, decomposition.IncrementalPCA, decomposition.TruncatedSVD)
-_TRANSFORMERS: dict[type, Callable[[Any, Features], Features]] = {
+_TRANSFORMERS: dict[type, Callable[[Any, StepFeatures], StepFeatures]] = {
     preprocessing.TableVectorizer: translate_vectorizer,
     ColumnTransformer: _translate_columns,
     preprocessing.StandardScaler: _translate_standard_scaler,

@@ -45,7 +45,7 @@ from dask_dml._export.features import (
     CannotExportError,
     Categorical,
     Feature,
-    Features,
+    StepFeatures,
     as_number,
     map_categories,
 )
@@ -66,7 +66,7 @@ _TEXT_TYPES = ("text", "mixed")
 _EPOCH_DAYS = 719_468
 
 
-def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
+def translate_vectorizer(vectorizer: Any, features: StepFeatures) -> StepFeatures:
     """Return the output of a fitted `TableVectorizer`."""
     names = (each.column for each in vectorizer._choices)
     columns = dict(zip(names, features.columns, strict=True))
@@ -107,7 +107,7 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
         categorical += (
             equals(x, k) for x, n in zip(codes, table.sizes, strict=True) for k in range(n)
         )
-    return Features(features.table, [*numbers, *categorical], is_float32=True)
+    return StepFeatures(features.table, [*numbers, *categorical], is_float32=True)
 
 
 def _refuse_bytes(column: str, categories: Sequence[str], schema: ColumnSchema) -> None:

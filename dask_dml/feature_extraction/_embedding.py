@@ -143,7 +143,7 @@ class TextEmbedder(  # type: ignore[call-arg]
         is_table = len(getattr(X, "shape", ())) == 2
         return in_container(embeddings, X if is_table else None, self)
 
-    def _load(self) -> Model:
+    def _load(self) -> EmbeddingModel:
         with _loading:  # The lock stops a worker's threads from each loading the model.
             return _load_once(str(self.model), self.revision_, int(self.max_tokens))
 
@@ -161,7 +161,7 @@ class TextEmbedder(  # type: ignore[call-arg]
 enable_set_output(TextEmbedder)
 
 
-class Model:
+class EmbeddingModel:
     """A pretrained text model loaded in this process; ``width`` is its embedding dimension."""
 
     def __init__(self, folder: Path, max_tokens: int) -> None:
@@ -228,10 +228,10 @@ _loading = Lock()
 
 
 @lru_cache(maxsize=2)
-def _load_once(model: str, revision: str, max_tokens: int) -> Model:
+def _load_once(model: str, revision: str, max_tokens: int) -> EmbeddingModel:
     folder = _fetch_model_files(model, revision)
     try:
-        return Model(folder, max_tokens)
+        return EmbeddingModel(folder, max_tokens)
     except Exception as error:  # onnxruntime and tokenizers have no common exception class
         raise ModelError(
             f"the model in {folder} is damaged, or outputs no token vectors: {error!r}; choose "

@@ -81,7 +81,7 @@ from dask_dml.preprocessing._column_chunks import fit_chunks, map_chunks, transf
 _MAX_SURROGATE_VALUES = 2**21
 
 
-def open_table(X: Any) -> Any:
+def open_for_transformer(X: Any) -> Any:
     """Open X for a transformer. In-memory input stays in memory.
 
     Lazy input becomes a `FrameEncoding`: a Dask DataFrame plus the function that converts each of
@@ -279,7 +279,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         given = X
         X = open_for_model(self, X).frame if are_table_files(X) else X
         wide = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
-        X = open_table(X) if wide is None else wide
+        X = open_for_transformer(X) if wide is None else wide
         check_coordinates(self, given if is_data_array(given) else X)
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -358,7 +358,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
         wide = self._open_wide(X)
-        X = open_table(X) if wide is None else wide
+        X = open_for_transformer(X) if wide is None else wide
         remember_coordinates(self, None)  # scikit-learn may call `partial_fit` or `transform`.
         table = X.source if isinstance(X, FrameEncoding) else X
         self._text_columns = _list_text_columns(table) if is_frame(table) else []

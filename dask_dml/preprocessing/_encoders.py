@@ -29,7 +29,7 @@ from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, undo_float32_rounding
 
 
-class Encoder(LazyTransformer):
+class BaseEncoder(LazyTransformer):
     """Base class for categorical encoders, which learn the distinct values of each column."""
 
     _needs_counts = True
@@ -150,7 +150,7 @@ class Encoder(LazyTransformer):
         return undo_float32_rounding(converted, np.asarray(known))
 
 
-class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
+class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     """One-hot encode categorical features.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.OneHotEncoder`. Dask arrays
@@ -218,7 +218,7 @@ class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
         return [j for j, size in enumerate(self._n_features_outs) for _ in range(size)]
 
 
-class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
+class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
     """Encode categorical features as integers from 0 to ``n_categories - 1``.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.OrdinalEncoder`. Dask arrays
@@ -271,7 +271,7 @@ class CategoryLocator:
     a small encoder, which knows one category of each column.
     """
 
-    def __init__(self, encoder: Encoder) -> None:
+    def __init__(self, encoder: BaseEncoder) -> None:
         self._lookups = [*map(CategoryLookup, encoder.categories_)]
         self._names = getattr(encoder, "feature_names_in_", range(encoder.n_features_in_))
         handle_unknown = getattr(encoder, "handle_unknown", "ignore")

@@ -76,7 +76,7 @@ from dask_dml.errors import DataError
 _SCALARS = (str, float, int, bool)  # For these, `numpy.ndim` is slow and not needed.
 
 
-class _Training(NamedTuple):
+class _TrainingTable(NamedTuple):
     """What `fit_transform` needs to encode the training rows. ``lengths`` are per partition."""
 
     table: Any
@@ -359,7 +359,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         tags.target_tags.required = self.interactions
         return tags
 
-    def _learn(self, X: Any, y: Any) -> _Training:
+    def _learn(self, X: Any, y: Any) -> _TrainingTable:
         """Set the fitted attributes."""
         self._check_arguments()
         with track_call(self) as call:
@@ -422,7 +422,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
-        return _Training(table, with_groups, summary.partitions, target_means)
+        return _TrainingTable(table, with_groups, summary.partitions, target_means)
 
     @property
     def _needs_target(self) -> bool:

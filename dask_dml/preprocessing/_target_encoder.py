@@ -36,12 +36,12 @@ from dask_dml._data.parse_warnings import warn_of_columns
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import bind_step
-from dask_dml.preprocessing._encoders import CategoryLocator, Encoder
+from dask_dml.preprocessing._encoders import BaseEncoder, CategoryLocator
 
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 
 
-class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
+class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
     """Encode each category by a shrunk estimate of the mean target of its samples.
 
     Parameters and attributes are the same as in `sklearn.preprocessing.TargetEncoder`. Dask arrays

@@ -26,7 +26,7 @@ from dask_dml._data.columns.parse_text import (
     MISSING_MARKS,
     TRUE,
     NumberFormat,
-    read_number,
+    parse_number,
 )
 from dask_dml._data.dtypes import category_name, is_missing_value, plain_name, value_type
 from dask_dml._utils.typing import Array
@@ -230,7 +230,7 @@ def _read_number(value: Any) -> float:
         with suppress(ArithmeticError, TypeError, ValueError):
             return float(value)
     with suppress(ValueError):
-        return read_number(value, NumberFormat()) if isinstance(value, str) else math.nan
+        return parse_number(value, NumberFormat()) if isinstance(value, str) else math.nan
     return math.nan
 
 

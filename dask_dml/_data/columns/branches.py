@@ -32,7 +32,7 @@ from dask_dml._matrix.operations import as_dense, max_row_nbytes
 
 
 @dataclass(frozen=True, eq=False)
-class Features:
+class BranchOutput:
     """The lazy output of one of the transformers in a `ColumnTransformer`.
 
     The function ``converter`` turns each partition of ``frame`` into a block of the same type as
@@ -45,7 +45,7 @@ class Features:
     surrogate: Any = None
 
     @classmethod
-    def of_result(cls, result: Any, is_sparse: bool) -> Features:
+    def of_result(cls, result: Any, is_sparse: bool) -> BranchOutput:
         """Wrap the Dask DataFrame or `EncodedRows` that a transformer returned."""
         rows = unwrap_array(result, "X")
         if not isinstance(rows, EncodedRows):
@@ -64,7 +64,7 @@ class Features:
             meta = csr_matrix(meta)
         return cls(table.frame, converter, meta, table.surrogate)
 
-    def weighted(self, weight: float | None) -> Features:
+    def weighted(self, weight: float | None) -> BranchOutput:
         """Return the features multiplied by ``weight``, or unchanged if it is None."""
         if weight is None:
             return self
@@ -75,7 +75,7 @@ class Features:
             surrogate = surrogate.derive(
                 surrogate.to_numpy() * weight, columns, surrogate.columns
             ).rounded()
-        return Features(
+        return BranchOutput(
             self.frame, compose_converters(self.converter, weigh), weigh(self.meta), surrogate
         )
 
@@ -134,7 +134,7 @@ def _as_numbers(block: Any) -> Any:
 
 
 def join_features(
-    branches: Sequence[Features], table: FrameEncoding, names: Any, layout: str
+    branches: Sequence[BranchOutput], table: FrameEncoding, names: Any, layout: str
 ) -> Any:
     """Lazily stack the outputs of a `ColumnTransformer`'s transformers, reading ``table`` once.
 

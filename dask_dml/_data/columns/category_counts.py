@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from pyarrow import compute
 
 from dask_dml._data.columns.category_keys import ABSENT, Keys, get_buffers, hash_names, locate_keys
-from dask_dml._data.columns.frame_reader import Categories
+from dask_dml._data.columns.frame_reader import FactorizedColumn
 from dask_dml._data.columns.target_sums import TargetSums
 
 # The number of distinct values is estimated from this many of the smallest keys, with a standard
@@ -43,7 +43,7 @@ class CategoryCounts:
     evicted_keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
 
     @classmethod
-    def of_rows(cls, categories: Categories, target: TargetSums | None) -> CategoryCounts:
+    def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
         """Collect the categories of some rows. ``target`` has a set for each row."""
         codes, names, keys, counts = categories
         order = np.argsort(keys)

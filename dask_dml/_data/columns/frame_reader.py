@@ -32,7 +32,7 @@ from dask_dml._utils.typing import Array
 _TILE_VALUES = 2**17
 
 
-class Categories(NamedTuple):
+class FactorizedColumn(NamedTuple):
     """The result of `read_categories`, with the key and the number of rows of each name."""
 
     codes: NDArray[np.int32]
@@ -62,7 +62,7 @@ class FrameReader:
     def __init__(self, frame: pd.DataFrame) -> None:
         self._frame = frame
         self._series: dict[int, pd.Series[Any]] = {}
-        self._categories: dict[int, Categories] = {}
+        self._categories: dict[int, FactorizedColumn] = {}
         self.names = tuple(map(str, frame.columns.tolist()))
         dtypes: list[Any] = frame.dtypes.tolist()
         plain_types = {
@@ -88,12 +88,12 @@ class FrameReader:
             self._series[j] = plain_column(self._frame.iloc[:, j])
         return self._series[j]
 
-    def read_categories(self, j: int) -> Categories:
+    def read_categories(self, j: int) -> FactorizedColumn:
         """Read a column of any kind as categories."""
         if j not in self._categories:
             codes, names = read_categories(self.read_series(j))
             counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
-            self._categories[j] = Categories(codes, names, hash_names(names), counts)
+            self._categories[j] = FactorizedColumn(codes, names, hash_names(names), counts)
         return self._categories[j]
 
     def release(self, j: int) -> None:

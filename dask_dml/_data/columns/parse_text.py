@@ -241,7 +241,7 @@ def summarize_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
     ends = {}
     for form, regex in _time_patterns().items():
         if any(map(regex.fullmatch, date_patterns)):
-            read = read_times(text, form)
+            read = parse_times(text, form)
             known = np.flatnonzero(~np.isnat(read) & (codes >= 0))
             times[form] = len(known) if rows is None else int(rows[known].sum())
             if len(known):
@@ -320,7 +320,7 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     return NumberFormat("," if is_grouped else ".", form.unit)
 
 
-def count_numbers(summary: TextSummary, form: NumberFormat) -> int:
+def count_numeric_rows(summary: TextSummary, form: NumberFormat) -> int:
     """Count the rows that parse as a finite number in the given format."""
     if form == DURATION:
         return sum(n for pattern, n in summary.patterns.items() if _is_duration(pattern))
@@ -344,7 +344,7 @@ def infer_time_format(summary: TextSummary, min_fraction: float = 1.0) -> str | 
     return best[0] if len(best) == 1 else ""
 
 
-def read_numbers(text: Any, form: NumberFormat, is_strict: bool = False) -> NDArray[np.float64]:
+def parse_numbers(text: Any, form: NumberFormat, is_strict: bool = False) -> NDArray[np.float64]:
     """Parse an Arrow string array as numbers; values that cannot be parsed become NaN.
 
     Unless ``is_strict`` is set, an unambiguous value such as "0.5" is accepted even in a column
@@ -369,7 +369,7 @@ def _is_duration(text: str) -> bool:
 
 def _read_durations(text: Any) -> NDArray[np.float64]:
     codes, values = _factorize(text)
-    seconds = np.array([*(read_number(value, DURATION) for value in values), math.nan])
+    seconds = np.array([*(parse_number(value, DURATION) for value in values), math.nan])
     return seconds[codes]
 
 
@@ -395,8 +395,8 @@ def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[n
     return numbers
 
 
-def read_number(text: str, form: NumberFormat) -> float:
-    """Parse one string by the rules of `read_numbers`, avoiding the overhead of Arrow."""
+def parse_number(text: str, form: NumberFormat) -> float:
+    """Parse one string by the rules of `parse_numbers`, avoiding the overhead of Arrow."""
     text = text.strip()
     if form == DURATION and _is_duration(text):
         import pandas as pd
@@ -420,7 +420,7 @@ def list_patterns(text: Any) -> list[str]:
     return _encode_patterns(text)[1]
 
 
-def read_times(text: Any, form: str, zone: str | None = None) -> Times:
+def parse_times(text: Any, form: str, zone: str | None = None) -> Times:
     """Parse an Arrow string array as datetime64[us]; values that cannot be parsed become NaT.
 
     Times with a UTC offset are converted to ``zone``, which defaults to UTC.
@@ -450,14 +450,14 @@ def read_times(text: Any, form: str, zone: str | None = None) -> Times:
     return parsed[codes]
 
 
-def read_time(text: str, form: str) -> datetime | None:
+def parse_time(text: str, form: str) -> datetime | None:
     """Parse one string as a datetime, or return None if it is invalid or ambiguous.
 
     ISO 8601 is tried first, then the format ``form``, and then all other known formats.
     """
     text = text.strip()
     parsed = {
-        each: _parse_time(text, each)
+        each: _try_time_format(text, each)
         for each, regex in _time_patterns().items()
         if regex.fullmatch(text)
     }
@@ -470,7 +470,7 @@ def read_time(text: str, form: str) -> datetime | None:
     return others.pop() if len(others) == 1 else None
 
 
-def _parse_time(text: str, form: str) -> datetime | None:
+def _try_time_format(text: str, form: str) -> datetime | None:
     with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
         if form != ISO:
             return datetime.strptime(text, form)

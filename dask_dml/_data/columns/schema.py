@@ -153,7 +153,7 @@ def _is_time(text: str) -> bool:
     return re.search(r"\d{4}", text) is not None
 
 
-class _Finding(NamedTuple):
+class _ColumnFinding(NamedTuple):
     """The problems that were found in one column of one partition.
 
     - ``n_unusable``: the partition's length if no row has a usable value, and otherwise 0.
@@ -198,7 +198,7 @@ class BatchCheck:
         caveat = _describe_far_times(encoder, values)
         if is_unusable or odd or hint or caveat:
             frequent = dict(odd.most_common(_MAX_VALUES))
-            finding = _Finding(
+            finding = _ColumnFinding(
                 n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint, caveat
             )
             findings[encoder.column] = tuple(finding)  # workers send only built-in types
@@ -213,7 +213,7 @@ class BatchCheck:
         is_error = bool(self.misread)
         for name in dict.fromkeys(name for _, findings in parts for name in findings):
             column_findings = [
-                _Finding(*findings[name]) for _, findings in parts if name in findings
+                _ColumnFinding(*findings[name]) for _, findings in parts if name in findings
             ]
             schema = self.schema[name]
             unread = _describe_unread(column_findings, n_rows)
@@ -249,7 +249,7 @@ def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
     )
 
 
-def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
+def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
     """Return the most frequent invalid value and the number of distinct invalid values.
 
     The number is 0 if there were too many distinct values to count.
@@ -261,7 +261,7 @@ def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
     return max(values, key=lambda value: (values[value], value)), len(values) * is_known
 
 
-def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
+def _describe_unread(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
     n_odd = sum(each.n_odd for each in findings)
     expected = findings[0].expected
     if not (n_odd and expected):
@@ -270,7 +270,9 @@ def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
     return f"{describe_unparsed(n_odd, n_rows, n_values, example)}; give {expected}"
 
 
-def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
+def _describe_unusable(
+    findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema
+) -> str:
     """Return a warning message if no row of a column has a usable value, and otherwise "".
 
     There is no warning if this could be chance, given how common missing values and rare categories
@@ -369,7 +371,7 @@ def _representatives(values: Column, has_text: bool = False) -> list[Any]:
 
 def _has_bare_numbers(values: Column) -> bool:
     texts_given = (x for x in _representatives(values, has_text=True) if isinstance(x, str))
-    return any(math.isfinite(parse_text.read_number(each, ANY_FORM)) for each in texts_given)
+    return any(math.isfinite(parse_text.parse_number(each, ANY_FORM)) for each in texts_given)
 
 
 def reconcile(
@@ -487,7 +489,7 @@ def _watch_partition(
     named = part.set_axis(names, axis=1)
     # The first rows usually show that all columns are usable, which saves encoding the rest twice.
     _, findings = _inspect_partition(encoder, check, named.iloc[:_FIRST_ROWS])
-    if any(_Finding(*each).n_unusable for each in findings.values()):
+    if any(_ColumnFinding(*each).n_unusable for each in findings.values()):
         _, findings = _inspect_partition(encoder, check, named)
     collected.add(number, n_partitions, len(part), findings)
     return part
@@ -499,7 +501,7 @@ def _describe_unusable_columns(
     n_rows = sum(n for n, _ in parts)
     messages = {}
     for name, column in schema.items():
-        findings = [_Finding(*each[name]) for _, each in parts if name in each]
+        findings = [_ColumnFinding(*each[name]) for _, each in parts if name in each]
         if findings and not _describe_unread(findings, n_rows):
             messages[name] = _describe_unusable(findings, n_rows, column)
     return {name: message for name, message in messages.items() if message}

@@ -156,7 +156,7 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     if unread is not None:
         return _choose_time(name, column, table.n_rows, times, time_form, unread, options)
     if 2 * column.text.times.total() > n_given and len(column.categories) > _FEW_NUMBERS:
-        dates = (x for x in column.text.examples.values() if parse_text.read_time(x, ISO) is None)
+        dates = (x for x in column.text.examples.values() if parse_text.parse_time(x, ISO) is None)
         example = next(dates, next(iter(column.categories.most_common(1))))
         reason = (
             f"dates like {example!r} have mixed formats, or the order of day and month is "
@@ -263,9 +263,9 @@ def _describe_unparsed(
     is_given = ~np.asarray(compute.is_in(stripped, as_text([*MISSING_MARKS])))
     text = categories.names.filter(is_given)
     if isinstance(form, NumberFormat):
-        is_unread = ~np.isfinite(parse_text.read_numbers(text, form))
+        is_unread = ~np.isfinite(parse_text.parse_numbers(text, form))
     else:
-        is_unread = np.isnat(parse_text.read_times(text, form))
+        is_unread = np.isnat(parse_text.parse_times(text, form))
     unread = text.filter(is_unread)
     # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
     # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.

@@ -106,18 +106,18 @@ class SampledCells(NamedTuple):
     rows: NDArray[np.intp]
     values: pa.Array
 
-    def merge(self, other: SampledCells, moves: _Moves) -> SampledCells:
+    def merge(self, other: SampledCells, new_positions: _NewPositions) -> SampledCells:
         """Join the cells of two samples, without the rows that leave the joined sample."""
         if not len(self.rows) + len(other.rows):
             return self
-        rows = np.concatenate([moves.first[self.rows], moves.second[other.rows]])
+        rows = np.concatenate([new_positions.first[self.rows], new_positions.second[other.rows]])
         stays = rows >= 0
         return SampledCells(
             rows[stays], pa.concat_arrays([self.values, other.values]).filter(stays)
         )
 
 
-class _Moves(NamedTuple):
+class _NewPositions(NamedTuple):
     """For each row of two samples, its position in the joined sample, or -1."""
 
     first: NDArray[np.intp]
@@ -148,15 +148,15 @@ class NonNumericSummary:
         parts = (self.categories, self.text, *self.sampled_text, *self.sampled_times)
         return sum(part.nbytes for part in parts)
 
-    def merge(self, other: NonNumericSummary, moves: _Moves) -> NonNumericSummary:
+    def merge(self, other: NonNumericSummary, new_positions: _NewPositions) -> NonNumericSummary:
         """Summarize the rows of both."""
         return NonNumericSummary(
             categories=self.categories + other.categories,
             is_categorical=self.is_categorical or other.is_categorical,
             text=self.text + other.text,
-            sampled_text=self.sampled_text.merge(other.sampled_text, moves),
+            sampled_text=self.sampled_text.merge(other.sampled_text, new_positions),
             times=self.times + other.times if other.times.parts else self.times,
-            sampled_times=self.sampled_times.merge(other.sampled_times, moves),
+            sampled_times=self.sampled_times.merge(other.sampled_times, new_positions),
             zone=self.zone or other.zone,
         )
 
@@ -250,9 +250,9 @@ class TableSummary:
         kept = draw_rows(ranks, len(self.names), self.options)
         positions = np.full(len(ranks), -1)
         positions[kept] = np.arange(len(kept))
-        moves = _Moves(*np.split(positions, [len(self.ranks)]))
+        new_positions = _NewPositions(*np.split(positions, [len(self.ranks)]))
         non_numeric = {
-            name: self._get_non_numeric(name).merge(other._get_non_numeric(name), moves)
+            name: self._get_non_numeric(name).merge(other._get_non_numeric(name), new_positions)
             for name in {**self.non_numeric, **other.non_numeric}
         }
         evict_rare_categories(non_numeric, self.options)
@@ -325,7 +325,7 @@ class TableSummary:
     def numbers(self, name: str, form: NumberFormat) -> ColumnStatistics:
         """Return a column's numeric statistics, including numbers stored as text in ``form``."""
         column = self.columns[name]
-        n_in_text = 0 if form == ANY_FORM else parse_text.count_numbers(column.text, form)
+        n_in_text = 0 if form == ANY_FORM else parse_text.count_numeric_rows(column.text, form)
         if not n_in_text:
             return column.numbers
         sample = self.sampled(name, form)

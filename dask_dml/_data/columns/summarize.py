@@ -25,7 +25,7 @@ from pyarrow import compute
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import parse_text, target_sums
 from dask_dml._data.columns.category_counts import CategoryCounts
-from dask_dml._data.columns.frame_reader import Categories, FrameReader
+from dask_dml._data.columns.frame_reader import FactorizedColumn, FrameReader
 from dask_dml._data.columns.number_summary import NumberSummary
 from dask_dml._data.columns.summaries import (
     Calendar,
@@ -108,7 +108,7 @@ def _may_hold_text(dtype: Any) -> bool:
 # -- batches --------------------------------------------------------------------------------------
 
 
-class _Partition(NamedTuple):
+class _WaitingPartition(NamedTuple):
     frame: pd.DataFrame
     number: int
     y: NDArray[Any] | None
@@ -123,7 +123,7 @@ class PartialSummary:
 
     options: SummaryOptions
     done: TableSummary | None
-    waiting: tuple[_Partition, ...] = ()
+    waiting: tuple[_WaitingPartition, ...] = ()
 
     def __sizeof__(self) -> int:
         return int(sizeof(self.done)) + sum(part.nbytes for part in self.waiting)
@@ -150,7 +150,7 @@ class PartialSummary:
         assert total is not None
         return total
 
-    def _describe_types(self, part: _Partition) -> list[object]:
+    def _describe_types(self, part: _WaitingPartition) -> list[object]:
         """Return a key that is equal for partitions which `_concatenate` can join without loss."""
         types = [*part.dtypes]
         for j, dtype in enumerate(part.dtypes):
@@ -185,7 +185,7 @@ def summarize_partition(
     if y is not None:
         target_sums.check_target_length(len(frame), y, number)
     dtypes = frame.dtypes.tolist()
-    part = _Partition(frame, number, y, groups, dtypes, _estimate_nbytes(frame, dtypes))
+    part = _WaitingPartition(frame, number, y, groups, dtypes, _estimate_nbytes(frame, dtypes))
     return PartialSummary(options, None, (part,)).flush_if_full()
 
 
@@ -209,7 +209,7 @@ def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
     return nbytes + int(compute.sum(lengths, min_count=0).as_py())
 
 
-def _concatenate(batch: Sequence[_Partition]) -> pd.DataFrame:
+def _concatenate(batch: Sequence[_WaitingPartition]) -> pd.DataFrame:
     if len(batch) == 1:
         return batch[0].frame
     joined = pd.concat([part.frame for part in batch], ignore_index=True)
@@ -240,7 +240,7 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
 # -- the summary of a batch -----------------------------------------------------------------------
 
 
-def _summarize_batch(batch: Sequence[_Partition], options: SummaryOptions) -> TableSummary:
+def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions) -> TableSummary:
     frame = _concatenate(batch)
     reader = FrameReader(frame)
     names = reader.names
@@ -329,7 +329,7 @@ def _summarize_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNu
     return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)
 
 
-def _summarize_text(categories: Categories, sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarize_text(categories: FactorizedColumn, sampled: NDArray[np.intp]) -> NonNumericSummary:
     """Count the formats of a text column, and sample what may be numbers or times."""
     codes, names, _, counts = categories
     may_parse = parse_text.may_parse(names)

@@ -60,7 +60,7 @@ _EMPHASIS = 3.0
 _MIN_ROWS_FOR_MONTHS = 120
 
 
-class _Target(NamedTuple):
+class _TargetSeries(NamedTuple):
     """The times and the standardized target of the sampled ``rows`` that have both."""
 
     rows: RowMask
@@ -68,7 +68,7 @@ class _Target(NamedTuple):
     y: Array
     is_class: bool
 
-    def without_effect_of(self, numbers: Array) -> _Target:
+    def without_effect_of(self, numbers: Array) -> _TargetSeries:
         """Return the residuals of a linear regression on one column."""
         is_known = np.isfinite(numbers)
         if is_known.mean() < 0.5:
@@ -166,11 +166,11 @@ def _with_trend(
 
 
 def _is_unfollowed(
-    target: _Target, period: TrainingPeriod, columns: Iterable[Array], *, has_trend: bool
+    target: _TargetSeries, period: TrainingPeriod, columns: Iterable[Array], *, has_trend: bool
 ) -> bool:
     """Whether the date misses the target's recent level, and no numeric column makes up for it."""
 
-    def is_missed(series: _Target) -> bool:
+    def is_missed(series: _TargetSeries) -> bool:
         if period.compares_years and _has_growth_changed(series):
             return True
         levels = _measure_levels(series, period)
@@ -189,7 +189,7 @@ def _is_unfollowed(
     return is_missed(target) and not any(helps(each[target.rows]) for each in columns)
 
 
-def _has_growth_changed(target: _Target) -> bool:
+def _has_growth_changed(target: _TargetSeries) -> bool:
     """Whether the last months have grown much more or less within a year than the average one."""
     # Months end on the day on which training does, so that the last one is complete.
     day_of_month = time_parts(np.floor(target.days).astype("M8[D]"))[DAY_OF_MONTH]
@@ -221,7 +221,7 @@ def _exceeds(shifts: Array, limits: Array) -> bool:
     return bool(ratios.min() > 1.0 or ratios.max() < -1.0 or abs(ratios[-1]) > 2.0)
 
 
-def _measure_levels(target: _Target, period: TrainingPeriod) -> _Levels:
+def _measure_levels(target: _TargetSeries, period: TrainingPeriod) -> _Levels:
     edges = np.linspace(period.first, period.last, _N_BINS + 1)[1:-1]
     bins = np.unique(np.digitize(target.days, edges), return_inverse=True)[1]
     n_rows = np.bincount(bins).astype(np.float64)
@@ -235,7 +235,7 @@ def _sample_numbers(choices: Sequence[EncoderChoice], table: TableSummary) -> It
             yield table.sampled(each.column, each.encoder.form)
 
 
-def _sample_targets(table: TableSummary, days: Days) -> list[_Target]:
+def _sample_targets(table: TableSummary, days: Days) -> list[_TargetSeries]:
     """Return the target, or one for each class; none if there are too few rows."""
     target = table.sampled_target
     if target is None:
@@ -246,7 +246,7 @@ def _sample_targets(table: TableSummary, days: Days) -> list[_Target]:
     if len(days) < _MIN_BINS:
         return []
     return [
-        _Target(is_known, days, _remove_weekdays((y - y.mean()) / y.std(), days), is_class)
+        _TargetSeries(is_known, days, _remove_weekdays((y - y.mean()) / y.std(), days), is_class)
         for y, is_class in _as_numbers(pd.Index(target[is_known].tolist()))
         if y.std() > 0.0
     ]

@@ -438,8 +438,8 @@ def _explain_text(summary: TextSummary) -> str:
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
         form, n_read = summary.times.most_common(1)[0]
         kind = "dates"
-        is_read = ~np.isnat(parse_text.read_times(column, form))
-        is_other_form = [parse_text.read_time(text, ISO) is not None for text in examples]
+        is_read = ~np.isnat(parse_text.parse_times(column, form))
+        is_other_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
         unclear = (
             f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
             "February, or have another form than most"
@@ -447,8 +447,8 @@ def _explain_text(summary: TextSummary) -> str:
     elif number is not None and not number.unit:
         number = NumberFormat(number.decimal or ".")
         kind = "numbers"
-        is_read = ~np.isnan(parse_text.read_numbers(column, number, is_strict=True))
-        is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
+        is_read = ~np.isnan(parse_text.parse_numbers(column, number, is_strict=True))
+        is_other_form = (~np.isnan(parse_text.parse_numbers(column, number))).tolist()
         # If all values parse, or none do, the column is text only because the user specified a
         # different decimal mark. That needs no warning.
         unclear = ""
@@ -502,10 +502,10 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
             values = pa.array([*BOOLEANS.values()])
             column = values.take(compute.index_in(text, pa.array([*BOOLEANS])))
         elif wanted.kind == "M":
-            column = pa.array(parse_text.read_times(text, wanted.time))
+            column = pa.array(parse_text.parse_times(text, wanted.time))
         else:
             column = pa.array(
-                parse_text.read_numbers(text, wanted.number, is_strict=True), from_pandas=True
+                parse_text.parse_numbers(text, wanted.number, is_strict=True), from_pandas=True
             )
             if wanted.kind in "iu":
                 with suppress(pa.ArrowInvalid):  # cast directly, since floats keep only 15 digits

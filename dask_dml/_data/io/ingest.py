@@ -23,7 +23,7 @@ from dask.delayed import delayed
 
 from dask_dml._data.chunking import Layout
 from dask_dml._data.columns.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
-from dask_dml._data.columns.parse_text import NumberFormat, read_numbers
+from dask_dml._data.columns.parse_text import NumberFormat, parse_numbers
 from dask_dml._data.columns.schema import encode_table
 from dask_dml._data.columns.summaries import (
     ColumnSummary,
@@ -437,7 +437,7 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
 def _first_non_numeric(column: ColumnSummary) -> str:
     """Return a text column's most frequent non-numeric value, or a numeric one if it has none."""
     names = [*column.categories.most_common()]
-    is_odd = np.isnan(read_numbers(as_text(names), NumberFormat(), is_strict=True))
+    is_odd = np.isnan(parse_numbers(as_text(names), NumberFormat(), is_strict=True))
     return names[int(np.argmax(is_odd))]
 
 

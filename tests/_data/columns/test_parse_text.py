@@ -11,8 +11,8 @@ from dask_dml._data.columns.parse_text import (
     TextSummary,
     infer_number_format,
     infer_time_format,
-    read_numbers,
-    read_times,
+    parse_numbers,
+    parse_times,
     summarize_text,
 )
 
@@ -33,7 +33,7 @@ from dask_dml._data.columns.parse_text import (
 def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
     column = pa.array(texts)
     assert infer_number_format(summarize_text(column)) == form
-    np.testing.assert_array_equal(read_numbers(column, form), numbers)
+    np.testing.assert_array_equal(parse_numbers(column, form), numbers)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_times_are_read_in_the_form_of_their_column(texts, form, last):
     column = pa.array(texts)
     assert infer_time_format(summarize_text(column)) == form
     if last is not None:
-        assert read_times(column, form)[-1] == np.datetime64(last)
+        assert parse_times(column, form)[-1] == np.datetime64(last)
 
 
 def test_a_given_decimal_mark_is_the_only_one():
@@ -92,7 +92,7 @@ def test_a_share_of_the_values_may_be_no_numbers():
 def test_every_number_of_python_is_read_to_the_same_bits(values):
     column = pa.array([repr(value) for value in values])
     assert infer_number_format(summarize_text(column)) is not None
-    np.testing.assert_array_equal(read_numbers(column, NumberFormat()), values)
+    np.testing.assert_array_equal(parse_numbers(column, NumberFormat()), values)
 
 
 @given(
