@@ -199,7 +199,7 @@ def list_solver_cases():
     }
     for name, data in shapes.items():
         yield name, partial(fit_logistic, data, C=0.01)
-    for name in ("newton", "block-newton", "lbfgs", "gd", "sgd"):
+    for name in ("newton", "block-newton", "lbfgs", "gd"):
         yield name, partial(fit_logistic, {}, solver=name, random_state=0)
     rare = {"n_rows": 600, "n_columns": 200, "density": 0.005}
     yield "rare features", partial(fit_logistic, rare, C=1e4)

@@ -241,8 +241,8 @@ class Runtime:
             if needs_rows:
                 raise IncompatibleError(
                     f"{needs_rows} needs products of all columns of a row, and those of {owners} "
-                    "may not be brought together: use solver='auto', 'lbfgs', 'block-newton', "
-                    "'gd' or 'sgd', of an estimator that has them"
+                    "may not be brought together: use solver='auto', 'lbfgs', 'block-newton' "
+                    "or 'gd', of an estimator that has them"
                 )
             return source, f"columns of {owners} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid

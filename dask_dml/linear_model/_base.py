@@ -40,7 +40,7 @@ from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
 from dask_dml.linear_model._solvers.protocol import Optimizer, SolverState
 
-OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd", "sgd")
+OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd")
 # Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.
 _OTHER_SOLVERS = {
     "admm": "auto",
@@ -212,7 +212,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         name = f"{type(self).__name__}(solver={self.solver!r})"
         if state.reason != CONVERGED:
             default_advice = "Increase the number of iterations: raise max_iter"
-            if self._method in ("lbfgs", "gd", "sgd"):
+            if self._method in ("lbfgs", "gd"):
                 default_advice += f", or use solver={better_solver!r}"
             specific_advice = {STALLED: advice}
             message = (
@@ -378,6 +378,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _check_arguments(self) -> None:
         name = type(self).__name__
         solver = self.solver
+        if isinstance(solver, str) and solver == "sgd":
+            raise IncompatibleError(
+                f"{name}(solver='sgd') is not a solver: for stochastic gradient descent, use "
+                "SGDClassifier or SGDRegressor"
+            )
         if not (isinstance(solver, str) and solver in {*OWN_SOLVERS, *_OTHER_SOLVERS}):
             raise IncompatibleError(
                 f"{name}(solver={solver!r}) is not a solver: use one of "
@@ -414,7 +419,7 @@ class SolverParameters:
 
     Parameters
     ----------
-    solver : {"auto", "newton", "block-newton", "lbfgs", "gd", "sgd"}
+    solver : {"auto", "newton", "block-newton", "lbfgs", "gd"}
         "auto" uses Newton's method, or L-BFGS if there are many coefficients. If the columns are
         split between parties, it usually chooses "block-newton", and otherwise plain L-BFGS.
         "block-newton" is L-BFGS preconditioned with the Hessian of each party's columns. Solver

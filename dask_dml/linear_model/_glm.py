@@ -42,7 +42,7 @@ from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
 _UNBOUNDED_FACTOR = 1e-3
-_CONVEX_SOLVERS = ("newton", "block-newton", "gd", "sgd")
+_CONVEX_SOLVERS = ("newton", "block-newton", "gd")
 
 
 @with_parameters

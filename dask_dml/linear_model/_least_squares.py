@@ -70,7 +70,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     Parameters
     ----------
-    solver : {"auto", "newton", "block-newton", "lbfgs", "gd", "sgd"}
+    solver : {"auto", "newton", "block-newton", "lbfgs", "gd"}
         "auto" solves the normal equations, which takes one pass over the data for up to 700
         features and two passes for more. It uses L-BFGS if there are very many coefficients, and
         usually "block-newton" if the columns are split between parties.

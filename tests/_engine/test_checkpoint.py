@@ -102,7 +102,6 @@ MODELS = {
     "newton of three classes": (LogisticRegression(solver="newton", C=0.3), THREE),
     "lbfgs": (LogisticRegression(solver="lbfgs", tol=1e-10), THREE),
     "gd": (LogisticRegression(solver="gd", tol=1e-8), TWO),
-    "sgd": (LogisticRegression(solver="sgd", tol=1e-4), TWO),
     "balanced": (LogisticRegression(solver="lbfgs", class_weight="balanced"), THREE),
     "least squares": (LinearRegression(solver="lbfgs"), SCORES[:, 0]),
     "ridge": (Ridge(0.5, fit_intercept=False), SCORES[:, 0]),
@@ -159,7 +158,7 @@ def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("solver", ["lbfgs", "gd", "sgd"])
+@pytest.mark.parametrize("solver", ["lbfgs", "gd"])
 def test_a_gradient_method_without_certificate_goes_on_too(solver, tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml.linear_model._solvers.auto._HESSIAN_COORDINATES", 0)
     model = LogisticRegression(solver=solver, tol=1e-6, runtime=LOCAL)

@@ -348,7 +348,7 @@ def test_history_tells_the_rounds(rows, solver):
 @pytest.mark.slow
 def test_a_second_run_gives_the_same_bits(rows):
     X, y, weight = rows
-    for solver in ("newton", "lbfgs", "gd", "sgd"):
+    for solver in ("newton", "lbfgs", "gd"):
         fits = [classifier(solver=solver).fit(X, y, weight) for _ in range(2)]
         assert_same_fit(*fits)
         np.testing.assert_array_equal(*(f.history_["objective"] for f in fits))

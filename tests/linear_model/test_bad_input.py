@@ -13,7 +13,7 @@ from sklearn.exceptions import ConvergenceWarning
 from support.models import MODELS, make_data
 
 import dask_dml as dml
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import (
     GammaRegressor,
     LinearRegression,
@@ -209,7 +209,7 @@ def test_separable_classes_without_a_penalty_give_a_warning(kind, fit_intercept)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("solver", "max_iter"), [("lbfgs", 100), ("gd", 100), ("sgd", 30)])
+@pytest.mark.parametrize(("solver", "max_iter"), [("lbfgs", 100), ("gd", 100)])
 def test_every_solver_warns_of_separable_classes(solver, max_iter):
     X, y = separable("two classes")
     with pytest.warns(ConvergenceWarning, match="classes are separable"):
@@ -279,3 +279,9 @@ def test_numbers_in_text_are_targets_as_others(name):
     expected = without_penalty(name).fit(X, y)
     np.testing.assert_array_equal(model.coef_, expected.coef_)
     assert model.score(X, y.astype(str)) == expected.score(X, y)
+
+
+def test_the_solver_sgd_is_refused_with_the_estimators_to_use():
+    X, y = separable("two classes")
+    with pytest.raises(IncompatibleError, match="use SGDClassifier or SGDRegressor"):
+        LogisticRegression(solver="sgd", runtime=LOCAL).fit(X, y)

@@ -123,7 +123,7 @@ def assert_scikit_learns(model, X, y, weight=None):
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["badly scaled", "imbalanced"])
 @pytest.mark.parametrize("n_classes", [2, 5])
-@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd", "sgd"])
+@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
 def test_every_solver_leads_to_scikit_learns_optimum(solver, n_classes, kind):
     X, y, _ = classification(kind, n_classes)
     model = LogisticRegression(solver=solver, tol=1e-14, max_iter=2000, runtime=LOCAL).fit(X, y)
@@ -217,7 +217,7 @@ def test_a_warm_start_takes_fewer_rounds_and_leads_to_the_same():
     assert model.coef_.shape == (1, 3)
 
 
-@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd", "sgd"])
+@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
 def test_stopping_at_max_iter_is_a_warning(solver):
     X, y, _ = classification("badly scaled")
     with pytest.warns(ConvergenceWarning, match=r"max_iter, 1 iterations.*raise max_iter"):
@@ -263,7 +263,7 @@ def test_least_squares_that_are_not_unique_have_the_smallest_norm(kind, fit_inte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd", "sgd"])
+@pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
 @pytest.mark.parametrize("noise", [0.0, 1.0])
 def test_every_solver_finds_the_least_squares(solver, noise):
     rng = np.random.default_rng(5)

@@ -121,7 +121,7 @@ def sum_block(request: Request, block: EncodedBlock) -> Statistics:
     X, target, weight, _ = block
     block = EncodedBlock(X, target, aligned_weight(weight))
     if request.share < 1.0:
-        drawn = sample_rows(len(target), request.share, SAMPLE_SEED + request.draw)
+        drawn = sample_rows(len(target), request.share)
         return _sum_sample(replace(request, share=1.0), block, drawn)
     if request.order == 2 and request.columns is not None:
         gram = _sum_columns(request, request.columns, block)

@@ -42,7 +42,7 @@ from dask_dml._matrix.operations import (
     subblock_rows,
     take_rows,
 )
-from dask_dml._matrix.sampling import SAMPLE_SEED, sample_rows
+from dask_dml._matrix.sampling import sample_rows
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics
 
@@ -91,16 +91,16 @@ class StatisticsPhases:
     def scores_phase(self, column_block: int) -> ScoresPhase:
         theta = np.ascontiguousarray(self.request.theta[:, self._columns(column_block)])
         center = self._center(column_block)
-        return ScoresPhase(center, theta, self.request.share, self.request.draw)
+        return ScoresPhase(center, theta, self.request.share)
 
     def target_phase(self) -> Any:
         request = self.request
         intercepts = np.ascontiguousarray(request.theta[:, self.edges[-1] :])
-        return LossPhase(request.loss, intercepts, request.share, request.draw)
+        return LossPhase(request.loss, intercepts, request.share)
 
     def sums_phase(self, column_block: int) -> Any:
         center = self._center(column_block)
-        return GradientPhase(center, self.request.share, self.request.draw)
+        return GradientPhase(center, self.request.share)
 
     def _columns(self, column_block: int) -> slice:
         return slice(*self.edges[column_block : column_block + 2])
@@ -122,12 +122,11 @@ class ScoresPhase(Phase):
     center: Array | None
     theta: Array
     share: float
-    draw: int
 
     def __call__(self, X: BlockMatrix, /) -> Array:
         from dask_dml.linear_model._kernels.sums import score_columns
 
-        rows = _take_sample(X, self.share, self.draw)
+        rows = _take_sample(X, self.share)
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
         if isinstance(rows, np.ndarray):
             return score_columns(rows, self.theta, center)
@@ -152,7 +151,6 @@ class LossPhase(Phase):
     loss: Loss
     intercepts: Array
     share: float
-    draw: int
     multiplier: float = 1.0
     slope: Array | None = None
     hessian: Array | None = None
@@ -162,7 +160,7 @@ class LossPhase(Phase):
         n_rows = len(target)
         factor = 1.0
         if self.share < 1.0:
-            drawn = sample_rows(n_rows, self.share, SAMPLE_SEED + self.draw)
+            drawn = sample_rows(n_rows, self.share)
             target = target[drawn]
             factor = n_rows / max(len(drawn), 1)
             weight = None if weight is None else weight[drawn]
@@ -197,12 +195,11 @@ class GradientPhase(Phase):
 
     center: Array | None
     share: float = 1.0
-    draw: int = 0
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
         from dask_dml.linear_model._kernels.sums import sum_columns
 
-        X = _take_sample(X, self.share, self.draw)
+        X = _take_sample(X, self.share)
         # Arrays received over the network may be unaligned.
         residual = np.require(residual, np.float64, ["C", "A"])
         center = np.zeros(X.shape[1]) if self.center is None else self.center
@@ -246,10 +243,10 @@ def _sum_rows(values: Array) -> Array:
     return np.asarray(sums[0])
 
 
-def _take_sample(X: BlockMatrix, share: float, draw: int) -> BlockMatrix:
+def _take_sample(X: BlockMatrix, share: float) -> BlockMatrix:
     if share == 1.0:
         return X
-    return take_rows(X, sample_rows(X.shape[0], share, SAMPLE_SEED + draw))
+    return take_rows(X, sample_rows(X.shape[0], share))
 
 
 # -- the Hessians of column blocks ----------------------------------------------------------------
@@ -272,7 +269,7 @@ class HessianPhases(StatisticsPhases):
 
     def scores_phase(self, column_block: int) -> ScoresPhase:
         theta = _get_preconditioner(self.request).theta[:, self._columns(column_block)]
-        return ScoresPhase(self._center(column_block), np.ascontiguousarray(theta), 1.0, 0)
+        return ScoresPhase(self._center(column_block), np.ascontiguousarray(theta), 1.0)
 
     def target_phase(self) -> Any:
         theta = _get_preconditioner(self.request).theta

@@ -198,7 +198,7 @@ class Problem:
 
     def request(self, ask: Ask) -> Request:
         """Build the query that computes the evaluation a solver asked for."""
-        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point, draw = ask
+        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point = ask
         if order == 2:
             n_terms = self.n_terms if terms is None else len(terms)
             self.check_hessian_fits(self.loss.n_outputs * n_terms)
@@ -208,7 +208,7 @@ class Problem:
             preconditioner = Preconditioner(
                 self._theta(preconditioner_point), self.multiplier, self.strengths
             )
-        rows = order, share, gram_fraction, columns, gram_dtype, preconditioner, draw
+        rows = order, share, gram_fraction, columns, gram_dtype, preconditioner
         return Request(self.loss, self._theta(point), self.center, *rows, ask.description)
 
     @property

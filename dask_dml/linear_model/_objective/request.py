@@ -34,7 +34,6 @@ class Ask(NamedTuple):
     # If given, the evaluation also includes the preconditioned gradient. The block-diagonal
     # `Preconditioner` is built from the Hessian at this point, which has shape (d,).
     preconditioner_point: Array | None = None
-    draw: int = 0  # seed offset for subsampling; the same value selects the same rows
 
     @property
     def is_whole_hessian(self) -> bool:
@@ -98,7 +97,6 @@ class Request(EncodedQuery[Statistics]):
     gram_dtype: GramDtype = np.float64
     # If given, also return the preconditioned gradient.
     preconditioner: Preconditioner | None = None
-    draw: int = 0
     what: str = ""  # description shown in ``history_``
 
     is_aggregate = True

@@ -20,7 +20,6 @@ from dask_dml.linear_model._solvers.first_order import (
     LBFGS,
     BlockNewton,
     GradientDescent,
-    StochasticGradientDescent,
 )
 from dask_dml.linear_model._solvers.gap import GapCertificate
 from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
@@ -194,7 +193,7 @@ def choose_solver(
 ) -> Choice:
     """Choose the solver for data that are partitioned by rows only.
 
-    - ``name``: one of "auto", "newton", "block-newton", "lbfgs", "gd", "sgd".
+    - ``name``: one of "auto", "newton", "block-newton", "lbfgs", "gd".
     - ``tol``, ``max_iter``: see `Goal`.
     - ``local_fraction``: the fraction of the rows that were copied to this process as a subsample
       during the first pass over the data, or 0 if there is no such subsample.
@@ -434,8 +433,6 @@ def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
     n_rows = problem.summary.n_rows
     if name == "gd":
         return GradientDescent(goal)
-    if name == "sgd":
-        return StochasticGradientDescent(goal, n_rows)
     if name == "block-newton":
         return BlockNewton(goal)
     # On large data, L-BFGS is warm-started on subsamples of increasing size.

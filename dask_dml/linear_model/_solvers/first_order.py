@@ -8,7 +8,6 @@ updates make up for the off-diagonal blocks.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Self, TypeVar, cast
@@ -25,7 +24,6 @@ from dask_dml.linear_model._solvers.protocol import (
     LineState,
     Optimizer,
     S,
-    SolverState,
     backtrack,
     full_step,
     is_descent,
@@ -474,103 +472,3 @@ class GradientDescent(Optimizer[GradientDescentState]):
         accepted = state.accept(state.trial, evaluation.value, recent=recent)
         accepted = accepted.with_direction(-gradient, -float(gradient @ gradient), step)
         return _check_descent(self.goal, accepted, gradient, step)
-
-
-_INNER_STEPS = 20  # number of mini-batch steps between two full passes
-_MIN_STEP_SIZE = 1e-18  # SGD gives up once its step size has fallen to this value
-# The three kinds of gradient that stochastic variance-reduced gradient descent (SVRG) asks for:
-# - `_ALL_ROWS`: the full gradient at the current iterate;
-# - `_CURRENT`: a mini-batch gradient at the current iterate;
-# - `_POINT`: the gradient of the same mini-batch at the SVRG snapshot.
-_ALL_ROWS = 0
-_CURRENT = 1
-_POINT = 2
-
-
-@dataclass(frozen=True, kw_only=True)
-class StochasticState(SolverState):
-    """State of `StochasticGradientDescent`.
-
-    `point` is the SVRG snapshot: the last accepted iterate, at which the full gradient is known.
-    """
-
-    gradient: Array  # full gradient at `point`
-    step: float = 1.0  # step size, by which the gradient estimate is multiplied
-    current: Array  # current iterate of the inner loop
-    velocity: Array  # the last step, which provides the momentum
-    drawn: Array  # mini-batch gradient at `current`
-    asked: int = _ALL_ROWS  # which gradient to ask for next: `_ALL_ROWS`, `_CURRENT` or `_POINT`
-    n_steps: int = 0  # number of mini-batch steps since the last full gradient
-    n_draws: int = 0  # mini-batches drawn since the start of the fit
-
-
-@dataclass(frozen=True)
-class StochasticGradientDescent(Optimizer[StochasticState]):
-    """Stochastic variance-reduced gradient descent (SVRG) with momentum."""
-
-    goal: Goal
-    n_rows: int  # number of rows in the training data
-    name: str = "sgd"
-
-    def start(self, point: Array) -> StochasticState:
-        zero = np.zeros_like(point)
-        return StochasticState(point, gradient=zero, current=point, velocity=zero, drawn=zero)
-
-    def ask(self, state: StochasticState) -> Ask:
-        """Ask for the full gradient or for a mini-batch gradient."""
-        if state.asked == _ALL_ROWS:
-            return Ask(state.current, 1)
-        point = state.current if state.asked == _CURRENT else state.point
-        return Ask(point, 1, min(max(0.01, 1_000 / self.n_rows), 1.0), draw=state.n_draws)
-
-    def tell(self, state: StochasticState, evaluation: Evaluation) -> StochasticState:
-        """Take a mini-batch step, or process a full gradient.
-
-        After a full gradient, the current iterate becomes the new snapshot if its objective is
-        lower. Otherwise the mini-batch steps are repeated with a smaller step size.
-        """
-        value = evaluation.value
-        gradient = evaluation.gradient
-        step = state.step
-        if state.asked == _CURRENT:
-            # If the objective has doubled, the remaining mini-batch steps will not bring it back
-            # down, so start again with a smaller step size.
-            if not value <= 2.0 * state.size:
-                return self._repeat_shorter(state)
-            return replace(state, drawn=gradient, asked=_POINT)
-        if state.asked == _POINT:
-            estimate = state.drawn - gradient + state.gradient
-            return self._step(replace(state, n_draws=state.n_draws + 1), estimate)
-        if np.isfinite(state.value):
-            moved = state.current - state.point
-            if not is_descent(state.value, float(state.gradient @ moved), 1.0, value):
-                return self._repeat_shorter(state)
-            longest = _barzilai_borwein_step(moved, gradient - state.gradient, math.inf)
-            step = min(1.3 * step, longest)
-        accepted = state.accept(state.current, value, gradient=gradient, step=step)
-        return self._start_steps(_check_descent(self.goal, accepted, gradient, step))
-
-    def _step(self, state: StochasticState, estimate: Array) -> StochasticState:
-        n_steps = state.n_steps + 1
-        velocity = 0.8 * state.velocity - state.step * estimate
-        return replace(
-            state,
-            current=state.current + velocity,
-            velocity=velocity,
-            n_steps=n_steps,
-            asked=_ALL_ROWS if n_steps == _INNER_STEPS else _CURRENT,
-        )
-
-    def _start_steps(self, state: StochasticState) -> StochasticState:
-        """Start an inner loop with a step along the full gradient at `point`."""
-        zero = np.zeros_like(state.point)
-        at_rest = replace(state, current=state.point, velocity=zero, n_steps=0)
-        return self._step(at_rest, state.gradient)
-
-    def _repeat_shorter(self, state: StochasticState) -> StochasticState:
-        """Restart the inner loop from `point` with a quarter of the step size."""
-        step = 0.25 * state.step
-        # Draw a new mini-batch, because the last one has already served to reject the failed steps.
-        state = replace(state, n_draws=state.n_draws + 1, step=step)
-        state = self.goal.check(state, obstacle="" if step > _MIN_STEP_SIZE else STALLED)
-        return self._start_steps(state)

@@ -52,9 +52,7 @@ class Evaluated:
     point: Array = field(default_factory=lambda: np.empty(0))  # empty before the first round
     gradient: Array = field(default_factory=lambda: np.empty(0))
     value: float = np.nan
-    # The subsample used for this evaluation: its fraction of the rows, and its seed offset.
-    share: float = 1.0
-    draw: int = 0
+    share: float = 1.0  # fraction of the rows that were evaluated
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,12 +108,12 @@ class Minimization(Solver[MinimizationState]):
             n_iter=after.n_iter,
             reason=after.reason,
             solver=after,
-            last=Evaluated(ask.point, evaluation.gradient, evaluation.value, ask.share, ask.draw),
+            last=Evaluated(ask.point, evaluation.gradient, evaluation.value, ask.share),
         )
 
     def recall(self, state: MinimizationState) -> Query[Any] | None:
         last = state.last
-        return self.problem.request(Ask(last.point, 1, last.share, draw=last.draw))
+        return self.problem.request(Ask(last.point, 1, last.share))
 
     def describe_difference(self, state: MinimizationState, answer: Any) -> str:
         there = state.last

@@ -21,7 +21,6 @@ from dask_dml.linear_model._solvers.first_order import (
     LBFGS,
     BlockNewton,
     GradientDescent,
-    StochasticGradientDescent,
 )
 from dask_dml.linear_model._solvers.newton import Newton
 from dask_dml.linear_model._solvers.proximal import ProximalLBFGS
@@ -115,7 +114,6 @@ SOLVERS = {
     "subsampled newton": subsampled,
 }
 SAMPLING = {
-    "sgd": lambda goal: StochasticGradientDescent(goal, 150),
     "lbfgs on samples": lambda goal: LBFGS(goal, (0.3, 1.0), 150),
     "subsampled newton on samples": lambda goal: subsampled(goal, (0.3, 1.0)),
 }

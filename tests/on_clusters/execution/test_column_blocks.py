@@ -31,7 +31,6 @@ MODELS = {
     "balanced": (LogisticRegression(class_weight="balanced", solver="lbfgs"), "three"),
     "ridge": (Ridge(alpha=2.0, solver="block-newton"), "number"),
     "gd": (Ridge(alpha=2.0, solver="gd", max_iter=20), "number"),
-    "sgd": (LogisticRegression(solver="sgd", max_iter=3), "two"),
 }
 
 

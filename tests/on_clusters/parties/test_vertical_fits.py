@@ -130,16 +130,6 @@ def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name)
 
 
 @pytest.mark.exhaustive
-def test_owners_draw_the_same_rows(client, stores, local):
-    """Each round draws rows anew; no step would help if owners drew different ones."""
-    fitted = LogisticRegression(solver="sgd").fit(owned(stores, "two"))
-    whole = LogisticRegression(runtime=local).fit(*joined(stores, "two"))
-    np.testing.assert_allclose(fitted.coef_, whole.coef_, atol=1e-4)
-    assert fitted.gap_ <= 1e-8
-    assert fitted.history_["what"].str.contains("25.6 % of the rows").mean() > 0.9
-
-
-@pytest.mark.exhaustive
 def test_labels_stay_with_a_party_without_columns(client, stores, observers, local, tmp_path):
     y = TARGETS["number"]
     bank, _, clinic = stores["number"]
