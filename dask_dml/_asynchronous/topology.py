@@ -12,7 +12,6 @@ Xiao & Boyd 2004; Ying et al. 2021 (exponential graphs).
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +20,7 @@ import numpy as np
 from scipy.sparse import csgraph
 
 from dask_dml._asynchronous.membership import Peer
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 
@@ -178,10 +178,10 @@ def check_mixing(mixing: Any, rule: str) -> str | Array | None:
         )
     if factor > _SLOW_CONTRACTION:
         default = contraction(mixing_weights(None, len(weights)))
-        warnings.warn(
+        warn_at_call_site(
             f"{name} mixes slowly: a round leaves {factor:.1%} of the differences between peers, "
             f"and {default:.1%} with mixing=None. Connect more peers, or use the default",
-            stacklevel=6,  # the caller of Runtime
+            UserWarning,
         )
     return weights
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import operator
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from numbers import Real
@@ -50,6 +49,7 @@ from dask_dml._data.dtypes import (
     plain_values,
 )
 from dask_dml._data.masks import fill_masked_chunks, widen_and_fill
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.results import PartyArray, is_federated
 from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
 from dask_dml._matrix.operations import as_dense
@@ -134,12 +134,11 @@ def warn_of_order(*given: Any) -> None:
     from dask_dml._compat.dask import has_arbitrary_order
 
     if any(map(has_arbitrary_order, frames)):
-        warnings.warn(
+        warn_at_call_site(
             "values in memory are paired by position with a dask frame whose rows were shuffled, "
             "by a merge for example. Their order can differ in each computation, so rows may get "
             "the wrong values: pass lazy columns of the same frame, or persist it first",
             UserWarning,
-            stacklevel=4,
         )
 
 

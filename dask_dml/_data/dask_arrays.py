@@ -6,7 +6,6 @@ import inspect
 import math
 import traceback
 import uuid
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from operator import getitem
@@ -25,6 +24,7 @@ from scipy.sparse import hstack, vstack
 
 from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.compute import compute_tasks, current_workers, sent_once_if_large
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
@@ -158,11 +158,10 @@ def ravel_column(values: da.Array, argument: str) -> da.Array:
     # The import is deferred because workers import this module.
     from sklearn.exceptions import DataConversionWarning
 
-    warnings.warn(
+    warn_at_call_site(
         f"A column-vector {argument} was passed when a 1d array was expected. Please change its "
         "shape to (n_samples,), for example using ravel().",
         DataConversionWarning,
-        stacklevel=4,
     )
     column: da.Array = values[:, 0]
     return column

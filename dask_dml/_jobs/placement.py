@@ -8,7 +8,6 @@ cases it runs in one supervised scope.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -28,6 +27,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.inputs import get_parties
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._distributed.worker_registry import WorkerRegistry
@@ -138,12 +138,11 @@ def _try_as_job(
     except CannotDriveError as error:
         if must_move:
             raise
-        warnings.warn(
+        warn_at_call_site(
             f"the fit is driven from this process, which is slow because "
             f"{measure_link(client)}. It cannot move to a worker, since {error}. "
             "Runtime(driver='client') silences this warning",
             RuntimeWarning,
-            stacklevel=5,
         )
         return None
 

@@ -25,6 +25,7 @@ from dask_dml._data.conversion import check_finite, lazy_arrays, refuse_missing
 from dask_dml._data.dask_arrays import align_row_chunks, has_column_chunks, ravel_column
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
@@ -238,10 +239,9 @@ class KMeans(
         if isinstance(self.init, str | None):
             check_choice(self, "init", "k-means||", "k-means++", "random")
         if self.algorithm == "elkan" and self.n_clusters == 1:
-            warnings.warn(
+            warn_at_call_site(
                 "algorithm='elkan' doesn't make sense for a single cluster: leave algorithm out",
                 RuntimeWarning,
-                stacklevel=5,
             )
 
     def _make_solver(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
@@ -254,11 +254,10 @@ class KMeans(
         lloyd = PartyLloyd if is_pinned else Lloyd
         if self._has_centers:
             if self.n_init not in ("auto", 1):
-                warnings.warn(
+                warn_at_call_site(
                     "Explicit initial center position passed: performing only one init in KMeans "
                     f"instead of n_init={self.n_init}. Leave n_init out",
                     RuntimeWarning,
-                    stacklevel=5,
                 )
             centers = check_centers(self.init, self.n_clusters, len(summary.mean))
             return lloyd(centers, self.max_iter, center_shift_tol)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import field, replace
 from functools import partial
 from numbers import Integral, Real
@@ -24,6 +23,7 @@ from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
@@ -291,12 +291,11 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # Centered data has a rank of at most n_rows - 1.
         most = n_rows - 1 if self._is_centered else wanted
         if isinstance(wanted, Integral) and rank < min(int(wanted), most):
-            warnings.warn(
+            warn_at_call_site(
                 f"{type(self).__name__}(n_components={wanted}) exceeds the rank of the data, so "
                 f"only the first {rank} components are meaningful: set n_components={rank}, "
                 "or use features that are not linearly dependent",
                 UserWarning,
-                stacklevel=4,
             )
 
 

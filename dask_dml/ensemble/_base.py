@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
@@ -35,6 +34,7 @@ from dask_dml._data.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._data.inputs import Rows, check_offset, open_rows
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
@@ -294,12 +294,11 @@ class TreeEstimator(RunParameters, Estimator):
         found = FrameCategories.learn(table, self.is_categorical_)
         columns |= {c for c, names in found.names.items() if not {*names} <= {*known.get(c, names)}}
         if names := [self._column_names()[column] for column in sorted(columns)]:
-            warnings.warn(
+            warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
                 f"new trees cannot tell apart the new values of {names[:10]}: set "
                 "warm_start=False, and fit on the old and the new rows together",
                 UserWarning,
-                stacklevel=7,
             )
 
     @property

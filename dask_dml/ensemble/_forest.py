@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from dataclasses import field, replace
 from functools import partial
@@ -18,6 +17,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._data.block_source import ArraySource, DaskSource
 from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import map_row_blocks
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
@@ -148,11 +148,10 @@ class BaseForest(TreeEstimator):
         """
         self._check_arguments()
         if self._get_warm_start_ensemble() is not None and self.n_iter_ == self.n_estimators:
-            warnings.warn(
+            warn_at_call_site(
                 "Warm-start fitting without increasing n_estimators does not fit new trees. Raise "
                 "n_estimators, or set warm_start=False",
                 UserWarning,
-                stacklevel=4,
             )
         training = self._grow(self._open_training(X, y, sample_weight), self._make_solver)
         # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
@@ -256,11 +255,10 @@ class BaseForest(TreeEstimator):
         predictions = map_row_blocks(convert, raw, np.float64, n_classes)
         setattr(self, self._oob_name, predictions)
         if isinstance(raw, np.ndarray) and np.isnan(raw).any():
-            warnings.warn(
+            warn_at_call_site(
                 "Some inputs do not have OOB scores, because every tree was trained on them, so "
                 f"{self._oob_name} has NaN for them: raise n_estimators",
                 UserWarning,
-                stacklevel=5,
             )
         if callable(self.oob_score):
             y, predicted = compute(source.y, predictions)
@@ -275,12 +273,11 @@ class BaseForest(TreeEstimator):
         if not (self.warm_start and self.oob_score) or sums is None:
             return
         if abs(sums.mean_loss - self._oob_loss) > _SAME_LOSS * self._oob_loss:
-            warnings.warn(
+            warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
                 "order, so the out-of-bag results may include rows that the earlier trees were "
                 "trained on: evaluate on a test set, or set warm_start=False",
                 UserWarning,
-                stacklevel=5,
             )
 
     def _check_bootstrap(self, training: Training) -> None:
@@ -293,12 +290,11 @@ class BaseForest(TreeEstimator):
             return
         n_expected = n_rows * min(self.max_samples or 1.0, 1.0)
         if n_drawn < math.sqrt(n_expected) - _FEW_SAMPLES:
-            warnings.warn(
+            warn_at_call_site(
                 f"a bootstrap sample has only {n_drawn:.0f} distinct samples out of {n_rows:,}, "
                 "because sample_weight is so uneven, or max_samples is a fraction of a small total "
                 "weight: limit the weights, give max_samples as a number, or set bootstrap=False",
                 UserWarning,
-                stacklevel=5,
             )
 
     def apply(self, X: Any) -> Any:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import math
 import re
-import warnings
 from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import field, replace
@@ -26,6 +25,7 @@ from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, check_offset, open_rows
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
@@ -236,7 +236,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             self.validation_score_ = np.empty(0)
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
-            warnings.warn(message, UserWarning, stacklevel=5)
+            warn_at_call_site(message, UserWarning)
         return self
 
     def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,6 +17,7 @@ from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._data.block_source import Source
 from dask_dml._data.compute import compute_number
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
@@ -200,12 +200,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             return
         block = source.loaders()[0]()
         if leaky := detect_leaky_features(block.X, block.y, source.feature_names):
-            warnings.warn(
+            warn_at_call_site(
                 f"{', '.join(map(repr, leaky))} alone can separate the classes perfectly in "
                 "thousands of rows, which suggests target leakage. Drop features that are not "
                 "available at prediction time",
                 UserWarning,
-                stacklevel=4,
             )
 
     def _warn_unless_converged(self, state: SolverState, advice: str, better_solver: str) -> None:
@@ -234,7 +233,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
         else:
             return
-        warnings.warn(message, ConvergenceWarning, stacklevel=4)
+        warn_at_call_site(message, ConvergenceWarning)
 
     # -- solving ----------------------------------------------------------------------------
 

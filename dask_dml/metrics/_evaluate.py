@@ -93,7 +93,7 @@ def evaluate(
     else:
         metrics = compute_metrics(outputs, _collect_scores(model, columns))
     if outputs.is_positive_guessed:
-        warn_of_guess(model.classes_, stacklevel=3)
+        warn_of_guess(model.classes_)
     return metrics
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
+
+from dask_dml._data.parse_warnings import warn_at_call_site
 
 Label: TypeAlias = str | int | float | bool
 
@@ -41,12 +42,11 @@ def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:
     return isinstance(classes[1], str | bytes)
 
 
-def warn_of_guess(classes: NDArray[Any], stacklevel: int) -> None:
-    """Warn that the last of two labels was chosen. ``stacklevel`` counts from the caller."""
+def warn_of_guess(classes: NDArray[Any]) -> None:
+    """Warn that the last of two labels was chosen."""
     first, last = classes.tolist()
-    warnings.warn(
+    warn_at_call_site(
         f"{last!r} is taken as the positive class, only because it sorts after {first!r}: pass "
         f"pos_label={first!r} or pos_label={last!r} to say which class you want to detect",
         UserWarning,
-        stacklevel=stacklevel + 1,
     )

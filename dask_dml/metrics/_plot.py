@@ -230,7 +230,7 @@ def plot_calibration(
 def _is_positive(y: NDArray[Any], pos_label: Label | None) -> NDArray[np.bool_]:
     classes = np.unique(y)
     if is_guess(classes, pos_label):
-        warn_of_guess(classes, stacklevel=3)
+        warn_of_guess(classes)
     index = -1 if pos_label is None else get_positive_index(classes, pos_label)
     return np.asarray(y == classes[index])
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
@@ -25,6 +24,7 @@ from dask_dml._compat.sklearn import (
     with_scorers,
 )
 from dask_dml._data.conversion import compute_columns, compute_known_columns
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.results import refuse_party_results
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.metrics._plan import (
@@ -81,7 +81,7 @@ def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> An
 
     result, caught = reduce_columns(columns, reduce_with_warnings)
     for message, category in caught:
-        warnings.warn(message, category, stacklevel=4)
+        warn_at_call_site(message, category)
     return result
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
@@ -18,6 +17,7 @@ from dask_dml._base.interop import takes_lazy_data, to_memory
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._jobs.placement import near_workers
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate
@@ -147,7 +147,7 @@ def _compare(
     classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
     check_pos_label(classes, pos_label)
     if classes is not None and is_guess(classes, pos_label):
-        warn_of_guess(classes, stacklevel=4)
+        warn_of_guess(classes)
     splitter = check_cv(cv, labels, classifier=is_classification)
     by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
     splits = [(*map(as_indices, split),) for split in splitter.split(X, labels, **by_group)]
@@ -176,7 +176,7 @@ def _compare(
                 if len(errors) == len(models):
                     raise errors[next(iter(models))] from None
                 message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
-                warnings.warn(message, FitFailedWarning, stacklevel=4)
+                warn_at_call_site(message, FitFailedWarning)
         _check_same_quantile(scores)
     succeeded = {
         name: pd.DataFrame(records) for name, records in scores.items() if name not in errors
@@ -211,12 +211,11 @@ def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
         [labels[test[~mask]] for (_, test), mask in zip(splits, known, strict=True)]
     )
     if len(dropped):
-        warnings.warn(
+        warn_at_call_site(
             "Test samples whose class is not in the training set are ignored: "
             f"{len(dropped):,} of {sorted({*dropped.tolist()})[:5]}. To include them, merge rare "
             "classes",
             UserWarning,
-            stacklevel=5,
         )
     return [(train, test[mask]) for (train, test), mask in zip(splits, known, strict=True)]
 

@@ -32,7 +32,7 @@ from dask_dml._data.dask_frames import (
     as_frame,
     unchanged,
 )
-from dask_dml._data.parse_warnings import warn_of_columns
+from dask_dml._data.parse_warnings import warn_at_call_site, warn_of_columns
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import bind_step
@@ -185,11 +185,10 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
 
     def _count_folds(self) -> int:
         if self.shuffle != "deprecated" or self.random_state != "deprecated":
-            warnings.warn(
+            warn_at_call_site(
                 "`TargetEncoder.shuffle` and `TargetEncoder.random_state` are deprecated in "
                 "scikit-learn, and have no effect on Dask data: omit them",
                 FutureWarning,
-                stacklevel=4,
             )
         n_folds = 5 if self.cv is None else self.cv
         if isinstance(n_folds, KFold | StratifiedKFold) and n_folds.shuffle:

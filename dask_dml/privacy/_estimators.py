@@ -24,6 +24,7 @@ from dask_dml._base.supervision import open_scope, supervised
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
 from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
@@ -291,12 +292,11 @@ class PrivateModel(Storable):
             shortage = f"in the rarer class is at most {n_rare:,.0f}, but about {enough_rare:,.0f}"
         else:
             return
-        warnings.warn(
+        warn_at_call_site(
             f"the table is too small for epsilon={self.epsilon:g}, and the model is mostly noise: "
             f"the noisy count of {'people' if table._unit else 'rows'} {shortage} are needed. Use "
             "more data, fewer columns or a larger epsilon, and check the target's schema",
             UserWarning,
-            stacklevel=4,
         )
 
     def _set_model(self, schema: Schema, features: Features, coef: Array, intercept: float) -> None:
