@@ -45,7 +45,7 @@ _RETURN_S = 20.0
 _COPY_S = 60.0
 
 
-class _Task(NamedTuple):
+class _RerunTask(NamedTuple):
     worker: str
     copy_holders: Collection[str]  # the workers from which it gets copies of blocks
     futures: Sequence[Future[Any]]
@@ -63,7 +63,7 @@ class _OpenRequest:
     computations: Sequence[Computation]
     untried: list[str]
     may_fall_back_to_copies: bool
-    tasks: list[_Task] = field(default_factory=list)
+    tasks: list[_RerunTask] = field(default_factory=list)
     failed_readers: list[str] = field(default_factory=list)
     reruns: Sequence[Rerun] = ()
 
@@ -219,7 +219,7 @@ class AuditTasks:
 
     def _submit(
         self, function: RerunFunction, computations: Sequence[Computation], worker: str
-    ) -> _Task:
+    ) -> _RerunTask:
         executor = self._executor
         sources = self._locate(computations)
         copies = _select_copies(sources)
@@ -232,7 +232,7 @@ class AuditTasks:
             key=executor.tasks.key("audit", next(self._serial)),
             worker=worker,
         )
-        return _Task(
+        return _RerunTask(
             worker=worker,
             copy_holders={executor.blocks.placed[block] for block in copies},
             futures=[future, *copies.values()],

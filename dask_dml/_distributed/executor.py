@@ -338,7 +338,7 @@ class ClusterExecutor(Executor):
     def _ask_rendezvous(self, phase: int, message: Message, timeout_s: float) -> Message | None:
         request = encode_message(message)
         try:
-            reply = self.monitor.ask("dml_directory", timeout_s, phase=phase, message=request)
+            reply = self.monitor.call("dml_directory", timeout_s, phase=phase, message=request)
         except (OSError, RuntimeError, CancelledError):
             return None  # If the scheduler is gone, the round raises a better error.
         return decode_message(reply)

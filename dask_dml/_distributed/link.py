@@ -108,14 +108,14 @@ def _time_connection(worker: str) -> float:
 async def _identify(client: Client, workers: Sequence[str]) -> bool:
     """Whether an address leads to one of the cluster's workers, and not to some other program."""
 
-    async def is_ours(worker: str) -> bool:
+    async def is_cluster_worker(worker: str) -> bool:
         direct = await call_handler(connection_pool(client), worker, "identity", _IDENTIFY_S)
         if not isinstance(direct, dict):
             return False
         relayed = await call_scheduler(client, "proxy", msg={"op": "identity"}, worker=worker)
         return bool(direct.get("id") == relayed["id"])
 
-    checks = [asyncio.ensure_future(is_ours(worker)) for worker in workers]
+    checks = [asyncio.ensure_future(is_cluster_worker(worker)) for worker in workers]
     try:
         for check in asyncio.as_completed(checks, timeout=2 * _IDENTIFY_S):
             if await check:

@@ -36,7 +36,7 @@ class TargetQuery(Query[TargetResult]):
     """Adds up the contributions to the raw predictions, and evaluates the loss."""
 
     phase: Callable[[Block, Array | None], TargetResult]
-    scored: Sequence[Any]  # the results of `score_columns`; empty if `phase` needs no scores
+    scored: Sequence[Any]  # the results of `evaluate_scores`; empty if `phase` needs no scores
     n_parts: int
     steps: Sequence[Step] = ()  # those that the block has yet to run
 

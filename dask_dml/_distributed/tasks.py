@@ -48,19 +48,19 @@ def new_run_id() -> str:
     return uuid.uuid4().hex[:12]
 
 
-def is_ours(key: Hashable) -> bool:
+def is_dml_key(key: Hashable) -> bool:
     """Whether a Dask key starts with "dml-", like those of this package's tasks and data chunks."""
     return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(_PREFIX)
 
 
-def kind_of(key: Any) -> str:
+def task_kind_of(key: Any) -> str:
     """Return the kind of a fit's task, which is its name without the run identifier."""
     return str(key[0]).rpartition("-")[0]
 
 
 def attempt_of(key: Any) -> tuple[int, int] | None:
     """Return the shard and attempt numbers of a task that evaluates blocks, or else None."""
-    return (int(key[2]), int(key[3])) if is_ours(key) and len(key) >= 4 else None
+    return (int(key[2]), int(key[3])) if is_dml_key(key) and len(key) >= 4 else None
 
 
 def block_of(run_id: str, key: Sequence[Any]) -> int | None:
@@ -69,7 +69,7 @@ def block_of(run_id: str, key: Sequence[Any]) -> int | None:
     Returns None for other kinds of tasks, and for tasks of other runs.
     """
     is_of_run = str(key[0]).endswith(f"-{run_id}")
-    return int(key[1]) if is_of_run and kind_of(key) in _BLOCK_TASKS else None
+    return int(key[1]) if is_of_run and task_kind_of(key) in _BLOCK_TASKS else None
 
 
 def keep_value(value: T) -> T:

@@ -3,10 +3,10 @@
 A *column part* is a range of columns. A *column block* is one column part of one block of rows. A
 shard, which is a group of blocks, is evaluated by three kinds of tasks:
 
-1. `score_columns`, on each worker, computes its columns' contribution to each row's score (the raw
-   prediction).
+1. `evaluate_scores`, on each worker, computes its columns' contribution to the scores (the raw
+   predictions).
 2. `evaluate_targets`, on the worker that holds the targets, sums the scores and evaluates the loss.
-3. `sum_columns`, on each worker, computes the gradient or Hessian for its columns.
+3. `evaluate_sums`, on each worker, computes the gradient or Hessian for its columns.
 
 `join_sums` then assembles the sums of all parts. One task covers all of a shard's column blocks on
 a worker, so scores and residuals pass between any two workers only once. Large arrays that a part
@@ -98,7 +98,9 @@ class VerticalBlockManager(BlockManager):
         for number, assignment in enumerate(by_worker.items() if phases.has_scores else ()):
             task, options = self._prepare(*assignment, phases.scores_phase)
             inputs.scores_phases |= task.phases
-            scored.append(submit(score_columns, task, receipt_request, name=(0, number), **options))
+            scored.append(
+                submit(evaluate_scores, task, receipt_request, name=(0, number), **options)
+            )
         target_phase = phases.target_phase()
         reads = query.reads - {"X"}
         result = submit(
@@ -123,7 +125,13 @@ class VerticalBlockManager(BlockManager):
             task, options = self._prepare(*assignment, phases.sums_phase)
             inputs.sums_phases |= task.phases
             sums = submit(
-                sum_columns, task, result, number == 0, receipt_request, name=(2, number), **options
+                evaluate_sums,
+                task,
+                result,
+                number == 0,
+                receipt_request,
+                name=(2, number),
+                **options,
             )
             if query.keeps_parts:
                 self._submitted[sums.key] = sums
@@ -269,7 +277,7 @@ class ColumnTask:
 
 @dataclass(frozen=True, slots=True)
 class PhaseResult:
-    """The result of a `score_columns`, `evaluate_targets` or `sum_columns` task."""
+    """The result of a `evaluate_scores`, `evaluate_targets` or `evaluate_sums` task."""
 
     # Partial sums, as `TreeSum` nodes. Raw predictions are summed over column parts, and their key
     # is the block number. Everything else is summed over blocks, and its key is the number of the
@@ -277,7 +285,7 @@ class PhaseResult:
     nodes: Mapping[int, list[tuple[Node, Any]]]
     records: list[TaskRecord]
     moved_nbytes: int = 0  # bytes received from other workers
-    # For each block, the per-row values that `sum_columns` needs, such as residuals.
+    # For each block, the per-row values that `evaluate_sums` needs, such as residuals.
     row_values: Mapping[int, Array | None] = field(default_factory=dict)
     # For each column part whose sums were left on the worker, the Dask key under which they are
     # stored.
@@ -296,7 +304,7 @@ class PhaseResult:
         return self.nbytes
 
 
-def score_columns(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
+def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
     """Compute the contribution of this worker's columns to each row's raw prediction."""
     watch = Stopwatch()
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
@@ -323,7 +331,7 @@ def evaluate_targets(
       place of X.
     - ``n_blocks``: the number of blocks in the whole dataset.
 
-    Returns the sums over the rows, and the per-row values that `sum_columns` needs.
+    Returns the sums over the rows, and the per-row values that `evaluate_sums` needs.
     """
     watch = Stopwatch()
     address = get_worker().address
@@ -351,7 +359,7 @@ def evaluate_targets(
     )
 
 
-def sum_columns(
+def evaluate_sums(
     task: ColumnTask, result: PhaseResult, with_target: bool, request: ReceiptRequest | None
 ) -> PhaseResult:
     """Compute sums over rows, such as the gradient, for the column blocks on this worker.

@@ -31,7 +31,7 @@ from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, 
 from dask_dml._distributed.faults.graphs import list_unfinished
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
-from dask_dml._distributed.tasks import is_ours
+from dask_dml._distributed.tasks import is_dml_key
 from dask_dml._jobs.driver import start_driver
 from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
@@ -257,7 +257,7 @@ class JobBoard(SchedulerPlugin):
         """Collect the tasks that cancelled jobs leave running."""
         if start != "processing" or finish != "released":
             return
-        is_part_of_round = is_ours(key)  # Such a task ends soon anyway.
+        is_part_of_round = is_dml_key(key)  # Such a task ends soon anyway.
         for job in self._started:
             if key in job.unfinished_tasks and not is_part_of_round:
                 job.cancelled_tasks.add(key)

@@ -175,7 +175,7 @@ class MonitorClient:
         if not self.is_watching:
             return fetch_shortage(self.client)
         try:
-            reply = self.ask("dml_shortage")
+            reply = self.call("dml_shortage")
         except SilentSchedulerError:
             raise
         except ClusterError:
@@ -191,7 +191,7 @@ class MonitorClient:
         """
         if not self.is_watching:
             return {}
-        recipes: dict[Any, Mapping[Any, Any]] = loads(self.ask("dml_recipe", keys=list(keys)))
+        recipes: dict[Any, Mapping[Any, Any]] = loads(self.call("dml_recipe", keys=list(keys)))
         return recipes
 
     def keep(self, keys: Iterable[Hashable], n_replicas: int) -> None:
@@ -200,7 +200,7 @@ class MonitorClient:
         This does nothing if the fault monitor is not running.
         """
         if self.is_watching:
-            self.ask("dml_keep", keys=list(keys), n_replicas=n_replicas)
+            self.call("dml_keep", keys=list(keys), n_replicas=n_replicas)
 
     def publish(self, event: FaultEvent) -> None:
         """Log a fault event of this fit, and publish it as a Dask event that users can follow."""
@@ -244,7 +244,7 @@ class MonitorClient:
         except (ClusterError, *SCHEDULER_ERRORS) as error:
             logger.info("run %s could not be unregistered: %r", self.run_id, error)
 
-    def ask(self, request: str, silence_s: float | None = None, **message: Any) -> Any:
+    def call(self, request: str, silence_s: float | None = None, **message: Any) -> Any:
         """Call a handler of the scheduler's fault monitor on behalf of this run.
 
         Raises `ClusterError` if the monitor rejects the request or is no longer installed, or if
@@ -291,7 +291,7 @@ class MonitorClient:
         # This is a no-op if the scheduler already has a plugin of this name.
         install_scheduler_plugin(self.client, _PLUGIN_MODULE, "FaultMonitor")
         demands = dumps((self._policy, self.restriction, self._enclosing_runs))
-        unavailable, self.has_workers, failures = self.ask(
+        unavailable, self.has_workers, failures = self.call(
             "dml_watch", client=self.client.id, version=__version__, demands=demands
         )
         self._reports.extend(FaultReport(FaultEvent.from_message(each)) for each in failures)

@@ -80,11 +80,11 @@ async def watching_share(n_workers: int, length_s: float) -> tuple[float, float]
     def install(helpers: Helpers, worker: str, nanny: str | None) -> None:
         helpers.equipped |= {worker, str(nanny)}
 
-    async def ask(*_: Any, **message: Any) -> bytes:
+    async def call(*_: Any, **message: Any) -> bytes:
         return b"pong"
 
     scheduler: Any = FleetScheduler(workers)
-    with mock.patch.multiple(Helpers, install=install, ask=ask, remove_all=mock.Mock()):
+    with mock.patch.multiple(Helpers, install=install, call=call, remove_all=mock.Mock()):
         monitor = FaultMonitor()
         await monitor.start(scheduler)
         monitor.dml_watch("run", "client", __version__, dumps((FaultPolicy(), Restriction())))

@@ -30,7 +30,7 @@ from dask_dml._distributed.faults.detector import (
     HORIZON_S,
     KILLED_FRACTION,
     MemoryGauge,
-    Predictor,
+    MemoryPredictor,
     expand,
     time_left_s,
 )
@@ -139,7 +139,7 @@ def record(seconds: float) -> pd.DataFrame:
     return frame[(frame["left_s"] < math.inf) | (frame["time_s"] < ends_s - HORIZON_S)]
 
 
-def fit(rows: pd.DataFrame) -> Predictor:
+def fit(rows: pd.DataFrame) -> MemoryPredictor:
     """Fit a predictor of the loss of a worker within `HORIZON_S`."""
     inputs = expand(rows[list(FEATURES)].to_numpy())
     mean = inputs.mean(axis=0)
@@ -148,7 +148,9 @@ def fit(rows: pd.DataFrame) -> Predictor:
         (inputs - mean) / deviation, rows["left_s"].to_numpy() <= HORIZON_S
     )
     coefficients = model.coef_.ravel() / deviation
-    return Predictor(tuple(coefficients.tolist()), float(model.intercept_[0] - mean @ coefficients))
+    return MemoryPredictor(
+        tuple(coefficients.tolist()), float(model.intercept_[0] - mean @ coefficients)
+    )
 
 
 def evaluate(

@@ -83,27 +83,27 @@ class Inquire:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class StateChange:
     """A change in a worker's assessed health, with the evidence that led to it."""
 
     worker: str
     evidence: str
 
 
-class Suspect(Verdict):
+class Suspect(StateChange):
     """Stop assigning tasks to the worker, and duplicate its running tasks on other workers."""
 
 
-class Recover(Verdict):
+class Recover(StateChange):
     """Resume assigning tasks to the worker, which is no longer suspect."""
 
 
-class Evict(Verdict):
+class Evict(StateChange):
     """Remove the dead worker from the cluster. The detector has already stopped tracking it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Drain(Verdict):
+class Drain(StateChange):
     """Copy the worker's data to other workers and retire it, within `left_s` seconds."""
 
     left_s: float
@@ -513,7 +513,7 @@ def time_left_s(X: Array) -> Array:
 
 
 def expand(X: Array) -> Array:
-    """Turn memory usage and its growth rate into the features of `Predictor`'s linear model."""
+    """Turn memory usage and its growth rate into the features of `MemoryPredictor`."""
     fraction, slope = np.clip(X, [0.0, -_MAX_SLOPE], [1.0, _MAX_SLOPE]).T
     beyond_pause = np.maximum(fraction - _PAUSED_FRACTION, 0.0)
     growing_high = np.maximum(slope, 0.0) * fraction**2
@@ -521,7 +521,7 @@ def expand(X: Array) -> Array:
 
 
 @dataclass(frozen=True)
-class Predictor:
+class MemoryPredictor:
     """A logistic regression that predicts the loss of a worker within `HORIZON_S` seconds."""
 
     coefficients: Sequence[float]  # one per column returned by `expand`
@@ -535,9 +535,9 @@ class Predictor:
 
 
 @cache
-def packaged_predictor() -> Predictor:
+def packaged_predictor() -> MemoryPredictor:
     """Load the pretrained predictor that ships with the package."""
     text = (
         files("dask_dml._distributed.faults").joinpath("predictor.json").read_text(encoding="utf-8")
     )
-    return Predictor(**json.loads(text)["weights"])
+    return MemoryPredictor(**json.loads(text)["weights"])

@@ -31,7 +31,7 @@ _EVIDENCE_IN_WAVE = 0.25
 
 
 @dataclass(slots=True)
-class _Record:
+class _TaskDeaths:
     workers: list[str] = field(default_factory=list)  # those that died while they had the task
     evidence: float = 0.0
 
@@ -41,7 +41,7 @@ class Quarantine:
 
     def __init__(self, policy: FaultPolicy) -> None:
         self.policy = policy
-        self._records: dict[Key, _Record] = {}
+        self._records: dict[Key, _TaskDeaths] = {}
         # The worker and time of each death since the cluster was last calm.
         self._wave: list[tuple[str, float]] = []
         self._outage_s = -math.inf
@@ -62,7 +62,7 @@ class Quarantine:
             is_in_wave = len(self._wave) > _LONG_WAVE
             self._records[on_trial[0]].evidence += _EVIDENCE_IN_WAVE if is_in_wave else _EVIDENCE
         for key in keys:
-            self._records.setdefault(key, _Record()).workers.append(worker)
+            self._records.setdefault(key, _TaskDeaths()).workers.append(worker)
 
     def record_outage(self, now_s: float) -> None:
         """Record that there is no worker. That none dies then is no sign of calm."""

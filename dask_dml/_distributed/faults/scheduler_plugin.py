@@ -51,7 +51,7 @@ from dask_dml._distributed.faults.detector import (
 )
 from dask_dml._distributed.faults.graphs import GraphKeeper
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
-from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
+from dask_dml._distributed.tasks import attempt_of, is_dml_key, task_kind_of
 from dask_dml._supervision.fault_events import (
     FEED,
     STEPS_TOPIC,
@@ -86,7 +86,7 @@ _FULL_FRACTION = 0.9
 
 
 @dataclass(slots=True)
-class _Run:
+class _WatchedRun:
     client: str
     policy: FaultPolicy
     restriction: Restriction
@@ -109,7 +109,7 @@ class _Watched:
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
     memory_fraction: float = 0.0  # how much of its memory limit was in use at that time
-    # The kinds of task (see `kind_of`) that this worker has completed. It has already imported and
+    # The kinds of task (`task_kind_of`) that this worker has completed. It has already imported and
     # compiled the code for these.
     known_kinds: set[str] = field(default_factory=set)
     has_notice: bool = False  # whether the cloud has announced that the machine will be preempted
@@ -146,7 +146,7 @@ class FaultMonitor(SchedulerPlugin):
     async def start(self, scheduler: Scheduler) -> None:
         """Start the monitor. This never awaits, so concurrent fits cannot start two monitors."""
         self._scheduler = scheduler
-        self._runs: dict[str, _Run] = {}
+        self._runs: dict[str, _WatchedRun] = {}
         self._workers: dict[str, _Watched] = {}
         # For each worker being removed: whether the removal was expected, and the worker's tasks.
         # Dask logs these details just before it calls `remove_worker`.
@@ -209,7 +209,7 @@ class FaultMonitor(SchedulerPlugin):
             # Workers may have resumed and paused again while nobody was watching.
             for watched in self._workers.values():
                 watched.running_s = watched.active_s = time.monotonic()
-        self._runs[run] = _Run(client, *loads(demands))
+        self._runs[run] = _WatchedRun(client, *loads(demands))
         self._uninstall_timer.cancel()
         if self._watching.done():
             self._watching = run_in_background(self._watch(), self._suspend_detection)
@@ -273,7 +273,7 @@ class FaultMonitor(SchedulerPlugin):
             self._scheduler.log_event(STEPS_TOPIC, {"run": run, **progress})
         return encode_message(rendezvous.handle(request))
 
-    def _get_run(self, run: str) -> _Run:
+    def _get_run(self, run: str) -> _WatchedRun:
         if run not in self._runs:
             watched = ", ".join(sorted(self._runs)) or "none"
             raise ClusterError(
@@ -385,7 +385,7 @@ class FaultMonitor(SchedulerPlugin):
         tasks = scheduler.tasks
         # Workers run tasks in the order of their priority.
         ours = sorted(
-            filter(is_ours, processing),
+            filter(is_dml_key, processing),
             key=lambda key: (tasks[key].priority or ()) if key in tasks else (),
         )
         self.publish(
@@ -419,11 +419,11 @@ class FaultMonitor(SchedulerPlugin):
         """
         if finish in ("memory", "erred", "forgotten"):
             self._graphs.forget(key)
-        if not ("processing" in (start, finish) and self._runs and is_ours(key)):
+        if not ("processing" in (start, finish) and self._runs and is_dml_key(key)):
             return
         if start == "processing" and finish == "memory":
             if (watched := self._workers.get(kwargs["worker"])) is not None:
-                watched.known_kinds.add(kind_of(key))
+                watched.known_kinds.add(task_kind_of(key))
         elif finish == "processing" and (attempt := attempt_of(key)) is not None:
             task = self._scheduler.tasks[key]
             _, number = attempt
@@ -541,7 +541,7 @@ class FaultMonitor(SchedulerPlugin):
         """
         known = self._workers[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
-        return not (known and {kind_of(t.key) for t in tasks if is_ours(t.key)} <= known)
+        return not (known and {task_kind_of(t.key) for t in tasks if is_dml_key(t.key)} <= known)
 
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
         """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.
@@ -562,9 +562,9 @@ class FaultMonitor(SchedulerPlugin):
     async def _probe(self, worker: str, through: str | None) -> None:
         """Ping a worker, directly or through another one."""
         if through is None:
-            is_answered = await self._helpers.ask(worker, "ping", PROBE_S) == b"pong"
+            is_answered = await self._helpers.call(worker, "ping", PROBE_S) == b"pong"
         elif through in self._helpers.equipped:
-            is_answered = True is await self._helpers.ask(
+            is_answered = True is await self._helpers.call(
                 through, "dml_probe", PROBE_S, address=worker, timeout_s=0.8 * PROBE_S
             )
         else:
@@ -575,7 +575,7 @@ class FaultMonitor(SchedulerPlugin):
         """Ask a worker's nanny for the state of the process."""
         ws = self._scheduler.workers.get(worker)
         if ws is not None and ws.nanny in self._helpers.equipped:
-            reply = await self._helpers.ask(
+            reply = await self._helpers.call(
                 ws.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
             )
             state = reply if isinstance(reply, str) else "unknown"
@@ -633,7 +633,7 @@ class FaultMonitor(SchedulerPlugin):
         status = "running"
         if worker in self._helpers.equipped:
             # The worker may have paused itself in the meantime because its memory is full.
-            status = await self._helpers.ask(worker, "dml_state", PROBE_S)
+            status = await self._helpers.call(worker, "dml_state", PROBE_S)
         if worker in self._workers and worker not in self._detector.suspects:
             self._resume(worker, "paused" if status == "paused" else "running")
 
@@ -704,7 +704,7 @@ class FaultMonitor(SchedulerPlugin):
             return
         started_s = time.monotonic()
         for _ in range(_RESTART_TIMES):
-            reply = await self._helpers.ask(nanny, "dml_restart", _RESTART_S, worker=worker)
+            reply = await self._helpers.call(nanny, "dml_restart", _RESTART_S, worker=worker)
             if isinstance(reply, str):
                 self.publish(
                     "worker-restarted", worker, f"its nanny at {nanny} answered",

@@ -102,7 +102,7 @@ class Helpers:
         for task in self._tasks:
             task.cancel()
 
-    async def ask(self, server: str, op: str, limit_s: float, /, **message: Any) -> Any:
+    async def call(self, server: str, op: str, limit_s: float, /, **message: Any) -> Any:
         """Call a handler of a worker or nanny; see `call_handler`."""
         return await call_handler(self._scheduler.rpc, server, op, limit_s, **message)
 
@@ -130,7 +130,7 @@ class Helpers:
             async with self._install_slots:
                 # Unpickling the plugin imports this module on the event loop. A thread would not
                 # block the loop, but its imports could collide with those of arriving tasks.
-                reply = await self.ask(
+                reply = await self.call(
                     server, op, _INSTALL_S, plugin=dumps(plugin), name=plugin.name
                 )
             if worker not in workers:
@@ -152,7 +152,7 @@ class Helpers:
         if server in self._scheduler.workers:
             op = "plugin-remove"
             plugin = self._worker_helper.name
-        reply = await self.ask(server, op, _INSTALL_S, name=plugin)
+        reply = await self.call(server, op, _INSTALL_S, name=plugin)
         if isinstance(reply, BaseException):
             logger.info("%s could not remove plugin %s: %r", server, plugin, reply)
 
