@@ -45,6 +45,7 @@ from dask_dml._data.io.read_frame import get_csv_options
 from dask_dml._matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._monitoring.stages import track_call
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, open_for_transformer
@@ -56,6 +57,7 @@ _SAMPLE_ROWS = 1000
 _SAMPLE_VALUES = 2**18
 
 
+@init_accepts_dask_ml_arguments
 class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     """Apply different transformers to different columns and concatenate their output.
 

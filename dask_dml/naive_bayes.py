@@ -33,6 +33,7 @@ from dask_dml._engine.sums import Payload
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
 from dask_dml._matrix.statistics import Moments, compute_moments
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, rollback_on_error
@@ -251,6 +252,7 @@ def _normalize(joint: Array) -> Array:
     return np.asarray(joint - logsumexp(joint, axis=1, keepdims=True))
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     """Naive Bayes classifier for features that are normally distributed within each class.

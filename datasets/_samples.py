@@ -22,6 +22,8 @@ import sklearn.datasets
 from numpy.typing import NDArray
 from sklearn.utils import check_random_state
 
+from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
+
 from .synthetic import Segment, cut_segments, make_lazy_arrays, random_generator
 
 Array = NDArray[np.float64]
@@ -281,6 +283,7 @@ def make_classification_df(
     return frame, dd.from_dask_array(y, columns="target")
 
 
+@accepts_dask_ml_arguments
 @_in_chunks
 def make_regression(
     rng: Generator,

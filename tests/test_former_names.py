@@ -11,18 +11,22 @@ import pandas as pd
 import pytest
 from sklearn.base import clone
 
+from dask_dml import privacy
 from dask_dml.cluster import KMeans
 from dask_dml.compose import ColumnTransformer
+from dask_dml.core import with_parameters
+from dask_dml.datasets import make_regression
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model import (
     LinearRegression,
     LogisticRegression,
     PoissonRegression,
     PoissonRegressor,
+    Ridge,
 )
 from dask_dml.metrics import mean_squared_error
-from dask_dml.model_selection import train_test_split
-from dask_dml.preprocessing import OrdinalEncoder
+from dask_dml.model_selection import ShuffleSplit, SuccessiveHalvingSearchCV, train_test_split
+from dask_dml.preprocessing import OrdinalEncoder, StandardScaler
 
 X = np.random.default_rng(0).normal(size=(200, 3))
 y = np.random.default_rng(1).poisson(np.exp(X[:, 0]))
@@ -38,6 +42,7 @@ def test_arguments_without_a_meaning_here_are_accepted():
     model = LogisticRegression(multi_class="ovr", solver_kwargs=None, C=2.0)
     assert clone(model).get_params()["C"] == 2.0
     assert "multi_class" not in inspect.signature(LogisticRegression).parameters
+    PoissonRegression(penalty="l2", dual=False)
     KMeans(3, oversampling_factor=2, n_jobs=-1)
     clone(
         ColumnTransformer([("codes", OrdinalEncoder(columns=None), [0])], preserve_dataframe=True)
@@ -66,6 +71,10 @@ def test_an_array_is_split_with_a_column_of_a_frame():
             r"OrdinalEncoder\(columns=.*ColumnTransformer",
         ),
         (LogisticRegression, {"solver_kwargs": {"rho": 2}}, "max_iter and tol"),
+        (ShuffleSplit, {"blockwise": True}, r"ShuffleSplit\(blockwise=True.*train_test_split"),
+        (SuccessiveHalvingSearchCV, {"parameters": {}}, "param_distributions"),
+        (PoissonRegression, {"penalty": None}, "the penalty is 'l2'"),
+        (make_regression, {"effective_rank": 2}, "sklearn.datasets"),
         (mean_squared_error, {"y_true": y, "y_pred": y, "squared": False}, "root_mean_squared"),
     ],
 )
@@ -79,7 +88,35 @@ def test_unknown_arguments_stay_errors():
         LinearRegression(color=1)
 
 
+@pytest.mark.parametrize(
+    ("function", "keyword"),
+    [
+        (StandardScaler, "dual"),
+        (OrdinalEncoder, "random_state"),
+        (Ridge, "multi_class"),
+        (KMeans, "cache_cv"),
+        (LogisticRegression, "oversampling_factor"),
+        (privacy.LinearRegression, "dual"),
+        (train_test_split, "n_jobs"),
+    ],
+)
+def test_an_argument_of_another_class_of_dask_ml_is_unknown(function, keyword):
+    with pytest.raises(TypeError, match=keyword):
+        function(**{keyword: 1})
+
+
+def test_a_custom_model_takes_only_its_own_parameters():
+    @with_parameters
+    class Model:
+        alpha: float = 1.0
+
+    with pytest.raises(TypeError, match="random_state"):
+        Model(random_state=0)
+
+
 def test_names_that_are_left_out_say_what_to_use():
+    with pytest.raises(ImportError, match="HashingVectorizer"):
+        from dask_dml.feature_extraction.text import FeatureHasher  # noqa: F401
     with pytest.raises(ImportError, match="use KMeans"):
         from dask_dml.cluster import SpectralClustering  # noqa: F401
     with pytest.raises(ImportError, match="use RandomForestClassifier"):

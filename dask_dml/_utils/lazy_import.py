@@ -12,14 +12,7 @@ from typing import Any
 
 import lazy_loader
 
-# Names from dask-ml that have no counterpart here, mapped to the recommended alternative.
-_ALTERNATIVES = {
-    "BlockwiseVotingClassifier": "RandomForestClassifier, whose trees learn from all blocks",
-    "BlockwiseVotingRegressor": "RandomForestRegressor, whose trees learn from all blocks",
-    "IncrementalSearchCV": "HyperbandSearchCV",
-    "InverseDecaySearchCV": "HyperbandSearchCV",
-    "SpectralClustering": "KMeans, or scikit-learn's SpectralClustering for a sample of the rows",
-}
+from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 
 
 def import_extra(name: str, extra: str, purpose: str) -> Any:
@@ -40,9 +33,7 @@ def attach_stub(
     load, list_names, names = lazy_loader.attach_stub(package, filename)
 
     def load_or_advise(name: str) -> Any:
-        # An AttributeError would not do, because `from ... import` discards its message.
-        if name in _ALTERNATIVES:
-            raise ModuleNotFoundError(f"{package} has no {name}: use {_ALTERNATIVES[name]}")
+        refuse_dask_ml_name(package, name)
         return load(name)
 
     return load_or_advise, list_names, names

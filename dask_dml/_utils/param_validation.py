@@ -6,14 +6,11 @@ import ast
 import inspect
 import math
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from functools import wraps
 from numbers import Real
 from typing import (
     Annotated,
     Any,
-    ParamSpec,
     TypeVar,
     dataclass_transform,
     get_args,
@@ -24,7 +21,6 @@ import numpy as np
 
 from dask_dml.errors import IncompatibleError
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 # Numeric parameter types, each annotated with a description of its valid range and a predicate.
@@ -46,70 +42,6 @@ _NO_EFFECT = "no effect"
 # among the valid choices in error messages.
 _SENTINEL_DEFAULTS = ("deprecated", "warn")
 
-# Arguments that exist in dask-ml but not here. Each name maps to one of:
-# - None: any value is accepted and ignored.
-# - (values, advice): the listed values are accepted and ignored. Any other value raises an error,
-#   and `advice` is the part of its message that says what to use instead.
-_DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
-    "C": ([math.inf], "use alpha, such as Ridge(alpha=1 / (2 * C))"),
-    "aggressiveness": ([3], "use factor"),
-    "blockwise": None,
-    "cache_cv": None,
-    "class_weight": ([None], "give sample_weight to fit"),
-    "columns": ([None], "choose columns with ColumnTransformer"),
-    "compute": ([True], "the result is a number; leave compute out"),
-    "convert_mixed_types": None,
-    "dual": None,
-    "iid": None,
-    "init_max_iter": None,
-    "intercept_scaling": None,
-    "multi_class": None,
-    "n_initial_iter": ([None], "min_resources is the number of rows that candidates begin with"),
-    "n_initial_parameters": ([], "use n_candidates"),
-    "n_jobs": None,
-    "oversampling_factor": None,
-    "penalty": ([None], "Ridge and PoissonRegression have the penalty 'l2', and Lasso 'l1'"),
-    "precompute_distances": None,
-    "preserve_dataframe": ([True], "frames stay frames; use set_output for others"),
-    "prefix": None,
-    "random_state": None,
-    "scheduler": None,
-    "solver_kwargs": (
-        [None, {"normalize": False}],
-        "give max_iter and tol, and leave the others out",
-    ),
-    "squared": ([True], "use root_mean_squared_error"),
-    "verbose": None,
-}
-
-
-def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function so that it accepts keyword arguments that exist only in dask-ml.
-
-    An argument that would have no effect here is ignored. Any other raises an error that suggests a
-    replacement.
-    """
-    signatures = (inspect.signature(function, follow_wrapped=follow) for follow in (True, False))
-    # `legacy_names` is pickled along with the wrapper, so we use a sorted list rather than a set. A
-    # set pickles in varying order, which would stop Dask from computing a deterministic token for
-    # an estimator subclass that is defined in a script.
-    legacy_names = sorted(
-        _DASK_ML_ARGUMENTS.keys() - {name for own in signatures for name in own.parameters}
-    )
-
-    @wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        for name in kwargs.keys() & legacy_names:
-            value = kwargs.pop(name)
-            known = _DASK_ML_ARGUMENTS[name]
-            # The reprs are compared because `value` may be an array, for which == is elementwise.
-            if known is not None and repr(value) not in map(repr, known[0]):
-                caller = function.__qualname__.removesuffix(".__init__")
-                raise IncompatibleError(f"{caller}({name}={value!r}) is not available: {known[1]}")
-        return function(*args, **kwargs)
-
-    return call
-
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(field,))
 def with_parameters(cls: type[T]) -> type[T]:
@@ -118,8 +50,7 @@ def with_parameters(cls: type[T]) -> type[T]:
     The constructor also takes the parameters of decorated base classes, and stores every argument
     unchanged, as scikit-learn requires. Parameters are keyword-only unless they are declared with
     ``field(default=..., kw_only=False)``. The class docstring inherits any parameters and
-    attributes that are documented only in base classes. Arguments that exist only in dask-ml are
-    accepted if they would have no effect here.
+    attributes that are documented only in base classes.
 
     Examples
     --------
@@ -135,7 +66,6 @@ def with_parameters(cls: type[T]) -> type[T]:
     (0.5, 100)
     """
     decorated = dataclass(eq=False, repr=False, kw_only=True)(cls)
-    decorated.__init__ = accepts_dask_ml_arguments(decorated.__init__)  # type: ignore[method-assign]
     decorated.__doc__ = _complete_doc(decorated)
     return decorated
 

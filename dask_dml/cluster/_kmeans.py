@@ -30,6 +30,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
@@ -48,6 +49,7 @@ _CHEAP_INITS = 5_000
 _PIECE_VALUES = 2**21  # Labels are predicted on several threads, this many values at a time.
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class KMeans(
     RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransformer, ClusterMixin, Estimator

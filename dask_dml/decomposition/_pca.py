@@ -38,6 +38,7 @@ from dask_dml._matrix.operations import (
     split_center,
 )
 from dask_dml._matrix.statistics import Moments
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -594,6 +595,7 @@ class IncrementalPCA(PCA):
         self.var_ = decomposed.columns.variance
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class TruncatedSVD(_Decomposition):
     """Dimensionality reduction by truncated SVD, which unlike PCA does not center the data.

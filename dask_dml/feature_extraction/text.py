@@ -40,6 +40,7 @@ from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.distinct_values import CodeLookup
 from dask_dml._data.inputs import open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
 from dask_dml.feature_extraction._embedding import TextEmbedder
@@ -372,6 +373,11 @@ class TfidfTransformer(  # type: ignore[call-arg]
 
 def _float_type(dtype: Any) -> Any:
     return np.dtype(dtype if dtype in (np.float32, np.float64) else np.float64)
+
+
+def __getattr__(name: str) -> object:
+    refuse_dask_ml_name(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

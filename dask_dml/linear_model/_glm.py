@@ -13,6 +13,7 @@ from dask_dml._data.compute import compute_number
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AtLeastOne,
     Finite,
@@ -159,6 +160,7 @@ class PoissonRegressor(_GeneralizedLinear):
     """
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class PoissonRegression(PoissonRegressor):
     """A `PoissonRegressor` whose penalty is set by ``C``, as in dask-ml.

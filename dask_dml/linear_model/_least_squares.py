@@ -21,6 +21,7 @@ from dask_dml._engine.solver import (
     check_convergence,
 )
 from dask_dml._loss.losses import SquaredLoss
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
     NotNegative,
@@ -108,6 +109,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
         )
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class LinearRegression(_LeastSquares):
     """Ordinary least squares.

@@ -15,6 +15,7 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
     NotNegative,
@@ -77,6 +78,7 @@ class LogisticClassifier(LinearClassifier):
         return make_log_loss(len(self.classes_))
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class LogisticRegression(SolverParameters, LogisticClassifier):
     r"""Binary or multinomial logistic regression with an L2, L1 or elastic-net penalty.

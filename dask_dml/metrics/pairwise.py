@@ -28,6 +28,7 @@ from dask_dml._data.dask_arrays import (
 )
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
+from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example
 
@@ -120,6 +121,7 @@ pairwise_distances = _with_example(
 pairwise_kernels = _with_example(_by_blocks(pairwise.pairwise_kernels), "[[1.0, 1.0], [1.0, 2.0]]")
 
 
+@accepts_dask_ml_arguments
 def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, Any]:
     """Find the nearest point in Y for each sample in X.
 

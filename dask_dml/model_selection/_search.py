@@ -40,6 +40,7 @@ from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
 from dask_dml._jobs.placement import FitsNearWorkers, near_workers
 from dask_dml._matrix.operations import stack_rows
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AboveOne,
     Count,
@@ -228,6 +229,7 @@ class _SearchParameters:
     checkpoint: Checkpoint | str | Path | None = None
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearchCV):
     """Exhaustive search over a grid of hyperparameters, like scikit-learn's `GridSearchCV`.
@@ -271,6 +273,7 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
     pre_dispatch: Any = "2*n_jobs"
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.RandomizedSearchCV):
     """Randomized search over hyperparameters, like scikit-learn's `RandomizedSearchCV`.
@@ -296,6 +299,7 @@ class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.Ran
     random_state: Any = None
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class HalvingRandomSearchCV(
     _SearchParameters, _Search, sklearn.model_selection.HalvingRandomSearchCV
@@ -337,6 +341,7 @@ class HalvingRandomSearchCV(
 SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # dask-ml's name for this class
 
 
+@init_accepts_dask_ml_arguments
 @with_parameters
 class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
     """Randomized hyperparameter search with Hyperband, which gives better candidates more data.

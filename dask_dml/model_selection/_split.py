@@ -36,7 +36,7 @@ from dask_dml._data.indexing import take_partitions
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import JoinedDataset
 from dask_dml._supervision.scope import Scope
-from dask_dml._utils.param_validation import accepts_dask_ml_arguments
+from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 
 

@@ -72,7 +72,6 @@ from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
 from dask_dml._matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
 from dask_dml._monitoring.stages import track_call
-from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import fit_chunks, map_chunks, transform_chunks
 
@@ -208,11 +207,6 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     # files in the same way.
     _text_columns: Sequence[str] = ()
     _decimals: dict[str, str] | None = None
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        if cls.__init__ is not object.__init__:  # our own base classes have no `__init__` to wrap
-            cls.__init__ = accepts_dask_ml_arguments(cls.__init__)  # type: ignore[method-assign]
 
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
         """Fit the transformer, in a single pass if X is lazy.

@@ -24,6 +24,7 @@ from dask_dml._data.dask_frames import compose_converters
 from dask_dml._data.dtypes import as_pandas, category_name
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._matrix.operations import as_dense
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.errors import DataError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, undo_float32_rounding
@@ -150,6 +151,7 @@ class BaseEncoder(LazyTransformer):
         return undo_float32_rounding(converted, np.asarray(known))
 
 
+@init_accepts_dask_ml_arguments
 class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     """One-hot encode categorical features.
 
@@ -218,6 +220,7 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         return [j for j, size in enumerate(self._n_features_outs) for _ in range(size)]
 
 
+@init_accepts_dask_ml_arguments
 class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
     """Encode categorical features as integers from 0 to ``n_categories - 1``.
 

@@ -22,9 +22,11 @@ from dask_dml._data.coordinates import is_data_array, read_coordinates
 from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._matrix.operations import empty_csr
+from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer
 
 
+@init_accepts_dask_ml_arguments
 class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeatures):
     """Generate polynomial and interaction features.
 
