@@ -12,7 +12,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples
-from dask_dml.metrics._ranking import Tables, compute_quantiles, tabulate
+from dask_dml.metrics._ranking import Tables, compute_exact_quantiles, tabulate
 from dask_dml.metrics._reductions import compute_target_moments, tabulate_errors
 from dask_dml.metrics._summary import (
     check_totals,
@@ -69,7 +69,7 @@ def analyze_predictions(
     baseline = within = None
     if outputs.classes is None:
         baseline = _evaluate_constant(plan, blocks, totals, outputs)
-        within = compute_quantiles(plan, plan.map(_tabulate_errors, blocks), [0.5, 0.9])
+        within = compute_exact_quantiles(plan, plan.map(_tabulate_errors, blocks), [0.5, 0.9])
     results = plan.apply(_describe_metrics, totals, baseline, overview, outputs, target)
     return plan.apply(_add_plots, results, totals, bins, counts, within, overview, outputs)
 
@@ -90,7 +90,9 @@ def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outp
     """Return the `_Constant` that always predicts the mean, or the quantile, of the targets."""
     quantiles = None
     if outputs.quantile is not None:
-        quantiles = compute_quantiles(plan, plan.map(_tabulate_targets, blocks), [outputs.quantile])
+        quantiles = compute_exact_quantiles(
+            plan, plan.map(_tabulate_targets, blocks), [outputs.quantile]
+        )
     values = plan.apply(_choose_constant, totals, quantiles)
     predictions = plan.map(_predict_constant, blocks, values)
     return plan.apply(_Constant, values, sum_metrics(plan, predictions, outputs))

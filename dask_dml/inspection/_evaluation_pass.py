@@ -172,7 +172,7 @@ class _GroupSums(SizedByAttributes):
 
 
 @dataclass(frozen=True)
-class _SampledRows(SizedByAttributes):
+class _RankedRows(SizedByAttributes):
     """The rows that drew the smallest random numbers (``ranks``). ``+`` merges two parts."""
 
     ranks: Array
@@ -180,13 +180,13 @@ class _SampledRows(SizedByAttributes):
     y: NDArray[Any]
     like: Any  # the first row, as an example of the model's input type
 
-    def __add__(self, other: _SampledRows) -> _SampledRows:
+    def __add__(self, other: _RankedRows) -> _RankedRows:
         ranks = np.append(self.ranks, other.ranks)
         y = np.concatenate([self.y, other.y])
         # The sample stays in random order, so that any prefix of it is a random sample too.
         kept = np.argsort(ranks)[:_SAMPLE_ROWS]
         table = pd.concat([self.table, other.table], ignore_index=True)
-        return _SampledRows(ranks[kept], table.iloc[kept], y[kept], self.like)
+        return _RankedRows(ranks[kept], table.iloc[kept], y[kept], self.like)
 
 
 # What `_test_part` returns for one part of the test set: its scored rows (None if all of them were
@@ -355,7 +355,7 @@ def _test_part(
     kept = np.argsort(ranks)[:n_kept]
     like = safe_indexing(X, slice(1))
     table = table[chosen].iloc[kept]
-    sample = _SampledRows(ranks[kept], table, y[kept], like)
+    sample = _RankedRows(ranks[kept], table, y[kept], like)
     return scored, summary | {"groups": groups, "times": times, "sample": sample}
 
 

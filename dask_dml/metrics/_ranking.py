@@ -184,7 +184,7 @@ def _normalize_areas(sums: dict[Any, Array], max_fpr: float | None) -> dict[Any,
 # -- quantiles ----------------------------------------------------------------------------------
 
 
-def compute_quantiles(plan: Plan, tables: Sequence[Any], fractions: Sequence[float]) -> Any:
+def compute_exact_quantiles(plan: Plan, tables: Sequence[Any], fractions: Sequence[float]) -> Any:
     """Return a dict of lists of weighted quantiles, given a dict of tables for each block.
 
     The fractions must lie strictly between 0 and 1. A quantile that falls exactly between two

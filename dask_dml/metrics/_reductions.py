@@ -25,7 +25,7 @@ from dask_dml.metrics._ranking import (
     Areas,
     Tables,
     compute_areas,
-    compute_quantiles,
+    compute_exact_quantiles,
     tabulate,
     tabulate_scores,
 )
@@ -361,7 +361,7 @@ def _reduce_regression(metric: Metric, plan: Plan, blocks: list[Any]) -> LastSte
     sums = plan.sum(plan.map(_sum_regression, blocks, metric))
     medians = None
     if metric.name == "median_absolute_error":
-        medians = compute_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
+        medians = compute_exact_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
     return _average_outputs, sums, medians, metric
 
 
@@ -459,7 +459,7 @@ class SinglePass:
         if self.reduction is _reduce_areas:
             areas = compute_areas(Plan(), tables, metric.options.get("max_fpr"))
             return float(_average_areas(self.examples, areas, metric))
-        medians = compute_quantiles(Plan(), tables, [0.5]) if tables else None
+        medians = compute_exact_quantiles(Plan(), tables, [0.5]) if tables else None
         return float(_average_outputs(total, medians, metric))
 
 

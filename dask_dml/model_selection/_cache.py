@@ -284,8 +284,8 @@ def _checkpoint_key(value: Any) -> Any:
     """Prepare a value for hashing, so that its hash is the same in every process.
 
     Classes and unfitted estimators are replaced by their class names, and scorers by their
-    attributes. An estimator's parameters still affect the hash, because `_Fit.describe` lists them
-    as separate items. Functions are left alone, since Dask hashes them by their code.
+    attributes. An estimator's parameters still affect the hash, because `CandidateFit.describe`
+    lists them separately. Functions are left alone, since Dask hashes them by their code.
     """
     if isinstance(value, dict):
         return {name: _checkpoint_key(each) for name, each in value.items()}

@@ -122,7 +122,7 @@ def as_indices(rows: Any) -> NDArray[np.intp]:
 
 
 @dataclass(frozen=True, eq=False)
-class _Fit:
+class CandidateFit:
     """One candidate and one split: fit on the training set, then score on the test set."""
 
     estimator: Any
@@ -137,7 +137,7 @@ class _Fit:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
         return fit_and_score(self.estimator, self.X, self.y, **options)
 
-    def with_seeds(self) -> _Fit:
+    def with_seeds(self) -> CandidateFit:
         """Return a copy in which scikit-learn's estimators get seeds from the global generator.
 
         In a task, they would otherwise draw from the worker's, which may belong to someone's job.
@@ -259,7 +259,7 @@ class _Fit:
         return estimator.set_params(**clone(parameters, safe=False)) if parameters else estimator
 
 
-class _Features(NamedTuple):
+class SplitFeatures(NamedTuple):
     """What a pipeline's last step gets in one split.
 
     It is fitted on the output of `fit_transform`, but scored on that of `transform`. For the
@@ -272,13 +272,13 @@ class _Features(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class _LastStepFit(_Fit):
+class LastStepFit(CandidateFit):
     """A fit on features that it shares with other candidates.
 
     The target and the metadata still have all ``n_rows`` rows, and the split refers to those.
     """
 
-    X: _Features
+    X: SplitFeatures
     n_rows: int
 
     @property
@@ -324,7 +324,7 @@ class _LastStepFit(_Fit):
         # A model such as ``Ridge(copy_X=False)`` overwrites its input.
         X = features if self.is_lazy else deepcopy(features)
         params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
-        return X, _select_target(self.y, rows), params
+        return X, select_target(self.y, rows), params
 
 
 @dataclass(eq=False)
@@ -336,13 +336,13 @@ class _Batch:
     results: list[Any] | None = None
 
     @property
-    def fit(self) -> _Fit | None:
+    def fit(self) -> CandidateFit | None:
         """The fit that this job runs, or None if the job is not a single fit of a search."""
         (function, rows, options), *others = self.batch.items
         if others or not is_fit_and_score(function):
             return None
         estimator, X, y = rows
-        return _Fit(estimator, X, y, options)
+        return CandidateFit(estimator, X, y, options)
 
 
 class SharedPasses(ParallelBackendBase):
@@ -363,7 +363,7 @@ class SharedPasses(ParallelBackendBase):
         self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
         # If all fits of the latest batch failed, this is the first fit; otherwise it is None.
-        self.failed: _Fit | None = None
+        self.failed: CandidateFit | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return a large number, so that joblib submits all fits before the first one runs."""
@@ -421,20 +421,20 @@ class SharedPasses(ParallelBackendBase):
         have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
 
-    def _run_split(self, fits: Mapping[_Batch, _Fit]) -> None:
+    def _run_split(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run fits that have the same split and transformers, if they have work to share."""
         with ExitStack() as stack:
-            if shared := _transform_once([*fits.values()], stack):
+            if shared := transform_once([*fits.values()], stack):
                 last_steps = dict(zip(fits, shared, strict=True))
-                self._run_together(_join_features(last_steps))
+                self._run_together(join_features(last_steps))
                 self._run_separately(last_steps)
 
-    def _run_together(self, fits: Mapping[_Batch, _Fit]) -> None:
+    def _run_together(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         linear = {job: fit for job, fit in fits.items() if job.results is None and fit.is_linear}
         for group in _group_fits(linear, *_PENALTIES):
             if self._are_stored(group):
                 self._adopt_stored(group)
-            elif results := _fit_together([fits[job] for job in group]):
+            elif results := fit_together([fits[job] for job in group]):
                 by_job = dict(zip(group, results, strict=True))
                 missing = [job for job in group if job not in self._stored]
                 self._finish(missing, [by_job[job] for job in missing])
@@ -448,7 +448,7 @@ class SharedPasses(ParallelBackendBase):
             if job in self._stored:
                 job.results = [self._stored.pop(job)]
 
-    def _run_separately(self, fits: Mapping[_Batch, _Fit]) -> None:
+    def _run_separately(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run each unfinished fit by itself.
 
         Fits of other libraries' estimators become tasks if there is a cluster. This package's own
@@ -461,7 +461,7 @@ class SharedPasses(ParallelBackendBase):
             # Finished fits draw their seeds too, so that a resumed search draws the same ones.
             seeded = {job: fit.with_seeds() for job, fit in suitable.items()}
             as_tasks = [job for job in seeded if job.results is None]
-            for number, result in _run_as_tasks([seeded[job] for job in as_tasks]):
+            for number, result in run_as_tasks([seeded[job] for job in as_tasks]):
                 self._finish([as_tasks[number]], [result])
         pending = [job for job in fits if job.results is None]
         # Lazy data requires threads: other processes have no Dask client, and each would receive a
@@ -493,7 +493,7 @@ def _uses_global_generator(cls: type) -> bool:
     return any("random_state" in signature(base).parameters for base in bases)
 
 
-def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
+def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, Any]]]:
     """Run fits on the current cluster, and yield the index and result of each as it finishes.
 
     Nothing is yielded for a task that fails. The caller runs those fits in this process, which
@@ -551,7 +551,7 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
             yield number, result
 
 
-def _run_in_task(fit: _Fit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:
+def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:
     """Run a fit with the caller's scikit-learn configuration; return its result and warnings."""
     caught: list[Any] = []
     with config_context(**config), redirect_warnings(lambda *warning: caught.append(warning)):
@@ -559,7 +559,7 @@ def _run_in_task(fit: _Fit, config: Mapping[str, Any]) -> tuple[dict[str, Any], 
 
 
 def _group_fits(
-    fits: Mapping[_Batch, _Fit], *names: str, by_split: bool = False
+    fits: Mapping[_Batch, CandidateFit], *names: str, by_split: bool = False
 ) -> Iterator[list[_Batch]]:
     """Group the unfinished fits that differ only in the named parameters of the last step.
 
@@ -569,14 +569,14 @@ def _group_fits(
     groups = defaultdict(list)
     for job, fit in fits.items():
         if job.results is None:
-            rows = id(fit.X), id(fit.y), _split_key(fit) if by_split else None
+            rows = id(fit.X), id(fit.y), get_split_key(fit) if by_split else None
             others = fit.split_parameters(*names)[1]
             key: Hashable = *rows, *((name, id(value)) for name, value in others.items())
             groups[key].append(job)
     yield from groups.values()
 
 
-def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
+def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     """Jointly fit linear models that differ only in their penalties, sharing the data passes.
 
     Returns one `fit_and_score` result per fit, or None if the fits have to run separately.
@@ -589,7 +589,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     options = fits[0].options
     steps, last = first.build_steps(first.parameters)
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
-    splits = {_split_key(fit): fit.split for fit in fits}
+    splits = {get_split_key(fit): fit.split for fit in fits}
     fit_params = options["fit_params"] or {}
     weight_name = f"{first.last_step}sample_weight"
     is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
@@ -633,14 +633,14 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     seconds = (time.perf_counter() - started_s) / len(fits)
     results = []
     for fit in fits:
-        split_scores = scores[[*splits].index(_split_key(fit))]
+        split_scores = scores[[*splits].index(get_split_key(fit))]
         own = split_scores[[*candidates].index(id(fit.options["parameters"]))]
         result = {"fit_time": seconds, "score_time": 0.0, "fit_error": None, "test_scores": own}
         results.append(result | {"n_test_samples": len(fit.split[1])})
     return results
 
 
-def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_LastStepFit] | None:
+def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[LastStepFit] | None:
     """Run a pipeline's transformers once, and return new fits that train only its last step.
 
     The given fits must have the same split and the same transformer parameters. The transformers
@@ -669,16 +669,16 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_LastSte
         features = [safe_indexing(first.X, rows) for rows in (train, *scored)]
         if steps:
             pipeline = clone(Pipeline(steps))
-            fitted_on = pipeline.fit_transform(features[0], _select_target(first.y, train))
+            fitted_on = pipeline.fit_transform(features[0], select_target(first.y, train))
             features = [fitted_on, *map(pipeline.transform, features[1:])]
-        X = _Features(*stack.enter_context(cache_data(*features)))
+        X = SplitFeatures(*stack.enter_context(cache_data(*features)))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None
     fit_params = {name.removeprefix(prefix): value for name, value in fit_params.items()}
     n_rows = num_samples(first.X)
     return [
-        _LastStepFit(
+        LastStepFit(
             estimator=clone(last),
             X=X,
             y=first.y,
@@ -690,11 +690,11 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_LastSte
     ]
 
 
-def _select_target(y: Any, rows: NDArray[np.intp]) -> Any:
+def select_target(y: Any, rows: NDArray[np.intp]) -> Any:
     return None if y is None else safe_indexing(y, rows)
 
 
-def _join_features(fits: Mapping[_Batch, _LastStepFit]) -> dict[_Batch, _Fit]:
+def join_features(fits: Mapping[_Batch, LastStepFit]) -> dict[_Batch, CandidateFit]:
     """Restate the linear fits on one matrix for a joint fit: training rows, then test rows."""
     linear = {job: fit for job, fit in fits.items() if fit.is_linear}
     first = next(iter(linear.values()), None)
@@ -702,13 +702,13 @@ def _join_features(fits: Mapping[_Batch, _LastStepFit]) -> dict[_Batch, _Fit]:
         return {}
     train, test = first.split
     rows = np.concatenate([train, test])
-    # `_fit_together` tells by identity whether the fit and the scorer have the same weights.
+    # `fit_together` tells by identity whether the fit and the scorer have the same weights.
     metadata = {option: first.options[option] or {} for option in ("fit_params", "score_params")}
     distinct = {str(id(value)): value for each in metadata.values() for value in each.values()}
     try:
         X = _stack_features([first.X.train, first.X.test])
         y, *values = to_memory(first.y, *distinct.values())
-        y = _select_target(y, rows)
+        y = select_target(y, rows)
         selected = index_metadata(
             range(first.n_rows), dict(zip(distinct, values, strict=True)), rows
         )
@@ -719,7 +719,10 @@ def _join_features(fits: Mapping[_Batch, _LastStepFit]) -> dict[_Batch, _Fit]:
         for option, params in metadata.items()
     }
     overrides |= {"train": np.arange(len(train)), "test": np.arange(len(train), len(rows))}
-    return {job: _Fit(fit.estimator, X, y, fit.options | overrides) for job, fit in linear.items()}
+    return {
+        job: CandidateFit(fit.estimator, X, y, fit.options | overrides)
+        for job, fit in linear.items()
+    }
 
 
 def _stack_features(parts: Sequence[Any]) -> Any:
@@ -743,7 +746,7 @@ def _is_row_wise(step: Any) -> bool:
     return True
 
 
-def _split_key(fit: _Fit) -> tuple[int, int]:
+def get_split_key(fit: CandidateFit) -> tuple[int, int]:
     return id(fit.options["train"]), id(fit.options["test"])
 
 

@@ -120,7 +120,7 @@ def _delegate_to_best_estimator(name: str) -> Any:
     inherited = getattr(BaseSearchCV, name)
 
     @wraps(inherited)
-    def method(self: _Search, X: Any) -> Any:
+    def method(self: _SearchMixin, X: Any) -> Any:
         check_coordinates(self, X)
         best = getattr(self, "best_estimator_", None)
         if takes_lazy_data(best):
@@ -129,16 +129,16 @@ def _delegate_to_best_estimator(name: str) -> Any:
             return inherited(self, widen_and_fill(X))
         return getattr(ParallelPostFit(best), name)(X)
 
-    def is_available(self: _Search) -> bool:
+    def is_available(self: _SearchMixin) -> bool:
         try:
-            return bool(getattr(super(_Search, self), name))
+            return bool(getattr(super(_SearchMixin, self), name))
         except AttributeError as error:  # `__cause__` says why, for example refit=False
             raise error.__cause__ or error from None
 
     return available_if(is_available)(method)
 
 
-class _Search(FitsNearWorkers):
+class _SearchMixin(FitsNearWorkers):
     """Mixin for searches that read lazy data once and can resume from a checkpoint."""
 
     checkpoint: Checkpoint | str | Path | None
@@ -231,7 +231,7 @@ class _SearchParameters:
 
 @init_accepts_dask_ml_arguments
 @with_parameters
-class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearchCV):
+class GridSearchCV(_SearchParameters, _SearchMixin, sklearn.model_selection.GridSearchCV):
     """Exhaustive search over a grid of hyperparameters, like scikit-learn's `GridSearchCV`.
 
     Lazy data is read once and cached for all fits, on the workers of the current cluster or, if
@@ -275,7 +275,9 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
 
 @init_accepts_dask_ml_arguments
 @with_parameters
-class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.RandomizedSearchCV):
+class RandomizedSearchCV(
+    _SearchParameters, _SearchMixin, sklearn.model_selection.RandomizedSearchCV
+):
     """Randomized search over hyperparameters, like scikit-learn's `RandomizedSearchCV`.
 
     See `GridSearchCV` for how lazy data is read and cached.
@@ -302,7 +304,7 @@ class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.Ran
 @init_accepts_dask_ml_arguments
 @with_parameters
 class HalvingRandomSearchCV(
-    _SearchParameters, _Search, sklearn.model_selection.HalvingRandomSearchCV
+    _SearchParameters, _SearchMixin, sklearn.model_selection.HalvingRandomSearchCV
 ):
     """Randomized search with successive halving, like scikit-learn's `HalvingRandomSearchCV`.
 
@@ -343,7 +345,7 @@ SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # dask-ml's name for this cla
 
 @init_accepts_dask_ml_arguments
 @with_parameters
-class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
+class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
     """Randomized hyperparameter search with Hyperband, which gives better candidates more data.
 
     Successive halving must choose between starting many candidates on few samples and starting few

@@ -88,7 +88,7 @@ _MIN_REPLICA_STEPS = 1_000
 _MAX_SLOWDOWN = 2.0
 
 
-class _Start(NamedTuple):
+class _InitialModule(NamedTuple):
     """The module that a fit starts from."""
 
     network: Network
@@ -222,7 +222,7 @@ class _TorchEstimator(RunParameters, Estimator):
         has_integers = _holds_integers(X if rows.dataset is None else rows.dataset.X)
         build = cache(partial(self._build_start, has_integers=has_integers, seed=seed))
 
-        def get_start(source: Source) -> _Start:
+        def get_start(source: Source) -> _InitialModule:
             return build(form.shape or (len(source.feature_names),))
 
         with (
@@ -309,23 +309,23 @@ class _TorchEstimator(RunParameters, Estimator):
             rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
         return rows, form
 
-    def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _Start:
+    def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _InitialModule:
         if self._is_warm:
             self._check_width(math.prod(shape))
             has_integers = self._takes_ids
         network = Network(self.make_module, shape)
         module = network.build(get_weights(self.module_) if self._is_warm else None, seed)
         network = network.adapt_to(module, has_integers, seed)
-        return _Start(network, module, probe(network, module))
+        return _InitialModule(network, module, probe(network, module))
 
-    def _is_costly(self, source: Source, start: _Start) -> bool:
+    def _is_costly(self, source: Source, start: _InitialModule) -> bool:
         """Whether training takes long. The result depends on this, so it is counted, not timed."""
         step_flops = _STEP_FLOPS + _UPDATE_FLOPS * start.probe.n_trainable
         # The backward pass takes twice as long as the forward pass.
         row_flops = 3.0 * start.probe.sample_flops + step_flops / self.batch_size
         return self.epochs * sum(source.row_chunks) * row_flops > _COSTLY_FLOPS
 
-    def _plan_shuffle(self, source: Source, start: _Start, seed: int) -> ShufflePlan | None:
+    def _plan_shuffle(self, source: Source, start: _InitialModule, seed: int) -> ShufflePlan | None:
         if not self.shuffle:
             return None
         n_rows = sum(source.row_chunks)
@@ -346,7 +346,7 @@ class _TorchEstimator(RunParameters, Estimator):
         affordable = [n for n in (4, USUAL_BLOCKS) if n * _MIN_REPLICA_STEPS <= n_steps]
         return max(affordable, default=2)
 
-    def _make_recipe(self, start: _Start, summary: DataSummary) -> Recipe:
+    def _make_recipe(self, start: _InitialModule, summary: DataSummary) -> Recipe:
         if max(summary.row_chunks) < 2:
             raise DataError("X has only 1 sample in each block: pass more rows, or larger chunks")
         return Recipe(
@@ -486,7 +486,7 @@ class _TorchEstimator(RunParameters, Estimator):
         """Apply ``finish`` to the module's outputs for each block, lazily if X is lazy."""
         check_is_fitted(self)
         width = len(self.classes_) if is_classifier(self) else math.prod(self._target_shape)
-        predict = _Predictor(self._network, get_weights(self.module_), finish)
+        predict = _BlockPredictor(self._network, get_weights(self.module_), finish)
         return map_rows(self, predict, X, meta=finish(np.zeros((1, width))))
 
     @property
@@ -547,14 +547,14 @@ def _holds_integers(X: Any) -> bool:
     return all(getattr(dtype, "kind", "") in ("i", "u") for dtype in dtypes)
 
 
-class _Predictor:
+class _BlockPredictor:
     """Predicts blocks. It holds plain weights, so that refitting does not change lazy results."""
 
     def __init__(self, network: Network, weights: Any, finish: Callable[[Any], Any]) -> None:
         self._parts = network, weights, finish
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Predictor, self._parts
+        return _BlockPredictor, self._parts
 
     @cached_property
     def _module(self) -> Any:

@@ -282,7 +282,7 @@ def _mark_used_rows(optimizer: Any, table: Tensor) -> NDArray[np.bool_]:
 
 
 @dataclass(frozen=True)
-class LossSums(SumRecord):
+class WeightedLoss(SumRecord):
     """The weighted sum of the losses of some rows, and their total weight."""
 
     loss: float
@@ -295,7 +295,7 @@ class LossSums(SumRecord):
 
 
 @dataclass(frozen=True, eq=False)
-class MeasureLoss(Query[LossSums]):
+class MeasureLoss(Query[WeightedLoss]):
     """Computes the loss of the module in evaluation mode."""
 
     recipe: Recipe | None  # None in the `delta`
@@ -321,7 +321,7 @@ class MeasureLoss(Query[LossSums]):
     def delta(self) -> Self:
         return replace(self, recipe=None)
 
-    def __call__(self, block: Block) -> LossSums:
+    def __call__(self, block: Block) -> WeightedLoss:
         recipe = _recall_recipe(block, self.recipe)
         rows = np.arange(len(block.y))
         if self.schedule.validation_fraction:
@@ -340,4 +340,4 @@ class MeasureLoss(Query[LossSums]):
                 with seeded(torch, self.schedule.seed):
                     outputs = recipe.network.call(module, block.X[batch])
                     total += recipe.criterion.sum_losses(outputs, targets, weights).item()
-        return LossSums(total, float(len(rows) if weight is None else weight[rows].sum()))
+        return WeightedLoss(total, float(len(rows) if weight is None else weight[rows].sum()))

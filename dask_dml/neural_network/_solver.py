@@ -16,7 +16,7 @@ from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, StepSums
 from dask_dml._engine.solver import ALL_ROUNDS, CONVERGED, Solver, State
 from dask_dml.errors import DaskDMLError, FitError, IncompatibleError
 from dask_dml.neural_network._network import import_torch
-from dask_dml.neural_network._replica import LossSums, MeasureLoss, TrainReplica
+from dask_dml.neural_network._replica import MeasureLoss, TrainReplica, WeightedLoss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +66,10 @@ class NetworkSolver(Solver[NetworkState]):
             self.lr_scheduler, first_rate, losses[: self._epochs - 1], self._epochs
         )
 
-    def tell(self, state: NetworkState, query: Any, answer: StepSums | LossSums) -> NetworkState:
-        if isinstance(answer, LossSums):
+    def tell(
+        self, state: NetworkState, query: Any, answer: StepSums | WeightedLoss
+    ) -> NetworkState:
+        if isinstance(answer, WeightedLoss):
             state = self._record_validation(state, answer.mean)
         else:
             state = self._advance(state, query, answer)

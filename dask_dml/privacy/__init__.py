@@ -2,7 +2,8 @@
 
 To review the guarantee, read these in order:
 
-1. `_files`, `_schema`, `_table` and `Features.standardize` encode each person's rows by themselves.
+1. `_files`, `_schema`, `_table` and `PrivateFeatures.standardize` encode each person's rows by
+   themselves.
 2. `_queries` bounds what one person adds to a sum.
 3. `_gate` and `_noise` add noise to each sum, and `_ledger` enforces the budget.
 4. `PrivateModel.fit` gives the solver nothing but the gate.

@@ -41,12 +41,12 @@ from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError, LedgerError
 from dask_dml.metrics import accuracy_score, r2_score
-from dask_dml.privacy._features import Features
+from dask_dml.privacy._features import PrivateFeatures
 from dask_dml.privacy._gate import Gate
 from dask_dml.privacy._ledger import FitRecord
 from dask_dml.privacy._noise import to_rho
 from dask_dml.privacy._schema import (
-    Categories,
+    CategoryList,
     Column,
     Range,
     Schema,
@@ -299,14 +299,16 @@ class PrivateModel(Storable):
             UserWarning,
         )
 
-    def _set_model(self, schema: Schema, features: Features, coef: Array, intercept: float) -> None:
+    def _set_model(
+        self, schema: Schema, features: PrivateFeatures, coef: Array, intercept: float
+    ) -> None:
         *names, target = schema
         self._columns = {name: schema[name] for name in names}
         self._target_name, self._target, self._features = target, schema[target], features
         self.feature_names_in_, self.n_features_in_ = np.array(names, object), len(names)
         self.coef_: Any = coef
         self.intercept_: Any = intercept
-        if isinstance(self._target, Categories):
+        if isinstance(self._target, CategoryList):
             self.coef_, self.intercept_ = coef[None], np.array([intercept])
             is_numeric = not any(isinstance(label, str) for label in self._target.values)
             self.classes_ = np.array(self._target.values, None if is_numeric else object)
@@ -321,7 +323,7 @@ class PrivateModel(Storable):
             name, column = columns[j]
             if math.isnan(low):
                 terms.append(f"{name} is missing")
-            elif isinstance(column, Categories):
+            elif isinstance(column, CategoryList):
                 terms.append(f"{name}={column.values[int(low)]}")
             else:
                 terms.append(f"clip({name}, {low:.6g}, {high:.6g})")
@@ -367,7 +369,7 @@ class PrivateModel(Storable):
         check_arrays(np.float64, (5, len(coef)), terms=terms)
         require(coef.dtype == np.float64 and np.size(self.intercept_) == 1, "coef")
         require(np.isin(terms[0], range(len(schema) - 1)).all(), "terms")
-        self._set_model(schema, Features(*terms), coef, float(np.ravel(self.intercept_)[0]))
+        self._set_model(schema, PrivateFeatures(*terms), coef, float(np.ravel(self.intercept_)[0]))
         self.privacy_ = Bunch(**state["privacy"])
 
 
@@ -407,13 +409,15 @@ class LogisticRegression(ClassifierMixin, PrivateModel):
     """
 
     def _check_target(self, name: str, target: Column) -> Column:
-        if not (isinstance(target, Categories) and len(target.values) == 2):
+        if not (isinstance(target, CategoryList) and len(target.values) == 2):
             raise IncompatibleError(
                 f"privacy.LogisticRegression needs a target of two categories, but {name!r} has "
                 f"{format_schema({name: target})[name]!r:.80}: add a column of two classes with a "
                 "schema like [False, True], or use privacy.LinearRegression for a number"
             )
-        return Categories(sorted(target.values, key=lambda label: (isinstance(label, str), label)))
+        return CategoryList(
+            sorted(target.values, key=lambda label: (isinstance(label, str), label))
+        )
 
     def decision_function(self, X: Any) -> Any:
         """Return the log-odds of the second class, shape (n,); see `predict` for X."""
@@ -561,7 +565,7 @@ def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRe
 
 def _predict_rows(
     schema: Schema,
-    features: Features,
+    features: PrivateFeatures,
     coef: Array,
     intercept: Array,
     finish: Callable[[Array], Any],

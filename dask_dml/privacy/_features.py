@@ -18,7 +18,7 @@ MAX_PIECES = 12
 
 
 @dataclass(frozen=True)
-class Features:
+class PrivateFeatures:
     """Features of encoded columns. Each field has one entry per feature.
 
     - If ``low < high``, the feature is a piece: the column, clipped to that interval. A missing
@@ -40,7 +40,7 @@ class Features:
         fields = self.columns.astype(int), self.low, self.high, self.mean, self.scale
         return zip(*(field.tolist() for field in fields), strict=True)
 
-    def limit(self, reach: float) -> Features:
+    def limit(self, reach: float) -> PrivateFeatures:
         """Shorten the pieces, so that no standardized feature exceeds ``reach`` in magnitude."""
         is_piece = self.low < self.high
         width = reach * self.scale
@@ -122,7 +122,7 @@ class NoisyHistogram:
 
 def choose_features(
     columns: Sequence[Column], histograms: Sequence[NoisyHistogram], n_pieces: int
-) -> tuple[Features, float]:
+) -> tuple[PrivateFeatures, float]:
     """Return features, and the mean squared norm of a standardized row.
 
     Rare categories get no feature. Beyond `MAX_FEATURES`, the rarest of the others are dropped.
@@ -140,4 +140,4 @@ def choose_features(
     ranks = np.argsort([-fraction for fraction, _, _ in candidates], kind="stable")
     chosen = [candidates[rank] for rank in sorted(ranks[:MAX_FEATURES])]
     fields = np.array([feature for _, _, feature in chosen], np.float64).reshape(-1, 5).T
-    return Features(*fields), 1.0 + sum(variance for _, variance, _ in chosen)
+    return PrivateFeatures(*fields), 1.0 + sum(variance for _, variance, _ in chosen)

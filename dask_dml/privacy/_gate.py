@@ -11,7 +11,7 @@ from dask_dml._engine.query import Query, Step
 from dask_dml.errors import IncompatibleError
 from dask_dml.privacy._ledger import Ledger
 from dask_dml.privacy._noise import add_noise
-from dask_dml.privacy._queries import QUERIES, Whiten
+from dask_dml.privacy._queries import LEDGER_NAMES, QUERIES, Whiten
 
 
 class Gate(Executor):
@@ -46,7 +46,7 @@ class Gate(Executor):
             )
         exact = self._inner.run_round(query, round)
         noisy, rho = add_noise(exact.total, query.noise_std)
-        recorded = self._ledger.record(self._fit, number, type(query).__name__, rho, noisy)
+        recorded = self._ledger.record(self._fit, number, LEDGER_NAMES[type(query)], rho, noisy)
         return replace(exact, total=recorded)
 
     def derive(self, step: Step) -> None:

@@ -23,7 +23,7 @@ from scipy.special import expit
 
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._utils.typing import Array
-from dask_dml.privacy._features import MAX_FEATURES, Features
+from dask_dml.privacy._features import MAX_FEATURES, PrivateFeatures
 
 Sums: TypeAlias = NDArray[np.int64]
 
@@ -37,8 +37,8 @@ _COEF_SCALE = 2**16
 _MAX_STANDARDIZED = 2**21
 _MAX_COEF = 2**26
 _MAX_INT16 = 2**15 - 1
-# In `Moments`, a row z adds 17 z_i^2 on the diagonal and 24 z_i z_j above it. Since 24^2 is less
-# than 2 * 17^2, the norm of all these is at most 17 |z|^2.
+# In `SecondMoments`, a row z adds 17 z_i^2 on the diagonal and 24 z_i z_j above it. Since 24^2 is
+# less than 2 * 17^2, the norm of all these is at most 17 |z|^2.
 _DIAGONAL = 17
 _OFF_DIAGONAL = 24
 _MAX_ROW_NORM = math.isqrt(SENSITIVITY // _DIAGONAL)
@@ -57,7 +57,7 @@ def _sum_squares(rows: Array) -> Array:
     return squares
 
 
-def _standardize(features: Features, X: Array) -> Array:
+def _standardize(features: PrivateFeatures, X: Array) -> Array:
     if len(features) > MAX_FEATURES:
         raise ValueError(f"dot products are exact for at most {MAX_FEATURES} features")
     return _quantize(features.standardize(X) * _FEATURE_SCALE, _MAX_STANDARDIZED)
@@ -93,7 +93,7 @@ class BoundedQuery(Query[Sums]):
 
 
 @dataclass(frozen=True)
-class Histograms(BoundedQuery):
+class ColumnHistograms(BoundedQuery):
     """A histogram of each of some columns."""
 
     columns: Sequence[int]
@@ -116,10 +116,10 @@ class Histograms(BoundedQuery):
 
 
 @dataclass(frozen=True)
-class Moments(BoundedQuery):
+class SecondMoments(BoundedQuery):
     """The upper triangle of Z'Z, for standardized rows that are clipped to the norm ``radius``."""
 
-    features: Features
+    features: PrivateFeatures
     radius: float
 
     @property
@@ -146,13 +146,13 @@ class Moments(BoundedQuery):
 
 @dataclass(frozen=True)
 class Whiten(Step):
-    """Caches, as int16, the rows of `Moments` multiplied by a matrix, and how much they shrank.
+    """Caches, as int16, each row of `SecondMoments` times a matrix, and then its shrink factor.
 
-    `Moments` shrinks a row z by the factor min(1, radius / |z|). The loss weights the row by the
-    square of that factor, so that the moments describe its Hessian.
+    `SecondMoments` shrinks a row z by the factor min(1, radius / |z|). The loss weights the row by
+    the square of that factor, so that the moments describe its Hessian.
     """
 
-    features: Features
+    features: PrivateFeatures
     radius: float
     matrix: Array
 
@@ -262,4 +262,12 @@ class Residuals(BoundedQuery):
         return float(answer[0] / SENSITIVITY)
 
 
-QUERIES = (Histograms, Moments, GradientNorms, Gradient, Residuals)
+# The name under which a ledger stores each query's answers, for auditors.
+LEDGER_NAMES: dict[type[BoundedQuery], str] = {
+    ColumnHistograms: "Histograms",
+    SecondMoments: "Moments",
+    GradientNorms: "GradientNorms",
+    Gradient: "Gradient",
+    Residuals: "Residuals",
+}
+QUERIES = tuple(LEDGER_NAMES)

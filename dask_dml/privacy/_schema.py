@@ -55,7 +55,7 @@ class Range:
 
 
 @dataclass(frozen=True)
-class Categories:
+class CategoryList:
     """A categorical column. Values that are not among the categories are missing."""
 
     values: Sequence[Any]
@@ -81,7 +81,7 @@ class Categories:
         return _map_values(column, self.get_code, np.float64)
 
 
-Column: TypeAlias = Range | Categories
+Column: TypeAlias = Range | CategoryList
 Schema: TypeAlias = Mapping[str, Column]
 
 
@@ -110,7 +110,7 @@ def _parse_column(name: str, entry: Any) -> Column:
         values = [value.item() if isinstance(value, np.generic) else value for value in entry]
         names = {_canonical_name(value) for value in values if isinstance(value, str | int | float)}
         if 0 < len(values) == len(names - {""}):
-            return Categories(values)
+            return CategoryList(values)
     raise IncompatibleError(
         f"column {name!r} has no usable range or categories in the schema, found {entry!r:.80}: "
         "give a tuple (low, high) of finite numbers, or a list of distinct strings, numbers or "
@@ -197,7 +197,7 @@ def _float_ids_error(name: object) -> DataError:
     )
 
 
-def read_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
+def read_person_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
     """Return ids as strings, with None for missing ones. Raises DataError for floats."""
     check_id_type(column)
 

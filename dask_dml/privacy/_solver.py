@@ -28,24 +28,24 @@ from dask_dml._utils.typing import Array
 from dask_dml.privacy._features import (
     MAX_FEATURES,
     MAX_PIECES,
-    Features,
     NoisyHistogram,
+    PrivateFeatures,
     choose_features,
 )
 from dask_dml.privacy._queries import (
     NORM_EDGES,
     SENSITIVITY,
     BoundedQuery,
+    ColumnHistograms,
     Gradient,
     GradientNorms,
-    Histograms,
     Iterate,
-    Moments,
     Residuals,
+    SecondMoments,
     Sums,
     Whiten,
 )
-from dask_dml.privacy._schema import Categories, Column, Range
+from dask_dml.privacy._schema import CategoryList, Column, Range
 
 # Raise this with any change that gives the answers in existing ledgers another meaning.
 VERSION = 2
@@ -66,7 +66,7 @@ _MAX_LOGIT_STEP = 0.35
 _CHANGE_DECAY = 0.8
 _INTERCEPT_ERROR = 0.2  # the typical error of the log-odds before the calibration
 _SIGNAL_PER_PIECE = 4.0
-_SHORT_REACH, _LONG_REACH = 8, 1000  # see `Features.limit`
+_SHORT_REACH, _LONG_REACH = 8, 1000  # see `PrivateFeatures.limit`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +106,7 @@ class PrivateSolver(Solver[PrivateState]):
     ) -> None:
         self._columns = [*columns, target]
         self._is_piecewise = is_piecewise
-        self._is_logistic = isinstance(target, Categories)
+        self._is_logistic = isinstance(target, CategoryList)
         self._plan = _LOGISTIC_PLAN if self._is_logistic else _REGRESSION_PLAN
         if not any(isinstance(column, Range) for column in self._columns):
             self._plan = [(stage, share) for stage, share in self._plan if stage != "locate"]
@@ -124,7 +124,7 @@ class PrivateSolver(Solver[PrivateState]):
         rho = self._rho * share / sum(each for _, each in self._plan)
         if stage == "whiten":
             squared_radius = state.mean_squared_norm * (2.0 if self._is_logistic else 1.0)
-            return Moments(rho, state.features, math.sqrt(squared_radius))
+            return SecondMoments(rho, state.features, math.sqrt(squared_radius))
         if stage == "clip":
             return GradientNorms(rho, self._look_ahead(state))
         if stage == "descend":
@@ -136,7 +136,7 @@ class PrivateSolver(Solver[PrivateState]):
             chosen = chosen[-1:]
         elif stage == "locate":
             chosen = [j for j in chosen if isinstance(self._columns[j], Range)]
-        return Histograms(rho, chosen, [state.edges[j][1:-1] for j in chosen])
+        return ColumnHistograms(rho, chosen, [state.edges[j][1:-1] for j in chosen])
 
     def tell(self, state: PrivateState, query: Query[Any], answer: Sums) -> PrivateState:
         updates: dict[str, Callable[..., PrivateState]] = {
@@ -153,7 +153,7 @@ class PrivateSolver(Solver[PrivateState]):
         state = updates[stage](state, query, answer)
         return replace(state, n_iter=n_iter, reason=ALL_ROUNDS if n_iter == self.n_rounds else "")
 
-    def compute_model(self, state: PrivateState) -> tuple[Features, Array, float]:
+    def compute_model(self, state: PrivateState) -> tuple[PrivateFeatures, Array, float]:
         """Return the features, their coefficients in their own units, and the intercept."""
         iterate = self._average(state)
         mean = iterate.coef
@@ -176,7 +176,7 @@ class PrivateSolver(Solver[PrivateState]):
         ]
 
     def _denoise(
-        self, state: PrivateState, query: Histograms, answer: Sums
+        self, state: PrivateState, query: ColumnHistograms, answer: Sums
     ) -> list[NoisyHistogram]:
         std = query.noise_std / query.scale / state.n_people
         return [
@@ -197,7 +197,7 @@ class PrivateSolver(Solver[PrivateState]):
 
     # -- what each stage adds to the state ----------------------------------------------------
 
-    def _count(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+    def _count(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
         counts = query.read(answer)[0][:-1]
         n_people = max(float(counts.sum()), 10.0)
         n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
@@ -212,13 +212,13 @@ class PrivateSolver(Solver[PrivateState]):
             edges=self._make_edges(int(n_bins)),
         )
 
-    def _locate(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+    def _locate(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
         edges = [*state.edges]
         for j, histogram in zip(query.columns, self._denoise(state, query, answer), strict=True):
             edges[j] = histogram.refine()
         return replace(state, edges=edges)
 
-    def _describe(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+    def _describe(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
         *histograms, target = self._denoise(state, query, answer)
         if not self._is_logistic:
             y_mean, y_std = target.compute_moments(target.edges[0], target.edges[-1])
@@ -241,7 +241,7 @@ class PrivateSolver(Solver[PrivateState]):
         """Return roughly what a row tells about its raw prediction; a rare class tells little."""
         return state.y_std**2 if self._is_logistic else 0.25
 
-    def _whiten(self, state: PrivateState, query: Moments, answer: Sums) -> PrivateState:
+    def _whiten(self, state: PrivateState, query: SecondMoments, answer: Sums) -> PrivateState:
         n = state.n_people
         values, vectors = np.linalg.eigh(query.read(answer) / n)
         # Noise alone gives eigenvalues of up to twice this level. It moves a larger eigenvalue t to

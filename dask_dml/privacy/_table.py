@@ -38,7 +38,7 @@ from dask_dml.privacy._schema import (
     check_pairs,
     encode_rows,
     parse_schema,
-    read_ids,
+    read_person_ids,
     select_columns,
 )
 
@@ -260,7 +260,7 @@ def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFram
     part = select_columns(part, _list_columns(schema, unit), "source")
     rows = pd.DataFrame(encode_rows(schema, part)).rename(columns=str)
     if unit is not None:
-        rows[_PERSON] = pd.array(read_ids(part[unit]), "str")
+        rows[_PERSON] = pd.array(read_person_ids(part[unit]), "str")
     return rows.dropna(subset=rows.columns[len(schema) - 1 :])
 
 

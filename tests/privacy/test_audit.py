@@ -21,7 +21,7 @@ from dask_dml._engine.query import Query, Step
 from dask_dml.errors import BudgetError, DataError, IncompatibleError
 from dask_dml.privacy import _queries, _schema, _table
 from dask_dml.privacy._gate import Gate
-from dask_dml.privacy._queries import QUERIES, SENSITIVITY, Histograms, Residuals, Whiten
+from dask_dml.privacy._queries import QUERIES, SENSITIVITY, ColumnHistograms, Residuals, Whiten
 
 PATIENTS = make_patients(3000)
 MODELS = {"died": privacy.LogisticRegression, "days": privacy.LinearRegression}
@@ -149,7 +149,7 @@ def test_the_gate_refuses_all_but_bounded_queries_that_were_paid_for(tmp_path):
         is_aggregate = True
 
     @dataclass(frozen=True)
-    class Unbounded(Histograms):
+    class Unbounded(ColumnHistograms):
         pass
 
     class Leak(Whiten):
@@ -168,9 +168,9 @@ def test_the_gate_refuses_all_but_bounded_queries_that_were_paid_for(tmp_path):
         ):
             with pytest.raises(IncompatibleError, match="may not run on a PrivateTable"):
                 attempt()
-        gate.run_round(Histograms(0.006, [0], [[]]))
+        gate.run_round(ColumnHistograms(0.006, [0], [[]]))
         with pytest.raises(BudgetError, match=r"only 0\.004 left"):
-            gate.run_round(Histograms(0.006, [0], [[]]))
+            gate.run_round(ColumnHistograms(0.006, [0], [[]]))
 
 
 def test_a_value_is_read_alike_whatever_the_type_of_its_column():
@@ -179,7 +179,7 @@ def test_a_value_is_read_alike_whatever_the_type_of_its_column():
     for dtype in (float, object, "category", "Float32", "double[pyarrow]", "str", "string[python]"):
         encoded = _schema.encode_rows(schema, frame.astype(dtype))
         np.testing.assert_array_equal(encoded, [[1, 1, 1], [9, 0, 0], [np.nan] * 3])
-    ids = _schema.read_ids(pd.Series([7, np.int8(7), "7.0", " 7", "007", "7\0", None, "NA"]))
+    ids = _schema.read_person_ids(pd.Series([7, np.int8(7), "7.0", " 7", "007", "7\0", None, "NA"]))
     assert pd.factorize(ids)[0].tolist() == [0, 0, 0, 0, 1, 2, -1, -1]
     for value in ("2.50", np.float32(2.5), "02.5"):
         assert schema["c"].get_code(value) == 1
@@ -217,7 +217,7 @@ def count_classes(source, ledger, unit=None):
     """Return the exact number of people in each class of y."""
     table = open_table(source, ledger, schema={"y": [1, 2]}, unit=unit)
     with closing(LocalExecutor(table._open(table._schema, None))) as executor:
-        query = Histograms(1.0, [0], [[0.5]])
+        query = ColumnHistograms(1.0, [0], [[0.5]])
         return query.read(executor.run_round(query).total)[0][:2].round(6).tolist()
 
 
