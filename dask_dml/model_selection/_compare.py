@@ -25,7 +25,7 @@ from dask_dml.metrics._evaluate import flatten_labels
 from dask_dml.metrics._labels import Label, check_pos_label, is_guess, warn_of_guess
 from dask_dml.metrics._summary import is_known_class
 from dask_dml.model_selection._cache import cache_data
-from dask_dml.model_selection._joblib_backend import as_indices
+from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.wrappers import ParallelPostFit
 
 

@@ -52,7 +52,8 @@ from dask_dml._utils.param_validation import (
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data
 from dask_dml.model_selection._cache import ResultStore, cache_data, open_records
-from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
+from dask_dml.model_selection._candidate_fits import as_indices
+from dask_dml.model_selection._joblib_backend import SharedPasses
 from dask_dml.wrappers import ParallelPostFit
 
 BaseSearchCV: Any = get_search_base()

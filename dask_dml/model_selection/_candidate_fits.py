@@ -1,0 +1,261 @@
+"""The unit of work of a search: the fit of one candidate on one split."""
+
+from __future__ import annotations
+
+import reprlib
+import time
+import traceback
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from inspect import signature
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from sklearn import get_config
+from sklearn.base import clone
+from sklearn.pipeline import Pipeline
+from sklearn.utils import check_random_state
+
+from dask_dml._base.interop import takes_lazy_data
+from dask_dml._compat.sklearn import (
+    fit_and_score,
+    get_scorers,
+    has_callbacks,
+    index_metadata,
+    safe_indexing,
+    score_fitted,
+)
+from dask_dml._data.inputs import open_rows
+from dask_dml.linear_model._penalty_search import (
+    Split,
+    get_penalty_parameters,
+)
+from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
+
+
+def as_indices(rows: Any) -> NDArray[np.intp]:
+    """Convert the training or test set of a split, which may be a boolean mask, to row indices."""
+    rows = np.asarray(rows)
+    return np.flatnonzero(rows) if rows.dtype == bool else rows
+
+
+@dataclass(frozen=True, eq=False)
+class CandidateFit:
+    """One candidate and one split: fit on the training set, then score on the test set."""
+
+    estimator: Any
+    X: Any
+    y: Any
+    options: dict[str, Any]  # arguments of `fit_and_score`
+
+    def run(self) -> dict[str, Any]:
+        """Fit and score the candidate on its own, with scikit-learn's code."""
+        options = self.options | dict(zip(("train", "test"), self.split, strict=True))
+        if self.is_lazy:
+            options["scorer"] = adapt_to_lazy_data(options["scorer"])
+        return fit_and_score(self.estimator, self.X, self.y, **options)
+
+    def with_seeds(self) -> CandidateFit:
+        """Return a copy in which scikit-learn's estimators get seeds from the global generator.
+
+        In a task, they would otherwise draw from the worker's, which may belong to someone's job.
+        """
+        estimator = self._configure(self.parameters)
+        parameters = estimator.get_params()
+        seeds = {}
+        for name, value in parameters.items():
+            step, _, parameter = name.rpartition("__")
+            is_unseeded = parameter == "random_state" and value is None
+            if is_unseeded and _uses_global_generator(type(parameters.get(step, estimator))):
+                seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
+        return replace(self, options=self.options | {"parameters": self.parameters | seeds})
+
+    def raise_error(self) -> None:
+        """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
+        replace(self, options=self.options | {"error_score": "raise"}).run()
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block."""
+        return open_rows(self.X).is_lazy
+
+    @property
+    def parameters(self) -> dict[str, Any]:
+        """The candidate's hyperparameters, which are empty in plain cross-validation."""
+        return self.options["parameters"] or {}
+
+    @property
+    def name(self) -> str:
+        """A short description of the candidate, for error messages."""
+        return f"the fit of {type(self.estimator).__name__} with {reprlib.repr(self.parameters)}"
+
+    @property
+    def split(self) -> Split:
+        """The row indices of the training set and of the test set."""
+        train = as_indices(self.options["train"])
+        test = as_indices(self.options["test"])
+        # With sorted indices, each partition is read only once.
+        if self.is_lazy:
+            train = np.sort(train)
+            test = np.sort(test)
+        return train, test
+
+    @property
+    def may_share(self) -> bool:
+        """Whether this fit may be run jointly with other fits, or reuse their transformed data.
+
+        This mainly requires a built-in scorer, and that the caller does not ask for the fitted
+        model.
+        """
+        options = self.options
+        is_routed = get_config()["enable_metadata_routing"] and self.last_step
+        return (
+            is_standard_scorer(options["scorer"])
+            and not options.get("return_estimator")
+            and options["verbose"] <= 1  # at higher levels, each fit prints its result
+            and not has_callbacks(options.get("caller"))
+            and "steps" not in self.parameters
+            # With metadata routing, we cannot tell from a parameter's name which pipeline step
+            # should receive it.
+            and not (is_routed and (options["fit_params"] or options["score_params"]))
+        )
+
+    @property
+    def is_linear(self) -> bool:
+        """Whether the last step is a linear model that can be fitted jointly with others."""
+        return bool(get_penalty_parameters(self.build_steps(self.parameters)[1]))
+
+    @property
+    def suits_a_task(self) -> bool:
+        """Whether the candidate is from another library, and none of it has to run here."""
+        estimator = self._configure(self.parameters)
+        parameters = estimator.get_params().items()
+        return not (
+            takes_lazy_data(estimator)
+            or self.is_lazy
+            or has_callbacks(self.options.get("caller"))
+            or any(name.endswith("callbacks") and value for name, value in parameters)
+        )
+
+    @property
+    def last_step(self) -> str:
+        """The parameter prefix of a pipeline's last step, or "" for a plain estimator."""
+        return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
+
+    def split_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Split the candidate's parameters into those of the pipeline's last step and the rest.
+
+        The first dict has the step's prefix removed from its keys. If ``names`` are given, it holds
+        only those parameters, and the step's other parameters go into the second dict.
+        """
+        own = {
+            name.removeprefix(self.last_step): value
+            for name, value in self.parameters.items()
+            if name.startswith(self.last_step)
+            and (not names or name.removeprefix(self.last_step) in names)
+        }
+        others = self.parameters.keys() - {self.last_step + name for name in own}
+        return own, {name: self.parameters[name] for name in sorted(others)}
+
+    def build_steps(self, parameters: Mapping[str, Any]) -> tuple[list[Any], Any]:
+        """Clone the estimator with ``parameters``, and return its transformers and last step."""
+        estimator = self._configure(parameters)
+        *steps, (_, last) = estimator.steps if type(estimator) is Pipeline else [("", estimator)]
+        return [step for step in steps if step[1] not in (None, "passthrough")], last
+
+    def describe(self) -> list[Any]:
+        """Return everything that determines the result of this fit, except the data."""
+        estimator = self._configure(self.parameters)
+        scorer = self.options["scorer"]
+        ignored = ("callbacks", "checkpoint", "runtime")
+        given = sorted(estimator.get_params().items())
+        settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in ignored]
+        return [type(estimator), settings, get_scorers(scorer) or scorer, *self.split]
+
+    def _configure(self, parameters: Mapping[str, Any]) -> Any:
+        estimator = clone(self.estimator)
+        return estimator.set_params(**clone(parameters, safe=False)) if parameters else estimator
+
+
+class SplitFeatures(NamedTuple):
+    """What a pipeline's last step gets in one split.
+
+    It is fitted on the output of `fit_transform`, but scored on that of `transform`. For the
+    training rows, these differ if a transformer cross-fits target means.
+    """
+
+    train: Any
+    test: Any
+    scored_train: Any = None  # only if training scores are wanted
+
+
+@dataclass(frozen=True, eq=False)
+class LastStepFit(CandidateFit):
+    """A fit on features that it shares with other candidates.
+
+    The target and the metadata still have all ``n_rows`` rows, and the split refers to those.
+    """
+
+    X: SplitFeatures
+    n_rows: int
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block."""
+        return open_rows(self.X.train).is_lazy
+
+    def run(self) -> dict[str, Any]:
+        """Fit and score the last step, and return the same as `fit_and_score`."""
+        train, test = self.split
+        scored = {"test_scores": (self.X.test, test)}
+        if self.options["return_train_score"]:
+            scored["train_scores"] = self.X.scored_train, train
+        scorer = self.options["scorer"]
+        error_score = self.options["error_score"]
+        model = self._configure(self.parameters)
+        result: dict[str, Any] = {"fit_error": None, "n_test_samples": len(test)}
+
+        started_s = time.perf_counter()
+        X, y, params = self._select_arguments(self.X.train, train, "fit_params")
+        try:
+            model.fit(X, y, **params)
+        except Exception:
+            if error_score == "raise":
+                raise
+            result["fit_error"] = traceback.format_exc()
+        fitted_s = time.perf_counter()
+
+        for name, (features, rows) in scored.items():
+            if result["fit_error"]:
+                result[name] = dict.fromkeys(get_scorers(scorer) or (), error_score) or error_score
+            else:
+                X, y, params = self._select_arguments(features, rows, "score_params")
+                adapted = adapt_to_lazy_data(scorer) if self.is_lazy else scorer
+                result[name] = score_fitted(model, X, y, adapted, params, error_score)
+        result["fit_time"] = fitted_s - started_s
+        result["score_time"] = time.perf_counter() - fitted_s
+        return result
+
+    def _select_arguments(
+        self, features: Any, rows: NDArray[np.intp], option: str
+    ) -> tuple[Any, Any, dict[str, Any]]:
+        # A model such as ``Ridge(copy_X=False)`` overwrites its input.
+        X = features if self.is_lazy else deepcopy(features)
+        params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
+        return X, select_target(self.y, rows), params
+
+
+def select_target(y: Any, rows: NDArray[np.intp]) -> Any:
+    return None if y is None else safe_indexing(y, rows)
+
+
+def get_split_key(fit: CandidateFit) -> tuple[int, int]:
+    return id(fit.options["train"]), id(fit.options["test"])
+
+
+def _uses_global_generator(cls: type) -> bool:
+    """Whether a class's ``random_state`` is scikit-learn's. For LightGBM, None is a fixed seed."""
+    bases = (base for base in cls.__mro__ if base.__module__.startswith("sklearn."))
+    return any("random_state" in signature(base).parameters for base in bases)
