@@ -23,7 +23,6 @@ from dask_dml import preprocessing
 from dask_dml._compat.sklearn import (
     TARGET_NDIM_ATTRIBUTE,
     calibrates_probabilities,
-    get_tuned_pos_label,
 )
 from dask_dml._data.dtypes import default_names
 from dask_dml._export.expressions import (
@@ -45,6 +44,7 @@ from dask_dml._export.features import CannotExportError, InputColumn, RawTable, 
 from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
+from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit
 
 # Before it takes logarithms of probabilities, calibration adds the first of these in scikit-learn
@@ -167,23 +167,11 @@ def _scale_temperature(
 # -- decision thresholds --------------------------------------------------------------------------
 
 
-def _translate_fixed_threshold(
-    model: FixedThresholdClassifier, features: StepFeatures
-) -> GraphOutputs:
-    return _apply_threshold(model, features, model.threshold, model.pos_label)
-
-
-def _translate_tuned_threshold(
-    model: TunedThresholdClassifierCV, features: StepFeatures
-) -> GraphOutputs:
-    # The threshold may be the very score of many rows, which must reach it whatever their last bit.
-    threshold = model.best_threshold_ - _TIE_TOLERANCE * abs(model.best_threshold_)
-    return _apply_threshold(model, features, threshold, get_tuned_pos_label(model))
-
-
-def _apply_threshold(
-    model: BaseEstimator, features: StepFeatures, threshold: float | str, pos_label: object
-) -> GraphOutputs:
+def _translate_threshold(model: BaseEstimator, features: StepFeatures) -> GraphOutputs:
+    threshold, pos_label = get_threshold_and_label(model)
+    if threshold is not None and isinstance(model, TunedThresholdClassifierCV):
+        # It may be the very score of many rows, which must reach it whatever their last bit.
+        threshold = threshold - _TIE_TOLERANCE * abs(threshold)
     (classifier,) = get_wrapped(model)
     outputs = _translate(classifier, features)
     classes = classifier.classes_.tolist()
@@ -203,7 +191,7 @@ def _apply_threshold(
         raise CannotExportError(
             f"its estimator has no {model.response_method}: use response_method='auto'"
         )
-    cutoff = default if threshold == "auto" else float(threshold)
+    cutoff = default if threshold is None else float(threshold)
     index = if_less(response, cutoff, 1 - positive, positive)
     return replace(outputs, predictions=[if_missing(response, math.nan, index)])
 
@@ -260,7 +248,7 @@ def _inverse_transform(
 
 _META_ESTIMATORS: dict[type, Callable[[BaseEstimator, StepFeatures], GraphOutputs]] = {
     CalibratedClassifierCV: _translate_calibrated,
-    FixedThresholdClassifier: _translate_fixed_threshold,
-    TunedThresholdClassifierCV: _translate_tuned_threshold,
+    FixedThresholdClassifier: _translate_threshold,
+    TunedThresholdClassifierCV: _translate_threshold,
     TransformedTargetRegressor: _translate_transformed_target,
 }

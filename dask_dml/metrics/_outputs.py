@@ -120,17 +120,24 @@ def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Ou
     )
 
 
+def get_threshold_and_label(classifier: BaseEstimator) -> tuple[float | None, Label | None]:
+    """Return the threshold of a fixed or tuned threshold classifier, and its ``pos_label``.
+
+    The threshold is None for "auto", and the label is None unless the user has chosen one.
+    """
+    if isinstance(classifier, TunedThresholdClassifierCV):
+        return classifier.best_threshold_, get_tuned_pos_label(classifier)
+    threshold = None if classifier.threshold == "auto" else classifier.threshold
+    return threshold, classifier.pos_label
+
+
 def _read_threshold(classifier: BaseEstimator) -> tuple[Threshold, Label | None]:
     """Return a classifier's threshold, and its positive class if the user has chosen one."""
     has_probabilities = hasattr(classifier, "predict_proba")
     is_probability = has_probabilities and classifier.response_method != "decision_function"
-    if isinstance(classifier, TunedThresholdClassifierCV):
-        value = classifier.best_threshold_
-        pos_label = get_tuned_pos_label(classifier)
-    else:
-        default = 0.5 if is_probability else 0.0
-        value = default if classifier.threshold == "auto" else classifier.threshold
-        pos_label = classifier.pos_label
+    value, pos_label = get_threshold_and_label(classifier)
+    if value is None:
+        value = 0.5 if is_probability else 0.0
     index = get_positive_index(classifier.classes_, pos_label)
     return Threshold(float(value), index, is_probability), pos_label
 
