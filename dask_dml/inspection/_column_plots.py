@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import pandas as pd
@@ -16,7 +16,8 @@ from dask_dml.metrics._plot import FAULT, LINE, require_matplotlib
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from dask_dml.inspection._profile import Profile
+    from dask_dml._data.block_statistics import Columns
+    from dask_dml.inspection._raw_columns import RawColumn
 
 _PER_ROW = 3
 _N_BINS = 16
@@ -25,7 +26,17 @@ _LABEL_LENGTH = 24
 _COLORS = LINE, FAULT
 
 
-def plot_columns(profiles: Mapping[str, Profile], titles: Mapping[str, str]) -> Figure:
+class ProfiledTable(Protocol):
+    """The parts of a `Profile` that are drawn."""
+
+    n_rows: int
+    columns: pd.DataFrame
+    features: Columns
+
+    def get_raw_column(self, name: str) -> RawColumn: ...
+
+
+def plot_columns(profiles: Mapping[str, ProfiledTable], titles: Mapping[str, str]) -> Figure:
     """Draw a panel for each column in ``titles``. The keys of ``profiles`` go into the legends."""
     require_matplotlib()
     import matplotlib.pyplot as plt
@@ -50,8 +61,8 @@ def plot_columns(profiles: Mapping[str, Profile], titles: Mapping[str, str]) -> 
     return figure
 
 
-def _draw_column(ax: Any, name: str, profiles: Mapping[str, Profile]) -> None:
-    series: dict[tuple[str, str], Profile] = {}  # by legend entry and color
+def _draw_column(ax: Any, name: str, profiles: Mapping[str, ProfiledTable]) -> None:
+    series: dict[tuple[str, str], ProfiledTable] = {}  # by legend entry and color
     for (label, profile), color in zip(profiles.items(), _COLORS, strict=False):
         if name in profile.features.names:
             missing = profile.columns["missing"][name] / profile.n_rows
