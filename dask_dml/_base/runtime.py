@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
+from enum import Enum, auto
 from typing import Any, Literal, Self
 
 import dask
@@ -29,6 +30,22 @@ from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
 
 __all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
+
+
+class Arrange(Enum):
+    """What to do with data that is chunked by columns."""
+
+    WHOLE_ROWS = auto()  # Bring all features of a sample to one worker.
+    AS_STORED = auto()  # Leave the chunks apart, since the user chose a solver that supports them.
+    FASTEST = auto()  # Do whichever is expected to be faster.
+
+
+@dataclass(frozen=True)
+class ColumnRequest:
+    """How a fit needs its columns to be arranged."""
+
+    arrange: Arrange
+    requester: str = ""  # the estimator or setting that needs it, for messages
 
 
 @dataclass(frozen=True, repr=False)
@@ -216,21 +233,15 @@ class Runtime:
             with suppress(KeyError, AttributeError):  # raised if the task has already seceded
                 secede()
 
-    def arrange_columns(
-        self, source: Source, needs_rows: str, stays_for: str
-    ) -> tuple[Source, str]:
+    def arrange_columns(self, source: Source, request: ColumnRequest) -> tuple[Source, str]:
         """Decide whether to merge data that is chunked by columns into blocks of complete rows.
 
         Returns the source, merged or not, and a short explanation of the decision.
 
-        - ``needs_rows``: the name of the solver or method if it needs all features of a sample on
-          one worker, otherwise "".
-        - ``stays_for``: the name of the solver or method if the user chose one that works on
-          separate column chunks, otherwise "". If it is given, the chunks are not merged.
-
         Raises `IncompatibleError` if complete rows are needed, but the columns belong to different
         parties or the rows are too large.
         """
+        needs_rows = request.arrange is Arrange.WHOLE_ROWS
         columns = source.columns
         owners = ", ".join(map(repr, filter(None, columns.all_parties)))
         if columns.block_parties:
@@ -240,18 +251,19 @@ class Runtime:
         if columns.is_owned:
             if needs_rows:
                 raise IncompatibleError(
-                    f"{needs_rows} needs products of all columns of a row, and those of {owners} "
+                    f"{request.requester} needs products of all columns of a row, and those of "
+                    f"{owners} "
                     "may not be brought together: use solver='auto', 'lbfgs', 'block-newton' "
                     "or 'gd', of an estimator that has them"
                 )
             return source, f"columns of {owners} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid
 
-        if stays_for:
-            why = f"{describe_grid(source)} stays as it is, which {stays_for} supports"
+        if request.arrange is Arrange.AS_STORED:
+            why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
         fleet = describe_fleet(_cluster(self._client()), self.faults.wait_for_workers_s)
-        chosen = arrange(source, fleet, needs_rows)
+        chosen = arrange(source, fleet, request.requester if needs_rows else "")
         if not chosen.is_together:
             return source, chosen.why
         return merge_column_blocks(source, chosen.is_recut), chosen.why

@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
-from dataclasses import dataclass, replace
-from functools import partial, wraps
+from dataclasses import replace
+from functools import wraps
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
@@ -26,9 +26,15 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.persistence import Storable, get_object_state
-from dask_dml._base.rollback import Rollback, get_rollback
-from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
+from dask_dml._base.persistence import Storable
+from dask_dml._base.rollback import get_rollback
+from dask_dml._base.runtime import (
+    Arrange,
+    ColumnRequest,
+    Runtime,
+    check_runtime_and_callbacks,
+    default_runtime,
+)
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
@@ -46,124 +52,31 @@ from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._data.shuffle.in_memory import shuffle_in_memory
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
-from dask_dml._distributed.locality import load_into_this_process
-from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import (
     Checkpoint,
-    CheckpointManager,
-    Replicator,
-    StateKeeper,
-    describe_fit,
-    describe_restart,
 )
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
-from dask_dml._engine.executor import Executor, RoundResult
-from dask_dml._engine.job_context import current_driver
-from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.loop import Callback, RunSpec, run_solver
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
-from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
-from dask_dml._engine.solver import Solver
 from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._monitoring.history import Diagnosis, History, diagnose
+from dask_dml._monitoring.history import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
-from dask_dml._supervision.scope import Scope
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DaskDMLError, DataError, IncompatibleError
+from dask_dml.core._resumption import Resumption
+from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
+from dask_dml.errors import DataError, IncompatibleError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data
 # directly to the final estimator of a pipeline.
 _LAST_STEP = "The last step of a pipeline takes model[:-1].transform(X)"
-_NO_ROLLBACK = "An asynchronous fit has no verified state: retire that worker, and fit again"
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class Run:
-    """The resources of one call to `fit`: its data, executor, checkpoints and callbacks."""
-
-    source: Source
-    executor: Executor
-    run_id: str
-    checkpoints: StateKeeper | None
-    history: History
-    callbacks: Sequence[Callback]  # `history` is one of these callbacks.
-    plan: TrainingPlan
-    max_iter: int
-    tol: float
-    # Only if the rows were shuffled: opens an executor for them in their stored order.
-    open_stored: Callable[[], Executor] | None = None
-
-    @property
-    def is_shuffled(self) -> bool:
-        """Whether the rows have been shuffled into equal blocks."""
-        return self.open_stored is not None
-
-    def run_query(self, query: Query[A]) -> A:
-        """Return the total of a query that is no part of any round, and record its faults."""
-        result = self.executor.run_round(query)
-        self.history.add_faults(result.faults, len(self.history.rows) - 1)
-        return result.total
-
-    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
-        """Compute summary statistics of the data, such as the mean and variance of each feature.
-
-        If there is a checkpoint, they are used to check that it was written for the same data.
-        """
-        try:
-            summary = self.executor.run_round(query)
-        except DataError as error:
-            raise self._locate_in_stored_rows(error, query) from error.__cause__
-        if summary.total.weight <= 0.0:
-            raise DataError("sample_weight is zero in every row: give some rows a positive weight")
-        if self.checkpoints is not None:
-            self.checkpoints.check_data(summary.total)
-        return summary
-
-    def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:
-        """Return an error whose block and row are those that the user knows."""
-        if self.open_stored is not None:
-            with closing(self.open_stored()) as executor:
-                try:
-                    executor.run_round(query)
-                except DataError as located:
-                    return located
-        return error
-
-    def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
-        """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
-        chunks = self.source.row_chunks
-        n_columns = len(self.source.feature_names)
-        size = sum(chunks), n_columns, len(chunks)
-        return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
-
-    def train(
-        self, solver: Solver[Any], spec: RunSpec, summary: RoundResult[Any], passes: float = 1.0
-    ) -> tuple[Any, float]:
-        """Run the solver until it stops; see `run_solver`."""
-        return run_solver(
-            solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints
-        )
-
-    def descend(
-        self, descent: LocalSGD[Any], spec: RunSpec, summary: RoundResult[Any]
-    ) -> DescentState:
-        """Run SGD as `plan` asks: synchronously, with a parameter server, or among peers."""
-        if self.plan.is_synchronous:
-            state: DescentState = self.train(descent, spec, summary)[0]
-            return state
-        # Imported lazily, because most fits are synchronous.
-        from dask_dml._asynchronous.sgd import run_sgd_on_workers
-
-        return run_sgd_on_workers(self.plan, descent, self.executor, spec, summary, self.callbacks)
 
 
 @with_parameters
@@ -365,137 +278,84 @@ class Estimator(FitsNearWorkers, Storable):
     def _open_run(
         self,
         rows: Rows,
-        needs_rows: str | None = None,
-        stays_for: str = "",
+        columns: ColumnRequest | None = None,
         *,
+        source: Source | None = None,
         may_fetch: Callable[[Source], bool] = lambda _: True,
         plan_shuffle: Callable[[Source], ShufflePlan | None] = lambda _: None,
-        is_fit: bool = True,
         cache: FitCache | None = None,
     ) -> Iterator[Run]:
-        """Choose where to compute, and keep the data loaded there until the context exits.
+        """Open the run of a fit. If the fit succeeds, set the attributes that all models share.
 
-        - ``needs_rows``: the name of the algorithm that needs all features of a sample on one
-          worker, or "" if none does. It defaults to the estimator's name.
-        - ``stays_for``: the name of an algorithm, chosen by the user, for which data that is
-          partitioned by columns should stay that way; or "". See `Runtime.arrange_columns`.
-        - ``may_fetch``: whether a small dataset may be copied from the cluster to this process,
-          where it is faster to fit.
-        - ``plan_shuffle``: how to shuffle the rows first, if at all.
-        - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
-        - ``cache``: the disk cache, if the fit has opened it for an earlier pass.
+        The blocks come from ``rows``, unless the model has prepared a ``source`` of its own. By
+        default, ``columns`` asks for whole rows. See `FitSettings` for the other arguments.
         """
-        name = type(self).__name__
-        runtime = self._runtime()
-        needs_rows = name if needs_rows is None else needs_rows
-        tol: float | None = getattr(self, "tol", None)
-        limits = self._max_iter, -math.inf if tol is None else tol
-        with ExitStack() as opened:
-            scope = opened.enter_context(open_scope(self))
-            call = opened.enter_context(self._track_call(is_fit))
-            call.begin("reading the rows")
-            source = rows.source(self)
-            history = call.history
-            run_id = history.run_id if is_fit else new_run_id()
-            source, history.layout = runtime.arrange_columns(source, needs_rows, stays_for)
-            checkpoints: StateKeeper | None = None
-            if is_fit and self.checkpoint is not None:
-                checkpoints = self._open_checkpoint(self.checkpoint, source, history)
-            elif is_fit:
-                checkpoints = self._open_replica(source, history)
-            is_fetchable = self.runtime is None and may_fetch(source)
-            small = load_into_this_process(source) if is_fetchable else None
-            rollback = get_rollback(self)
-            faulty = None if rollback is None else rollback.faulty
-            if is_fit and cache is None:
-                cache = opened.enter_context(closing(runtime._create_cache(source)))
-            open_stored: Callable[[], Executor] | None = None
-            if (shuffle := plan_shuffle(source)) is not None:
-                assert cache is not None
-                call.begin("shuffling the rows")
-                if small is None:
-                    open_stored = partial(runtime.executor, source, new_run_id(), 1)
-                    if rollback is not None:
-                        self._audit_reading(source, rollback, history, scope)
-                    shuffled = runtime._shuffle(source, shuffle, cache, faulty or ())
-                    source = opened.enter_context(shuffled)
-                else:
-                    open_stored = partial(LocalExecutor, small)
-                    source = small = shuffle_in_memory(small, shuffle)
-            # From here on, the executor reports the faults.
-            for fault in scope.list_owners_faults():
-                history.add_fault_if_new(fault.event, fault.round)
-            executor: Executor
-            if small is None:
-                n_rounds = self._expected_rounds(source) if is_fit else 1
-                executor = runtime.executor(source, run_id, n_rounds, cache, faulty)
-            else:
-                executor = LocalExecutor(small)
-            opened.callback(executor.close)
-            is_local = isinstance(executor, LocalExecutor)
-            history.where = "in this process" if is_local else "on a cluster"
-            history.slow_link = executor.slow_link
-            if small is not None:
-                megabytes = sum(source.block_nbytes) / 1e6
-                history.where += f", faster than a cluster: {megabytes:.2g} MB"
-            if checkpoints is not None:
-                opened.enter_context(checkpoints)
-            elif is_fit and not is_local and self._can_resume(source):
-                checkpoints = StateKeeper({}, run_id, history)
-            if rollback is not None:
-                obstacle = "" if runtime.plan.is_synchronous else _NO_ROLLBACK
-                opened.enter_context(
-                    rollback.auditing(executor, checkpoints, history, scope, lambda _: obstacle)
-                )
-            chunks = source.row_chunks
-            call.size = sum(chunks), len(source.feature_names), len(chunks)
-            yield Run(
-                source,
-                executor,
-                run_id,
-                checkpoints,
-                history,
-                call.callbacks,
-                runtime.plan,
-                *limits,
-                open_stored=open_stored,
+        with self._open_call(self.callbacks) as defaults:
+            settings = replace(
+                defaults,
+                columns=defaults.columns if columns is None else columns,
+                may_fetch=lambda source: defaults.may_fetch(source) and may_fetch(source),
+                plan_shuffle=plan_shuffle,
+                cache=cache,
             )
-        if not is_fit:
-            return
-        self._set_columns(rows, len(source.feature_names))
-        self.history_, self.faults_ = history.frame(), history.faults_frame()
-        self._history, self.environment_ = history, dict(self.history_.attrs["environment"])
+            if source is None:
+                source = rows.source(self)
+            with open_run(source, settings) as run:
+                yield run
+        self._set_columns(rows, len(run.source.feature_names))
+        self.history_ = run.history.frame()
+        self.faults_ = run.history.faults_frame()
+        self._history = run.history
+        self.environment_ = dict(self.history_.attrs["environment"])
 
-    def _audit_reading(
-        self, source: Source, rollback: Rollback, history: History, scope: Scope
-    ) -> None:
-        """Audit how the workers read a few chunks, which no audit can tell after a shuffle."""
+    @contextmanager
+    def _open_pass(self, data: Rows | Source) -> Iterator[Run]:
+        """Open a run for a single query. It sets no attributes and calls no user's callback."""
+        with self._open_call(callbacks=()) as settings:
+            source = data.source(self) if isinstance(data, Rows) else data
+            with open_single_pass(source, settings) as run:
+                yield run
+
+    @contextmanager
+    def _open_call(self, callbacks: Sequence[Callback]) -> Iterator[FitSettings]:
+        """Supervise a call and report its progress. Yields the default settings for its run."""
         runtime = self._runtime()
-        if (sample := runtime._sample_chunks(source)) is None:
-            return
-        with (
-            closing(runtime.executor(sample, new_run_id(), 1, faulty=rollback.faulty)) as executor,
-            suppress(DataError),  # The fit's own summary describes it better.
-            rollback.auditing(executor, None, history, scope, get_obstacle=lambda _: ""),
-        ):
-            executor.run_round(DataSummaryQuery(self._target_kind, sample.feature_names))
+        tol: float | None = getattr(self, "tol", None)
+        resumption = Resumption(
+            estimator=self,
+            checkpoint=self.checkpoint,
+            is_synchronous=runtime.plan.is_synchronous,
+            fits_targets_in_turn=self._fits_targets_in_turn,
+        )
+        with open_scope(self) as scope, track_call(self, runtime.client, callbacks) as call:
+            call.begin("reading the rows")
+            yield FitSettings(
+                runtime=runtime,
+                call=call,
+                scope=scope,
+                rollback=get_rollback(self),
+                resumption=resumption,
+                target_kind=self._target_kind,
+                max_iter=self._max_iter,
+                tol=-math.inf if tol is None else tol,
+                columns=ColumnRequest(Arrange.WHOLE_ROWS, type(self).__name__),
+                expected_rounds=self._expected_rounds,
+                may_fetch=lambda _: self.runtime is None,  # An explicit runtime is obeyed.
+            )
 
     def _ask(
         self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""
-        with self._open_run(self._open_rows(X, y, sample_weight), is_fit=False) as run:
+        with self._open_pass(self._open_rows(X, y, sample_weight)) as run:
             self._check_width(len(run.source.feature_names))
             for step in steps:
                 run.executor.derive(step)
             return run.executor.run_round(query).total
 
-    def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
-        """Return a context manager that reports the progress of a method call.
-
-        The user's callbacks are notified only if ``is_fit`` is true.
-        """
-        return track_call(self, self._runtime().client, self.callbacks if is_fit else ())
+    def _track_call(self) -> AbstractContextManager[TrackedCall]:
+        """Report the progress of a fit that has stages before its `_open_run`."""
+        return track_call(self, self._runtime().client, self.callbacks)
 
     def _set_columns(self, rows: Rows, n_columns: int) -> None:
         """Set `n_features_in_` and `feature_names_in_`, and remember the column coordinates."""
@@ -505,52 +365,6 @@ class Estimator(FitsNearWorkers, Storable):
             self.feature_names_in_ = np.asarray(rows.names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
-
-    def _open_checkpoint(
-        self, location: Checkpoint | str | Path, source: Source, history: History
-    ) -> CheckpointManager:
-        """Open the user's checkpoint location."""
-        name = type(self).__name__
-        shape = np.shape(getattr(source, "y", ()))
-        if len(shape) == 2 and self._fits_targets_in_turn:
-            raise IncompatibleError(
-                f"{name}(checkpoint=...) supports only one target, but y has shape {shape}: "
-                "leave the checkpoint out, or fit each column by itself"
-            )
-        location = location if isinstance(location, Checkpoint) else Checkpoint(location)
-        driver = current_driver()
-        return CheckpointManager(
-            location,
-            identity=self._describe_fit(source),
-            run_id=history.run_id,
-            log=history,
-            on_write=None if driver is None else driver.replicas.note_new_state,
-        )
-
-    def _open_replica(self, source: Source, history: History) -> Replicator | None:
-        """If the driver is on a worker, arrange for the fit to survive that worker.
-
-        A fit that could not write a checkpoint has no replica either, and would start afresh.
-        """
-        if (driver := current_driver()) is None:
-            return None
-        if (restart := driver.replicas.restart) is not None:
-            # If the fit resumes from a replica, its history and this event are replaced.
-            history.add_faults((describe_restart(restart, "started afresh"),), -1)
-        if not self._can_resume(source):
-            return None
-        try:
-            return Replicator(driver.replicas, self._describe_fit(source), history.run_id, history)
-        except (TypeError, DaskDMLError):  # a parameter is not plain data
-            return None
-
-    def _can_resume(self, source: Source) -> bool:
-        is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
-        return self._runtime().plan.is_synchronous and not is_in_turn
-
-    def _describe_fit(self, source: Source) -> dict[str, Any]:
-        layout = source.row_chunks, source.feature_names
-        return describe_fit(type(self).__name__, self._plain_params(), *layout, get_object_state)
 
     def _expected_rounds(self, source: Source) -> int:
         """Estimate the number of training rounds, to decide if rebalancing the data is worth it."""

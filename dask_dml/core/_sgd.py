@@ -17,7 +17,7 @@ from dask_dml._data.shuffle.plan import USUAL_BLOCKS, ShufflePlan, count_shuffle
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.sgd.block_differences import CompareBlocks, list_differences
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml.core._estimator import Run
+from dask_dml.core._run import Run
 
 # Blocks that differ take at most this many steps in a round, before they drift too far apart.
 _FEW_STEPS = 20

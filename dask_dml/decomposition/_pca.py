@@ -15,6 +15,7 @@ from sklearn.base import ClassNamePrefixFeaturesOutMixin
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.runtime import Arrange, ColumnRequest
 from dask_dml._base.set_output import RowTransformer, like_rows
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
@@ -238,8 +239,9 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         width = sum(getattr(rows.X, "shape", ())[1:])
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
-        needs_rows = "" if width > MAX_GRAM_FEATURES and not is_federated else None
-        with self._open_run(rows, needs_rows) as opened:
+        may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
+        columns = ColumnRequest(Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, name)
+        with self._open_run(rows, columns) as opened:
             n_columns = len(names := opened.source.feature_names)
             if n_known:
                 self._check_width(n_columns)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -239,7 +239,7 @@ class TreeEstimator(RunParameters, Estimator):
             binned = bin_source(to_bin, initial.binner)
             with (
                 self._open_run(
-                    BlockedRows(table, coordinates=self._coordinates, blocks=binned), cache=cache
+                    Rows(table, coordinates=self._coordinates), source=binned, cache=cache
                 ) as opened,
                 closing(HelperThreads()) as helpers,
             ):
@@ -335,7 +335,7 @@ class TreeEstimator(RunParameters, Estimator):
         if isinstance(source, ArraySource):
             sample = query(Block(0, source.X, None, source.sample_weight))
         else:
-            with self._open_run(BlockedRows(None, blocks=source), is_fit=False) as opened:
+            with self._open_pass(source) as opened:
                 query = replace(query, row_chunks=opened.source.row_chunks)
                 sample = opened.executor.run_round(query).total
         limits = self._count_min_samples_leaf(sum(source.row_chunks)), self._equal_width_fraction
@@ -585,13 +585,3 @@ def _predict_labels(loss: Loss, classes: NDArray[Any], raw_predictions: Array) -
 
 def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: Any) -> Array:
     return compute_shap_values(ensemble, X).reshape(X.shape[0], *shape)
-
-
-@dataclass(frozen=True, eq=False)
-class BlockedRows(Rows):
-    """Wraps a `Source` of data blocks so that it can be passed where `Rows` are expected."""
-
-    blocks: Any = None
-
-    def source(self, estimator: Any) -> Source:
-        return cast(Source, self.blocks)

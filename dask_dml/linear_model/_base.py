@@ -14,6 +14,7 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._base.runtime import Arrange, ColumnRequest
 from dask_dml._data.block_source import Source
 from dask_dml._data.compute import compute_number
 from dask_dml._data.inputs import open_rows
@@ -26,7 +27,8 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Run, RunParameters, WeightedClasses
+from dask_dml.core._estimator import RunParameters, WeightedClasses
+from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
@@ -149,14 +151,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             If a checkpoint cannot be written, or has a different version.
         """
         self._check_arguments()
-        plan = self._runtime().plan
         is_auto = self._method == "auto"
-        needs_rows = self._whole_rows_reason() or (
-            "" if plan.is_synchronous else f"a {plan.name} fit"
-        )
-        stays_for = "" if needs_rows or is_auto else f"solver={self.solver!r}"
         rows = open_rows(X, y, sample_weight)
-        with self._open_run(rows, needs_rows, stays_for, may_fetch=lambda _: is_auto) as run:
+        with self._open_run(rows, self._request_columns(), may_fetch=lambda _: is_auto) as run:
             outcomes = self._minimize(run)
         self._set_solutions(outcomes)
         source = run.source
@@ -356,6 +353,17 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         responsible, and what the other solvers lack.
         """
         return None
+
+    def _request_columns(self) -> ColumnRequest:
+        """Return what the solver needs of data that is chunked by columns."""
+        if reason := self._whole_rows_reason():
+            return ColumnRequest(Arrange.WHOLE_ROWS, reason)
+        plan = self._runtime().plan
+        if not plan.is_synchronous:
+            return ColumnRequest(Arrange.WHOLE_ROWS, f"a {plan.name} fit")
+        if self._method == "auto":
+            return ColumnRequest(Arrange.FASTEST)
+        return ColumnRequest(Arrange.AS_STORED, f"solver={self.solver!r}")
 
     def _whole_rows_reason(self) -> str:
         """Return the estimator or setting that needs all columns of a row on one worker.

@@ -14,7 +14,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Run
+from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
 from dask_dml.linear_model._fit import is_worth_solving, solve_sample

@@ -28,7 +28,7 @@ from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Run
+from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._objective.queries import LinearDataSummary
 from dask_dml.linear_model._objective.request import Ask, Request

@@ -31,7 +31,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Run
+from dask_dml.core._run import Run
 from dask_dml.errors import DataError, FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearRegressor, SolverParameters
 from dask_dml.linear_model._cross_validation import (

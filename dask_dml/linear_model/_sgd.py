@@ -27,7 +27,8 @@ from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Estimator, Run, draw_seed
+from dask_dml.core._estimator import Estimator, draw_seed
+from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor

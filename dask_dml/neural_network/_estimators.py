@@ -42,7 +42,8 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.serialization import require
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, check_sample_shape, map_rows, open_samples
-from dask_dml.core._estimator import Estimator, Run, RunParameters, draw_seed
+from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
+from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._standard import accuracy_score, r2_score

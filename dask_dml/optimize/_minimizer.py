@@ -27,7 +27,8 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import open_samples
-from dask_dml.core._estimator import Estimator, Run, RunParameters, draw_seed
+from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
+from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.optimize._lbfgs import LBFGS

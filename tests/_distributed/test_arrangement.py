@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import dask.array as da
 import pytest
 
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.runtime import Arrange, ColumnRequest, Runtime
 from dask_dml._data.block_source import dask_source
 from dask_dml._distributed.locality import Fleet, arrange
 from dask_dml.errors import IncompatibleError
@@ -56,7 +56,9 @@ def test_columns_stay_apart_for_a_method_that_works_on_them(monkeypatch):
     """The workers are not even asked for their memory."""
     monkeypatch.setattr("dask_dml._distributed.locality.describe_fleet", None)
     source = dask_source(da.zeros((100, 6), chunks=(50, 3)), da.zeros(100, chunks=50), None, None)
-    arranged, why = Runtime(client="local").arrange_columns(source, "", "solver='lbfgs'")
+    arranged, why = Runtime(client="local").arrange_columns(
+        source, ColumnRequest(Arrange.AS_STORED, "solver='lbfgs'")
+    )
     assert arranged is source
     assert why == "a grid of 2 x 2 blocks stays as it is, which solver='lbfgs' supports"
 

@@ -1,0 +1,290 @@
+"""Opens what a fit needs: it arranges the data, and creates the executor and the checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._base.rollback import Rollback
+from dask_dml._base.runtime import (
+    ColumnRequest,
+    Runtime,
+)
+from dask_dml._data.block_source import Source
+from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._data.shuffle.in_memory import shuffle_in_memory
+from dask_dml._data.shuffle.plan import ShufflePlan
+from dask_dml._data.targets import TargetKind
+from dask_dml._distributed.locality import load_into_this_process
+from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.checkpoint import (
+    StateKeeper,
+)
+from dask_dml._engine.data_summary import DataSummaryQuery
+from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.loop import Callback, RunSpec, run_solver
+from dask_dml._engine.query import A, Query
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
+from dask_dml._engine.solver import Solver
+from dask_dml._monitoring.history import History
+from dask_dml._monitoring.stages import TrackedCall
+from dask_dml._supervision.scope import Scope
+from dask_dml.core._resumption import Resumption
+from dask_dml.errors import DataError
+
+_NO_ROLLBACK = "An asynchronous fit has no verified state: retire that worker, and fit again"
+
+
+@dataclass(frozen=True)
+class Run:
+    """The resources of one call to `fit`: its data, executor, checkpoints and callbacks."""
+
+    source: Source
+    executor: Executor
+    run_id: str
+    checkpoints: StateKeeper | None
+    history: History
+    callbacks: Sequence[Callback]  # `history` is one of these callbacks.
+    plan: TrainingPlan
+    max_iter: int
+    tol: float
+    # Only if the rows were shuffled: opens an executor for them in their stored order.
+    open_stored: Callable[[], Executor] | None = None
+
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether the rows have been shuffled into equal blocks."""
+        return self.open_stored is not None
+
+    def run_query(self, query: Query[A]) -> A:
+        """Return the total of a query that is no part of any round, and record its faults."""
+        result = self.executor.run_round(query)
+        self.history.add_faults(result.faults, len(self.history.rows) - 1)
+        return result.total
+
+    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
+        """Compute summary statistics of the data, such as the mean and variance of each feature.
+
+        If there is a checkpoint, they are used to check that it was written for the same data.
+        """
+        try:
+            summary = self.executor.run_round(query)
+        except DataError as error:
+            raise self._locate_in_stored_rows(error, query) from error.__cause__
+        if summary.total.weight <= 0.0:
+            raise DataError("sample_weight is zero in every row: give some rows a positive weight")
+        if self.checkpoints is not None:
+            self.checkpoints.check_data(summary.total)
+        return summary
+
+    def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:
+        """Return an error whose block and row are those that the user knows."""
+        if self.open_stored is not None:
+            with closing(self.open_stored()) as executor:
+                try:
+                    executor.run_round(query)
+                except DataError as located:
+                    return located
+        return error
+
+    def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
+        """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
+        chunks = self.source.row_chunks
+        n_columns = len(self.source.feature_names)
+        size = sum(chunks), n_columns, len(chunks)
+        return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
+
+    def train(
+        self, solver: Solver[Any], spec: RunSpec, summary: RoundResult[Any], passes: float = 1.0
+    ) -> tuple[Any, float]:
+        """Run the solver until it stops; see `run_solver`."""
+        return run_solver(
+            solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints
+        )
+
+    def descend(
+        self, descent: LocalSGD[Any], spec: RunSpec, summary: RoundResult[Any]
+    ) -> DescentState:
+        """Run SGD as `plan` asks: synchronously, with a parameter server, or among peers."""
+        if self.plan.is_synchronous:
+            state: DescentState = self.train(descent, spec, summary)[0]
+            return state
+        # Imported lazily, because most fits are synchronous.
+        from dask_dml._asynchronous.sgd import run_sgd_on_workers
+
+        return run_sgd_on_workers(self.plan, descent, self.executor, spec, summary, self.callbacks)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FitSettings:
+    """What `open_run` needs to know about an estimator and the call to it."""
+
+    runtime: Runtime
+    call: TrackedCall
+    scope: Scope
+    rollback: Rollback | None  # None if a failed audit cannot repeat the call
+    resumption: Resumption
+    target_kind: TargetKind
+    max_iter: int
+    tol: float
+    columns: ColumnRequest
+    expected_rounds: Callable[[Source], int]
+    # Whether a small dataset may be copied from the cluster to this process, to fit it faster.
+    may_fetch: Callable[[Source], bool]
+    # How to shuffle the rows first, if at all.
+    plan_shuffle: Callable[[Source], ShufflePlan | None] = lambda _: None
+    cache: FitCache | None = None  # the disk cache, if the fit has opened it for an earlier pass
+
+
+@contextmanager
+def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
+    """Choose where to fit, and keep the data loaded there until the context exits."""
+    history = settings.call.history
+    with ExitStack() as resources:
+        builder = _RunBuilder(source, settings, history.run_id, resources)
+        builder.arrange_columns()
+        keeper = settings.resumption.open_keeper(builder.source, history)
+        builder.fetch_if_small()
+
+        cache = settings.cache
+        if cache is None:
+            cache = settings.runtime._create_cache(builder.source)
+            resources.callback(cache.close)
+        shuffle = settings.plan_shuffle(builder.source)
+        if shuffle is not None:
+            builder.shuffle(shuffle, cache)
+
+        executor = builder.open_executor(settings.expected_rounds(builder.source), cache)
+        is_on_cluster = not isinstance(executor, LocalExecutor)
+        if keeper is not None:
+            resources.enter_context(keeper)
+        elif is_on_cluster and settings.resumption.is_possible(builder.source):
+            # Nothing is saved, but a failed audit can return to a state in memory.
+            keeper = StateKeeper({}, history.run_id, history)
+        yield builder.start(executor, keeper)
+
+
+@contextmanager
+def open_single_pass(source: Source, settings: FitSettings) -> Iterator[Run]:
+    """Like `open_run`, for one query, which needs neither checkpoints nor a cache or shuffle."""
+    with ExitStack() as resources:
+        builder = _RunBuilder(source, settings, new_run_id(), resources)
+        builder.arrange_columns()
+        builder.fetch_if_small()
+        executor = builder.open_executor(expected_rounds=1, cache=None)
+        yield builder.start(executor, keeper=None)
+
+
+class _RunBuilder:
+    """The steps of opening a `Run`. They update ``source``, and add to ``resources``."""
+
+    def __init__(
+        self, source: Source, settings: FitSettings, run_id: str, resources: ExitStack
+    ) -> None:
+        self.source = source
+        self._settings = settings
+        self._run_id = run_id
+        self._resources = resources
+        self._runtime = settings.runtime
+        self._history = settings.call.history
+        self._faulty = None if settings.rollback is None else settings.rollback.faulty
+        self._local_copy: Source | None = None
+        self._open_stored: Callable[[], Executor] | None = None
+
+    def arrange_columns(self) -> None:
+        """Merge chunks of columns into whole rows, if that is needed or faster."""
+        request = self._settings.columns
+        self.source, self._history.layout = self._runtime.arrange_columns(self.source, request)
+
+    def fetch_if_small(self) -> None:
+        """Copy a small dataset from the cluster to this process."""
+        if self._settings.may_fetch(self.source):
+            self._local_copy = load_into_this_process(self.source)
+
+    def shuffle(self, plan: ShufflePlan, cache: FitCache) -> None:
+        """Replace the source by its shuffled rows."""
+        self._settings.call.begin("shuffling the rows")
+        if self._local_copy is not None:
+            self._open_stored = partial(LocalExecutor, self._local_copy)
+            self._local_copy = shuffle_in_memory(self._local_copy, plan)
+            self.source = self._local_copy
+            return
+        self._open_stored = partial(
+            self._runtime.executor, self.source, new_run_id(), expected_rounds=1
+        )
+        if self._settings.rollback is not None:
+            self._audit_reading(self._settings.rollback)
+        shuffled = self._runtime._shuffle(self.source, plan, cache, self._faulty or ())
+        self.source = self._resources.enter_context(shuffled)
+
+    def _audit_reading(self, rollback: Rollback) -> None:
+        """Audit how the workers read a few chunks, which no audit can tell after a shuffle."""
+        sample = self._runtime._sample_chunks(self.source)
+        if sample is None:
+            return
+        executor = self._runtime.executor(
+            sample, new_run_id(), expected_rounds=1, faulty=rollback.faulty
+        )
+        with (
+            closing(executor),
+            suppress(DataError),  # The fit's own summary describes it better.
+            rollback.auditing(
+                executor,
+                keeper=None,
+                history=self._history,
+                scope=self._settings.scope,
+                get_obstacle=lambda _: "",
+            ),
+        ):
+            executor.run_round(DataSummaryQuery(self._settings.target_kind, sample.feature_names))
+
+    def open_executor(self, expected_rounds: int, cache: FitCache | None) -> Executor:
+        """Create the executor, and note in the history where it computes."""
+        # From here on, the executor reports the faults.
+        for fault in self._settings.scope.list_owners_faults():
+            self._history.add_fault_if_new(fault.event, fault.round)
+        if self._local_copy is None:
+            executor = self._runtime.executor(
+                self.source, self._run_id, expected_rounds, cache=cache, faulty=self._faulty
+            )
+        else:
+            executor = LocalExecutor(self._local_copy)
+        self._resources.callback(executor.close)
+        self._history.where = self._describe_location(executor)
+        self._history.slow_link = executor.slow_link
+        return executor
+
+    def _describe_location(self, executor: Executor) -> str:
+        if self._local_copy is not None:
+            megabytes = sum(self.source.block_nbytes) / 1e6
+            return f"in this process, faster than a cluster: {megabytes:.2g} MB"
+        return "in this process" if isinstance(executor, LocalExecutor) else "on a cluster"
+
+    def start(self, executor: Executor, keeper: StateKeeper | None) -> Run:
+        """Begin to audit the executor, and return the run."""
+        settings = self._settings
+        if settings.rollback is not None:
+            obstacle = "" if self._runtime.plan.is_synchronous else _NO_ROLLBACK
+            auditing = settings.rollback.auditing(
+                executor, keeper, self._history, settings.scope, get_obstacle=lambda _: obstacle
+            )
+            self._resources.enter_context(auditing)
+        chunks = self.source.row_chunks
+        settings.call.size = sum(chunks), len(self.source.feature_names), len(chunks)
+        return Run(
+            source=self.source,
+            executor=executor,
+            run_id=self._run_id,
+            checkpoints=keeper,
+            history=self._history,
+            callbacks=settings.call.callbacks,
+            plan=self._runtime.plan,
+            max_iter=settings.max_iter,
+            tol=settings.tol,
+            open_stored=self._open_stored,
+        )
