@@ -313,7 +313,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         return ColumnSum(
             contribution=_sum_standardized_squares,
             parameters={"means": means, "variances": variances},
-            names=self._column_names(),
+            names=self._feature_schema.display_names,
             n_sums=len(means),
             finish=partial(_compute_gaussian_joint, priors, scales),
         )
@@ -370,7 +370,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
         if self.class_prior is not None:
             self._check_priors("class_prior")
         if summary.lower.min() < 0.0:
-            column = self._column_names()[int(summary.lower.argmin())]
+            column = self._feature_schema.display_names[int(summary.lower.argmin())]
             raise DataError(
                 f"Negative values in data passed to MultinomialNB (input X): column {column!r} has "
                 f"{summary.lower.min():g}, but counts must be non-negative; use GaussianNB instead"
@@ -385,7 +385,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
         return ColumnSum(
             contribution=_sum_log_probabilities,
             parameters={"logarithms": np.maximum(self.feature_log_prob_, floor)},
-            names=self._column_names(),
+            names=self._feature_schema.display_names,
             n_sums=len(self.classes_),
             finish=partial(np.add, np.maximum(self.class_log_prior_, floor)),
         )

@@ -206,7 +206,7 @@ class KMeans(
         return ColumnSum(
             contribution=compute_squared_distances,
             parameters={"centers": self.cluster_centers_},
-            names=self._column_names(),
+            names=self._feature_schema.display_names,
             n_sums=len(self.cluster_centers_),
             finish=finish,
         )

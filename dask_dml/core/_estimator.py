@@ -22,10 +22,10 @@ import pandas as pd
 from dask.base import is_dask_collection
 from sklearn.base import ClassifierMixin
 from sklearn.utils import check_random_state
-from sklearn.utils.validation import check_is_fitted, validate_data
+from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
+from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.persistence import Storable
 from dask_dml._base.rollback import get_rollback
 from dask_dml._base.runtime import (
@@ -48,7 +48,6 @@ from dask_dml._data.dask_arrays import (
     with_whole_samples,
 )
 from dask_dml._data.dask_frames import has_partitions, is_of_frame, map_frame
-from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -67,13 +66,10 @@ from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
+from dask_dml.core._features import FeatureSchema
 from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
 from dask_dml.errors import DataError, IncompatibleError
-
-# This is appended to errors about mismatched features. A common cause is passing untransformed data
-# directly to the final estimator of a pipeline.
-_LAST_STEP = "The last step of a pipeline takes model[:-1].transform(X)"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -302,7 +298,7 @@ class Estimator(FitsNearWorkers, Storable):
                 source = rows.source(self)
             with open_run(source, settings) as run:
                 yield run
-        self._set_columns(rows, len(run.source.feature_names))
+        self._feature_schema.record(rows, len(run.source.feature_names))
         self.history_ = run.history.frame()
         self.faults_ = run.history.faults_frame()
         self._history = run.history
@@ -348,7 +344,7 @@ class Estimator(FitsNearWorkers, Storable):
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""
         with self._open_pass(self._open_rows(X, y, sample_weight)) as run:
-            self._check_width(len(run.source.feature_names))
+            self._feature_schema.check_width(len(run.source.feature_names))
             for step in steps:
                 run.executor.derive(step)
             return run.executor.run_round(query).total
@@ -356,15 +352,6 @@ class Estimator(FitsNearWorkers, Storable):
     def _track_call(self) -> AbstractContextManager[TrackedCall]:
         """Report the progress of a fit that has stages before its `_open_run`."""
         return track_call(self, self._runtime().client, self.callbacks)
-
-    def _set_columns(self, rows: Rows, n_columns: int) -> None:
-        """Set `n_features_in_` and `feature_names_in_`, and remember the column coordinates."""
-        remember_coordinates(self, rows.coordinates)
-        self.n_features_in_ = n_columns
-        if rows.names is not None:
-            self.feature_names_in_ = np.asarray(rows.names, dtype=object)
-        elif hasattr(self, "feature_names_in_"):
-            del self.feature_names_in_
 
     def _expected_rounds(self, source: Source) -> int:
         """Estimate the number of training rounds, to decide if rebalancing the data is worth it."""
@@ -411,6 +398,10 @@ class Estimator(FitsNearWorkers, Storable):
 
     # -- prediction and transformation ------------------------------------------------------
 
+    @property
+    def _feature_schema(self) -> FeatureSchema:
+        return FeatureSchema(self)
+
     def _map_rows(
         self,
         function: Callable[[Any], Any],
@@ -455,7 +446,7 @@ class Estimator(FitsNearWorkers, Storable):
         if width:
             columns = self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
         mapped = map_frame(function, X, dtype, columns)
-        self._check_width(len(X.columns))
+        self._feature_schema.check_width(len(X.columns))
         return mapped
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
@@ -466,7 +457,7 @@ class Estimator(FitsNearWorkers, Storable):
                 f"X must have 2 dimensions, found shape {features.shape}: select a single sample "
                 "with X[[i]] instead of X[i]"
             )
-        self._check_width(features.shape[1])
+        self._feature_schema.check_width(features.shape[1])
         return self._pin_to_parties(function(features), rows.X)
 
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
@@ -475,9 +466,9 @@ class Estimator(FitsNearWorkers, Storable):
         rows = open_rows(X, y, sample_weight)
         check_coordinates(self, X if rows.dataset is None else rows.dataset)
         if rows.dataset is None:
-            self._check_names(rows.X)
+            self._feature_schema.check_names(rows.X)
         else:
-            self._check_dataset(rows.dataset)
+            self._feature_schema.check_dataset(rows.dataset)
         # `partial_fit` must not forget the coordinates after a batch that has none.
         return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 
@@ -490,49 +481,6 @@ class Estimator(FitsNearWorkers, Storable):
         """Return a function like `mean_of_rows` for the rows of X, which may be federated."""
         parties = get_parties(X)
         return mean_of_rows if parties is None else self._runtime().place(parties).mean
-
-    def _column_names(self) -> tuple[str, ...]:
-        """Return the feature names seen during fit, or default names, for use in messages."""
-        names = getattr(self, "feature_names_in_", None)
-        return tuple(map(str, default_names(self.n_features_in_) if names is None else names))
-
-    def _check_names(self, X: Any) -> None:
-        """Check the feature names against those seen during fit, as scikit-learn does."""
-        columns = getattr(X, "columns", None)
-        fitted = getattr(self, "feature_names_in_", None)
-        if columns is None or (
-            fitted is not None and np.asarray(columns, object).tolist() == fitted.tolist()
-        ):
-            return
-        try:
-            # Pass an empty DataFrame with the same columns, because slicing a Dask DataFrame would
-            # compute a partition.
-            empty = pd.DataFrame(columns=columns)
-            validate_data(self, empty, reset=False, skip_check_array=True, ensure_2d=False)
-        except ValueError as error:
-            advice = f"Give {type(self).__name__} the columns it was fitted on. {_LAST_STEP}"
-            raise DataError(f"{str(error).rstrip()}\n{advice}") from None
-
-    def _check_dataset(self, dataset: Any) -> None:
-        """Raise a `DataError` unless the dataset has the training features, in the same order."""
-        self._check_width(dataset.n_columns)
-        fitted = getattr(self, "feature_names_in_", dataset.feature_names)
-        for j, (name, actual) in enumerate(zip(fitted, dataset.feature_names, strict=True)):
-            if str(name) != actual:
-                raise DataError(
-                    f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
-                    f"give {type(self).__name__} the columns of its fit, in order"
-                )
-        if self._ownership is not None and isinstance(dataset, OwnedDataset):
-            self._ownership.check_columns(dataset)
-
-    def _check_width(self, n_columns: int) -> None:
-        if n_columns != self.n_features_in_:
-            raise DataError(
-                f"X has {n_columns} features, but {type(self).__name__} is expecting "
-                f"{self.n_features_in_} features as input: give it the columns it was fitted on. "
-                f"{_LAST_STEP}"
-            )
 
 
 class WeightedClasses(Estimator):

@@ -166,7 +166,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         dtype = self._result_dtype(open_rows(X))
         vectors = self.components_ / self._whitening_scales[:, None]
         parameters = {"vectors": vectors, "mean": self._center}
-        names = self._column_names()
+        names = self._feature_schema.display_names
         project = ColumnSum(
             contribution=_project,
             parameters=parameters,
@@ -244,7 +244,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         with self._open_run(rows, columns) as opened:
             n_columns = len(names := opened.source.feature_names)
             if n_known:
-                self._check_width(n_columns)
+                self._feature_schema.check_width(n_columns)
             has_scatter = n_columns <= MAX_GRAM_FEATURES
             query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
             summarized = opened.summarize(query)
@@ -456,7 +456,7 @@ class PCA(_Decomposition):
         measure = ColumnSum(
             contribution=_project_with_distances,
             parameters={"vectors": self.components_.astype(np.float64), "mean": self._center},
-            names=self._column_names(),
+            names=self._feature_schema.display_names,
             n_sums=n_known + 1,
             finish=partial(_score_rows, np.append(precisions, others), constant, dtype),
         )

@@ -270,11 +270,11 @@ class TreeEstimator(RunParameters, Estimator):
             )
             self._categories = FrameCategories.learn(table, self.is_categorical_)
         else:
-            self._check_names(table)
+            self._feature_schema.check_names(table)
             self._check_offset(rows.offset, "fit with warm_start=True")
         raw = replace(rows, X=self._categories.encode(rows.X)).source(self)
         if previous is not None:
-            self._check_width(len(raw.feature_names))
+            self._feature_schema.check_width(len(raw.feature_names))
         return raw
 
     def _get_initial_ensemble(
@@ -284,7 +284,7 @@ class TreeEstimator(RunParameters, Estimator):
         if previous is not None:
             self._warn_of_new_values(table, previous.binner, binner)
             return previous
-        self._set_columns(Rows(table, coordinates=rows.coordinates), binner.n_features)
+        self._feature_schema.record(Rows(table, coordinates=rows.coordinates), binner.n_features)
         return Ensemble(binner, Trees.none(), np.empty(0))
 
     def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
@@ -293,7 +293,7 @@ class TreeEstimator(RunParameters, Estimator):
         known = self._categories.names
         found = FrameCategories.learn(table, self.is_categorical_)
         columns |= {c for c, names in found.names.items() if not {*names} <= {*known.get(c, names)}}
-        if names := [self._column_names()[column] for column in sorted(columns)]:
+        if names := [self._feature_schema.display_names[column] for column in sorted(columns)]:
             warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
                 f"new trees cannot tell apart the new values of {names[:10]}: set "
@@ -367,7 +367,7 @@ class TreeEstimator(RunParameters, Estimator):
             check_is_fitted(self)
         check_coordinates(self, X)
         if (encoded := self._categories.encode_few_rows(X)) is not None:
-            self._check_names(X)
+            self._feature_schema.check_names(X)
             return (
                 Rows(encoded)
                 if y is None and sample_weight is None
@@ -478,7 +478,7 @@ class TreeEstimator(RunParameters, Estimator):
             return self._map_rows(apply, X, dtype, width)
         rows = self._open_rows(X)
         offset = unwrap_array(offset, "offset")
-        self._check_width(
+        self._feature_schema.check_width(
             np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))[1]
         )
         if (joined := map_paired_partitions(_append_offset, rows.X, offset)) is not None:

@@ -431,7 +431,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         try:
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             raw = replace(opened, offset=rows.offset).source(self)
-            self._check_width(len(raw.feature_names))
+            self._feature_schema.check_width(len(raw.feature_names))
         except DataError as error:
             message, n_renamed = re.subn(
                 r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1

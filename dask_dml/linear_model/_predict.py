@@ -83,7 +83,7 @@ class FittedLinearModel(Estimator):
         predictor = ColumnSum(
             contribution=_multiply,
             parameters={"coef": coef},
-            names=self._column_names(),
+            names=self._feature_schema.display_names,
             n_sums=len(coef),
             finish=partial(_add_intercept, intercept=intercept, finish=finish),
         )
@@ -213,7 +213,7 @@ class FittedLinearModel(Estimator):
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do"
             )
-        columns = self._column_names()
+        columns = self._feature_schema.display_names
         classes = getattr(self, "classes_", None)
         return compute_inference_summary(name, likelihood, columns, classes, level)
 

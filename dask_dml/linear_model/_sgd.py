@@ -182,7 +182,7 @@ class _StochasticDescent(LinearEstimator):
         seed = draw_seed(self.random_state)
         with self._open_run(rows) as run:
             if not is_new:
-                self._check_width(len(run.source.feature_names))
+                self._feature_schema.check_width(len(run.source.feature_names))
             summary = self._summarize_data(run)
             descent = self._make_solver(run, summary.total, seed, coef, intercept, is_partial=True)
             last, progress = self._descend(run, descent, summary)

@@ -312,7 +312,7 @@ class _TorchEstimator(RunParameters, Estimator):
 
     def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _InitialModule:
         if self._is_warm:
-            self._check_width(math.prod(shape))
+            self._feature_schema.check_width(math.prod(shape))
             has_integers = self._takes_ids
         network = Network(self.make_module, shape)
         module = network.build(get_weights(self.module_) if self._is_warm else None, seed)
