@@ -37,8 +37,8 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, rollback_on_error
+from dask_dml.core._scoring import compute_lazy_accuracy, score_predictions
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.metrics import accuracy_score
 
 __all__ = ["GaussianNB", "MultinomialNB"]
 
@@ -228,8 +228,8 @@ class _NaiveBayes(Estimator):
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         if get_parties(X) is not None:
-            return float(self._choose_mean(X)(self.predict(X) == y, weight))
-        return float(accuracy_score(y, self.predict(X), sample_weight=weight))
+            return compute_lazy_accuracy(self, X, y, weight)
+        return score_predictions(self, y, self.predict(X), weight)
 
 
 def _convert_sums(

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
+from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
@@ -51,6 +51,7 @@ from dask_dml._utils.serialization import get_fields, require
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
+from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
     Binner,
@@ -67,7 +68,6 @@ from dask_dml.ensemble._shap import (
 )
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.metrics import accuracy_score, r2_score
 
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
@@ -447,8 +447,7 @@ class TreeEstimator(RunParameters, Estimator):
     def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         open_rows(X).require_poolable(f"{type(self).__name__}.score")
-        metric = accuracy_score if is_classifier(self) else r2_score
-        return float(metric(y, predict(Rows(X)), sample_weight=weight))
+        return score_predictions(self, y, predict(Rows(X)), weight)
 
     def _check_offset(self, offset: Any, action: str) -> None:
         if self._has_offset and offset is None:

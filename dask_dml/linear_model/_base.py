@@ -16,7 +16,6 @@ from sklearn.exceptions import ConvergenceWarning
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.runtime import Arrange, ColumnRequest
 from dask_dml._data.block_source import Source
-from dask_dml._data.compute import compute_number
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -29,6 +28,7 @@ from dask_dml._utils.param_validation import Count, PositiveOrInf, with_paramete
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
+from dask_dml.core._scoring import compute_lazy_accuracy
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
@@ -475,7 +475,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
-            return compute_number(self._choose_mean(X)(self.predict(X) == y, weight))
+            return compute_lazy_accuracy(self, X, y, weight)
         return float(ClassifierMixin.score(self, X, y, weight))
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:

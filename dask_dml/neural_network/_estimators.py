@@ -44,9 +44,9 @@ from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, check_sample_shape, map_rows, open_samples
 from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
+from dask_dml.core._scoring import score_predictions
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.metrics._standard import accuracy_score, r2_score
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
     Module,
@@ -480,8 +480,7 @@ class _TorchEstimator(RunParameters, Estimator):
         """Return the accuracy of a classifier, or the R2 of a regressor; see `fit`."""
         rows = open_rows(X, y, sample_weight)
         y, weight = rows.target_and_weight(self)
-        metric = accuracy_score if is_classifier(self) else r2_score
-        return float(metric(y, self.predict(X), sample_weight=weight))
+        return score_predictions(self, y, self.predict(X), weight)
 
     def _map_outputs(self, finish: Callable[[Any], Any], X: Any) -> Any:
         """Apply ``finish`` to the module's outputs for each block, lazily if X is lazy."""
