@@ -22,10 +22,10 @@ from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.minimize import Minimization, Outcome, recheck_certificate
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal
 from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
 T = TypeVar("T")
@@ -178,11 +178,11 @@ class JointlySolved(CrossValidated):
         problem = solver.problems[state.best]
         method: Newton | ProximalNewton
         if problem.penalty.absolute:
-            proximal = ProximalNewton.from_problem(problem, self.tol, self._max_iter)
+            proximal = build_proximal_newton(problem, self.tol, self._max_iter)
             # Subsampling is disabled because the initial point is already close to the optimum.
             method = replace(proximal, fractions=(1.0,))
         else:
-            method = Newton(Goal.from_problem(problem, self.tol, self._max_iter))
+            method = Newton(build_goal(problem, self.tol, self._max_iter))
         return Minimization(problem, method, solver.best_point(state), steps=(solver.encoder,))
 
 

@@ -39,6 +39,7 @@ from dask_dml.linear_model._solvers.auto import (
     has_short_rows,
     needs_preconditioner,
 )
+from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.executor_wrappers import (
     LocalSample,
     PreconditionedSums,
@@ -52,7 +53,7 @@ from dask_dml.linear_model._solvers.minimize import (
     with_likelihood,
 )
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
+from dask_dml.linear_model._solvers.protocol import Optimizer
 from dask_dml.linear_model._solvers.two_level import build_preconditioner
 
 # Default fraction of the rows in the subsample, and its maximum size in bytes.
@@ -144,7 +145,7 @@ def solve_sample(
             return start, 1.0
         n_rows = summary.total.n_rows
         tol = 0.1 * problem.n_coordinates / (sample.fraction * n_rows)
-        solver = Newton(Goal.from_problem(problem, tol, _MAX_ITER))
+        solver = Newton(build_goal(problem, tol, _MAX_ITER))
         run = RunSpec("sample", solver.name, "", n_rows, 0, _N_BLOCKS, _MAX_ITER, tol)
         outcome = minimize(problem, solver, start, sample.executor, run, summary, (), 0.0)
     return outcome.state.point, 1.0 + outcome.passes * sample.fraction

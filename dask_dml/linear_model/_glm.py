@@ -35,10 +35,11 @@ from dask_dml.linear_model._base import (
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 from dask_dml.linear_model._predict import Finish
+from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
-from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
+from dask_dml.linear_model._solvers.protocol import Optimizer
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
@@ -113,7 +114,7 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
     def _required_solver(self, problem: Problem) -> Optimizer[Any] | None:
         if self._has_gap_bound():
             return None
-        goal = Goal.from_problem(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
+        goal = build_goal(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
         # The objective may be non-convex, so its optimality gap cannot be bounded.
         return LBFGS(replace(goal, convexity=np.zeros_like(goal.convexity)))
 
@@ -335,7 +336,7 @@ class HuberRegressor(SolverParameters, LinearRegressor):
         )
 
     def _required_solver(self, problem: Problem) -> Optimizer[Any]:
-        goal = Goal.from_problem(problem, self.tol, self._max_iter)
+        goal = build_goal(problem, self.tol, self._max_iter)
         return PerspectiveNewton(goal, float(self.epsilon))
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
@@ -390,7 +391,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 
     def _required_solver(self, problem: Problem) -> Optimizer[Any]:
         problem.check_hessian_fits(problem.n_terms)  # The first state holds a matrix of that size.
-        goal = Goal.from_problem(problem, self.tol, self._max_iter)
+        goal = build_goal(problem, self.tol, self._max_iter)
         weights = problem.absolute_weights
         n_rows = problem.summary.n_rows
         mean = problem.summary.mean - problem.center

@@ -45,12 +45,12 @@ from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.builders import NARROW_TERMS, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.gap import is_unresolved
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Outcome
 from dask_dml.linear_model._solvers.protocol import SolverState
 from dask_dml.linear_model._solvers.proximal import (
-    NARROW_TERMS,
     MeanProducts,
     ProximalNewton,
     ProximalNewtonState,
@@ -585,7 +585,7 @@ class PathSolver(Solver[PathState]):
     def start(self) -> PathState:
         empty = np.empty((0, 0))
         first = self.problem.start()
-        method = ProximalNewton.from_problem(self.problem, 0.0, 1)
+        method = build_proximal_newton(self.problem, 0.0, 1)
         return PathState(alphas=empty, errors=empty, told=method.start(first))
 
     def steps(self, state: PathState) -> Sequence[Step]:
@@ -653,7 +653,7 @@ class PathSolver(Solver[PathState]):
         problem = replace(self.problem, penalty=penalty)
         # The gradient and Hessian are already known for all rows and features, so the solver needs
         # neither subsampling nor feature screening.
-        method = ProximalNewton.from_problem(problem, self.tol, self.max_iter)
+        method = build_proximal_newton(problem, self.tol, self.max_iter)
         return problem, replace(method, fractions=(1.0,), is_screened=False)
 
     def follow(self, state: PathState) -> Solver[Any]:

@@ -23,9 +23,9 @@ from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, con
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Request
+from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.minimize import minimize
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal
 
 N = 1000
 P = 3
@@ -164,7 +164,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
             with pytest.raises(FitError, match=r"objective is inf .*rescale") as caught:
                 minimize(
                     problem,
-                    Newton(Goal.from_problem(problem, 1e-8, 5)),
+                    Newton(build_goal(problem, 1e-8, 5)),
                     problem.start(),
                     executor,
                     run,

@@ -15,7 +15,7 @@ from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
-from dask_dml.linear_model._solvers.protocol import Goal
+from dask_dml.linear_model._solvers.builders import build_goal
 
 SQUARES = L2Penalty(1.0)
 
@@ -50,7 +50,7 @@ class Case:
         self.asked = []
 
     def goal(self, tol=1e-8, max_iter=1_000):
-        return Goal.from_problem(self.problem, tol, max_iter)
+        return build_goal(self.problem, tol, max_iter)
 
     def sums(self, point, order=1, **options):
         """The evaluation at a point, of all rows unless the options say otherwise."""

@@ -32,9 +32,10 @@ from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import choose_around_async
+from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.minimize import Outcome, minimize
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal, Optimizer
+from dask_dml.linear_model._solvers.protocol import Optimizer
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
@@ -92,7 +93,7 @@ def minimize_asynchronously(
     else:
         # The rule "plain" stops short of the optimum. Keep its result as it is, and run zero
         # Newton iterations just to bound its optimality gap.
-        outcome = run_synchronously(Newton(Goal.from_problem(problem, 0.0, 0)), start)
+        outcome = run_synchronously(Newton(build_goal(problem, 0.0, 0)), start)
         reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)
         outcome = replace(outcome, state=replace(outcome.state, reason=reason))
     emit(FitEnded(run, outcome.state.reason, outcome.state.gap))

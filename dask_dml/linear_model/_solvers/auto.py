@@ -16,6 +16,7 @@ from dask_dml._engine.solver import CONVERGED, ILL_CONDITIONED, MAX_ITER
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._solvers.first_order import (
     LBFGS,
     BlockNewton,
@@ -24,7 +25,7 @@ from dask_dml.linear_model._solvers.first_order import (
 from dask_dml.linear_model._solvers.gap import GapCertificate
 from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Optimizer, SolverState
-from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton
+from dask_dml.linear_model._solvers.proximal import ProximalLBFGS
 from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
 from dask_dml.linear_model._solvers.two_level import (
     MIN_CURVATURE_RATIO,
@@ -198,9 +199,9 @@ def choose_solver(
     - ``local_fraction``: the fraction of the rows that were copied to this process as a subsample
       during the first pass over the data, or 0 if there is no such subsample.
     """
-    goal = Goal.from_problem(problem, tol, max_iter)
+    goal = build_goal(problem, tol, max_iter)
     if not problem.penalty.is_smooth:
-        solver = ProximalNewton.from_problem(problem, tol, max_iter)
+        solver = build_proximal_newton(problem, tol, max_iter)
         if problem.penalty.is_positive:
             return Choice(solver, "non-negative coefficients need a proximal step")
         return Choice(solver, "an L1 penalty needs a proximal step")
@@ -237,7 +238,7 @@ def choose_preconditioned(
     """Choose preconditioned L-BFGS, which runs until the penalty bounds its optimality gap."""
     if max_iter == _DEFAULT_ITERATIONS:
         max_iter = _LBFGS_ITERATIONS
-    goal = Goal.from_problem(problem, tol, max_iter)
+    goal = build_goal(problem, tol, max_iter)
     until_certified = replace(
         _stopping_early(goal), tol=0.0, intercept_coupling=_estimate_intercept_coupling(problem)
     )
@@ -272,7 +273,7 @@ def choose_for_grid(
     ``part_terms`` holds the number of columns in each column block. See `choose_solver` for the
     other parameters.
     """
-    goal = Goal.from_problem(problem, tol, max_iter)
+    goal = build_goal(problem, tol, max_iter)
     widest = max(part_terms)
     n_parts = len(part_terms)
     shape = f"{problem.summary.n_rows:,} rows, {problem.n_coordinates:,} coefficients"
@@ -310,7 +311,7 @@ def choose_around_async(
 
     See `choose_solver` for the parameters.
     """
-    goal = Goal.from_problem(problem, tol, max_iter)
+    goal = build_goal(problem, tol, max_iter)
     n_rows = problem.summary.n_rows
     n_terms = problem.n_terms
     fraction = local_fraction or growing_fractions(n_rows, n_terms)[0]

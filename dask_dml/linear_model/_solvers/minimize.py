@@ -37,12 +37,13 @@ from dask_dml.linear_model._objective.queries import (
     LikelihoodConstant,
 )
 from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.gap import (
     certify_newton_step,
     nearly_collinear,
     null_directions,
 )
-from dask_dml.linear_model._solvers.protocol import Goal, Optimizer, SolverState
+from dask_dml.linear_model._solvers.protocol import Optimizer, SolverState
 
 
 @dataclass(frozen=True)
@@ -225,7 +226,7 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
     if state.gap <= tol or not (is_unpenalized and 0.0 < concordance < np.inf):
         return outcome
     here = outcome.evaluation
-    goal = Goal.from_problem(problem, tol, 1)
+    goal = build_goal(problem, tol, 1)
     if here is None and not problem.has_affordable_hessian:
         if state.value <= goal.vanishing:
             state = replace(state, reason=check_convergence(obstacle=VANISHED))

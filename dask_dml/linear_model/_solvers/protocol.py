@@ -19,7 +19,7 @@ import numpy as np
 
 from dask_dml._engine.solver import STALLED, check_convergence
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.problem import Evaluation, Problem
+from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._objective.request import Ask
 
 # Relative rounding error of the objective, which is a sum over all rows.
@@ -65,31 +65,6 @@ class Goal:
     implied_extent: Array | float = 0.0
     # The scaled feature means, if the features are not centered; see `Problem.offsets`.
     offsets: Array | None = None
-
-    @classmethod
-    def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
-        """Build the goal for a problem, with the given tolerance and iteration limit."""
-        penalty = problem.penalty
-        concordance = problem.loss.self_concordance
-        is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
-        size = problem.multiplier * problem.summary.weight
-        # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
-        size *= min(4.0 * problem.typical_hessian, 1.0)
-        return cls(
-            tol,
-            max_iter,
-            concordance,
-            problem.row_extent,
-            problem.convexity,
-            problem.smoothness,
-            # At such a small loss per row, the model predicts every row with certainty.
-            1e-14 * size if is_unpenalized and 0.0 < concordance < np.inf else 0.0,
-            problem.norm_weights,
-            0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
-            n_stored=problem.max_values_per_row,
-            implied_extent=problem.implied_extent,
-            offsets=problem.offsets,
-        )
 
     def check(
         self,

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.solver import check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics
-from dask_dml.linear_model._objective.problem import Evaluation, Problem
+from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.first_order import PATIENCE, QuasiNewtonState
 from dask_dml.linear_model._solvers.gap import (
@@ -39,8 +39,6 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-# With up to this many coefficients per output, a full Hessian costs little more than a gradient.
-NARROW_TERMS = 150
 _GRADIENT_RTOL = 1e-13  # rounding error of a gradient, relative to its largest summand
 # A gradient entry that should equal its L1 weight can exceed it by this fraction, because of
 # rounding errors in sums over many rows.
@@ -79,24 +77,6 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     # infinite weight constrains its coordinate to be non-negative.
     negative_weights: Array | None = None
     name: str = "proximal-newton"
-
-    @classmethod
-    def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
-        """Build the solver. It uses an active set if X is wide, and a subsample if X is tall."""
-        goal = Goal.from_problem(problem, tol, max_iter)
-        n_rows = problem.summary.n_rows
-        is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
-        # An active set needs a loss with bounded curvature. Otherwise we cannot prove that the
-        # coefficients outside the set are zero at the optimum.
-        is_screened &= problem.loss.hessian_bound < np.inf
-        fraction = max(0.02, 20_000 / n_rows)
-        # One full Hessian determines a quadratic objective, so a subsample would only add a round.
-        is_one_pass = goal.self_concordance == 0.0 and not is_screened
-        fractions = (1.0,) if fraction > 0.3 or is_one_pass else (fraction, 1.0)
-        weights = problem.absolute_weights
-        bounds = problem.hessian_diagonal_bound
-        negative_weights = problem.weights_below_zero if problem.penalty.is_positive else None
-        return cls(goal, weights, bounds, n_rows, fractions, is_screened, negative_weights)
 
     @property
     def _n_terms(self) -> int:

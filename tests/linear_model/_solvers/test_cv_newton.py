@@ -14,9 +14,9 @@ from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.builders import build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import JointNewton
 from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
 P = 3
 N_FOLDS = 3
@@ -75,7 +75,7 @@ class Folds:
         case.problem = problem
         solver = Newton(case.goal(1e-14, 100))
         if problem.penalty.absolute:
-            solver = ProximalNewton.from_problem(problem, 1e-14, 100)
+            solver = build_proximal_newton(problem, 1e-14, 100)
         value = case.sums((state.trial[number] * problem.scale).ravel()).value
         return (value - case.sums(case.solve(solver).point).value) / value
 

@@ -15,7 +15,7 @@ from support.solving import Case
 from dask_dml._loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.linear_model import ElasticNet, Lasso, LogisticRegression
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
-from dask_dml.linear_model._solvers.proximal import ProximalNewton
+from dask_dml.linear_model._solvers.builders import build_proximal_newton
 
 
 def made(n, p, n_informative=8, seed=0):
@@ -46,7 +46,7 @@ def test_a_gap_by_the_hessian_of_some_columns_is_not_below_the_true_one(
     loss, target = (LogisticLoss(), y > 0.0) if is_logistic else (SquaredLoss(), y)
     case = Case(loss, X, target, penalty=ElasticNetPenalty(strength, absolute))
     problem = case.problem
-    solver = ProximalNewton.from_problem(problem, 1e-12, 100)
+    solver = build_proximal_newton(problem, 1e-12, 100)
     best = case.solve(solver)
     point = best.point * (1.0 + away * rng.normal(size=7))
     terms = np.union1d(np.flatnonzero(problem.absolute_weights == 0.0), np.flatnonzero(point))
@@ -65,7 +65,7 @@ def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(is_logistic
     X, y, label = made(30_000, 170)
     loss, target = (LogisticLoss(), label) if is_logistic else (SquaredLoss(), y)
     case = Case(loss, X, target, penalty=ElasticNetPenalty(0.0, 300.0))
-    solver = ProximalNewton.from_problem(case.problem, 1e-12, 100)
+    solver = build_proximal_newton(case.problem, 1e-12, 100)
     solver = replace(solver, fractions=(0.2, 1.0))
     assert solver.is_screened
     whole, stored = (case.solve(solver, is_stored=is_stored) for is_stored in (False, True))
