@@ -24,6 +24,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
+from dask_dml._optimize.protocol import Optimizer, SolverState
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
@@ -40,7 +41,6 @@ from dask_dml.linear_model._objective.queries import (
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
-from dask_dml.linear_model._solvers.protocol import Optimizer, SolverState
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd")
 # Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.

@@ -13,6 +13,9 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.proximal_newton import ProximalNewton
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
@@ -21,12 +24,9 @@ from dask_dml.linear_model._fit import is_worth_solving, solve_sample
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.minimize import Minimization, Outcome, recheck_certificate
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
 T = TypeVar("T")
 

@@ -27,11 +27,13 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
 from dask_dml._matrix.operations import stack_rows
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Ask, Optimizer
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._objective.queries import LinearDataSummary
-from dask_dml.linear_model._objective.request import Ask, Request
+from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.auto import (
     choose_for_grid,
     choose_preconditioned,
@@ -52,8 +54,6 @@ from dask_dml.linear_model._solvers.minimize import (
     recheck_certificate,
     with_likelihood,
 )
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Optimizer
 from dask_dml.linear_model._solvers.two_level import build_preconditioner
 
 # Default fraction of the rows in the subsample, and its maximum size in bytes.

@@ -13,6 +13,8 @@ from dask_dml._data.compute import compute_number
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
+from dask_dml._optimize.lbfgs import LBFGS
+from dask_dml._optimize.protocol import Optimizer
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AtLeastOne,
@@ -36,10 +38,9 @@ from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Pena
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.first_order import LBFGS
+from dask_dml.linear_model._solvers.huber import NO_SCALE, PerspectiveNewton
 from dask_dml.linear_model._solvers.minimize import Outcome
-from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
-from dask_dml.linear_model._solvers.protocol import Optimizer
+from dask_dml.linear_model._solvers.quantile import SmoothingNewton
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.

@@ -14,13 +14,11 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
-from dask_dml._engine.solver import (
-    SequentialSolver,
-    Solver,
-    State,
-    check_convergence,
-)
+from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._loss.losses import SquaredLoss
+from dask_dml._optimize.gap import is_unresolved
+from dask_dml._optimize.protocol import Ask, SolverState
+from dask_dml._optimize.proximal_newton import ProximalNewton, ProximalNewtonState
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -44,18 +42,10 @@ from dask_dml.linear_model._cross_validation import (
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.builders import NARROW_TERMS, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.gap import is_unresolved
+from dask_dml.linear_model._solvers.lasso_path import MeanProducts, squared_loss_after
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Outcome
-from dask_dml.linear_model._solvers.protocol import SolverState
-from dask_dml.linear_model._solvers.proximal import (
-    MeanProducts,
-    ProximalNewton,
-    ProximalNewtonState,
-    squared_loss_after,
-)
 
 # With up to this many features, the first pass over the data also computes the features' second
 # moments. For more features, that matrix would be slow to send through the client. It is then

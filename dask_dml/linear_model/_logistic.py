@@ -15,6 +15,7 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
+from dask_dml._optimize.protocol import SolverState
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -38,7 +39,6 @@ from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Outcome
-from dask_dml.linear_model._solvers.protocol import SolverState
 
 # The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}

@@ -21,6 +21,7 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._matrix.statistics import compute_moments
+from dask_dml._optimize.protocol import Ask
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
@@ -31,7 +32,6 @@ from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.block_sums import take_block_rows
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import JointNewton, TrainingSet
 
 # Candidate models can be fitted together, sharing each pass over the data, if they differ only in

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from dask_dml._engine.solver import CONVERGED, Solver, State, check_convergence
+from dask_dml._optimize.protocol import Evaluation
+from dask_dml._optimize.quasi_newton import PATIENCE, WolfeState, continue_line_search
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._solvers.first_order import PATIENCE, WolfeState, continue_line_search
 from dask_dml.optimize._objective import Evaluate, Objective, check_finite
 
 # On badly scaled problems, L-BFGS underestimates the possible decrease until it has found the flat

@@ -8,8 +8,8 @@ import dask_dml as dml
 from dask_dml._data.zarr import atomic_write as drafts
 from dask_dml._engine.checkpoint import CheckpointManager, Progress, describe_fit
 from dask_dml._monitoring.history import History
+from dask_dml._optimize.line_search import LineState
 from dask_dml._utils.serialization import get_fields
-from dask_dml.linear_model._solvers.protocol import LineState
 
 
 class Clock:

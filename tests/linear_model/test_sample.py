@@ -15,6 +15,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._optimize.protocol import Ask
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._fit import (
@@ -26,7 +27,6 @@ from dask_dml.linear_model._fit import (
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 
 N_ROWS = 160_000
 SHARE = 1 / 32

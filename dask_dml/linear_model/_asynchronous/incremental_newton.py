@@ -25,10 +25,10 @@ from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Re
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
+from dask_dml._optimize.protocol import Ask
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation, evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 
 # The fit stops when the predicted relative decrease of the objective falls to this fraction of
 # `tol`. The margin is needed because the optimality gap is checked afterwards with an upper bound,

@@ -21,6 +21,8 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.solver import BIASED, check_convergence
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Ask, Optimizer
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
@@ -30,12 +32,9 @@ from dask_dml.linear_model._asynchronous.incremental_newton import (
 )
 from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import choose_around_async
 from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.minimize import Outcome, minimize
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Optimizer
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.

@@ -21,11 +21,12 @@ from scipy.linalg import helmert
 
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import HuberLoss, Loss
+from dask_dml._optimize.protocol import Ask, Evaluation
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
-from dask_dml.linear_model._objective.request import Ask, Preconditioner, Request
+from dask_dml.linear_model._objective.request import Preconditioner, Request
 
 # A Hessian of up to this many coefficients (72 MB) fits in the smallest worker that we support.
 SMALL_HESSIAN_COORDINATES = 3000
@@ -38,18 +39,6 @@ _HESSIAN_COPIES = 8
 def count_hessian_bytes(n_coordinates: int) -> int:
     """Estimate the memory that a Newton step needs."""
     return _HESSIAN_COPIES * np.dtype(np.float64).itemsize * n_coordinates**2
-
-
-@dataclass(frozen=True, slots=True)
-class Evaluation:
-    """The value and derivatives of the objective at one point."""
-
-    value: float
-    gradient: Array  # shape (d,)
-    # The Hessian has shape (d, d). It is smaller if `Ask.terms` selected only some coefficients.
-    hessian: Array | None
-    # The gradient multiplied by the inverse of the preconditioner, if requested, shape (d,).
-    preconditioned: Array | None = None
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 from dask.base import tokenize
@@ -12,48 +11,10 @@ from numpy.typing import NDArray
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.sums import count_bytes
 from dask_dml._loss.losses import Loss
+from dask_dml._optimize.protocol import GramDtype
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics, sum_block
 from dask_dml.linear_model._objective.column_blocks import StatisticsPhases
-
-GramDtype = type[np.float64] | type[np.float32]
-
-
-class Ask(NamedTuple):
-    """The next evaluation that a solver needs."""
-
-    point: Array  # all parameters as one flat, scaled vector, shape (d,); see `Problem`
-    order: int  # 1 for the value and gradient, 2 to include the Hessian
-    share: float = 1.0  # fraction of the rows to evaluate, drawn at random
-    gram_fraction: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
-    # Sorted indices of the coefficients to compute the Hessian for, or None for all of them. All
-    # other coefficients must be zero in `point`.
-    terms: NDArray[np.intp] | None = None
-    # Precision used to compute the Hessian. float32 is enough for a preconditioner.
-    gram_dtype: GramDtype = np.float64
-    # If given, the evaluation also includes the preconditioned gradient. The block-diagonal
-    # `Preconditioner` is built from the Hessian at this point, which has shape (d,).
-    preconditioner_point: Array | None = None
-
-    @property
-    def is_whole_hessian(self) -> bool:
-        """Whether this asks for the exact Hessian, over all rows and for all coefficients."""
-        is_exact = self.share * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
-        return self.order == 2 and is_exact and self.terms is None
-
-    @property
-    def description(self) -> str:
-        """Text for `history_`, such as "gradient, and Hessian of 10 % of the rows"."""
-        rows = "" if self.share == 1.0 else f" of {100.0 * self.share:.3g} % of the rows"
-        if self.preconditioner_point is not None:
-            return f"gradient{rows}, preconditioned with the Hessian's diagonal blocks"
-        if self.order == 1:
-            return f"gradient{rows}"
-        hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
-        if self.gram_fraction == 1.0:
-            return f"gradient and {hessian}{rows}"
-        share = 100.0 * self.share * self.gram_fraction
-        return f"gradient{rows}, and {hessian} of {share:.3g} % of the rows"
 
 
 @dataclass(frozen=True)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.protocol import (
+from dask_dml._optimize.protocol import (
     Goal,
 )
-from dask_dml.linear_model._solvers.proximal import ProximalNewton
+from dask_dml._optimize.proximal_newton import ProximalNewton
+from dask_dml.linear_model._objective.problem import Problem
 
 # With up to this many coefficients per output, a full Hessian costs little more than a gradient.
 NARROW_TERMS = 150

@@ -27,23 +27,22 @@ from dask_dml._engine.solver import (
     State,
     check_convergence,
 )
+from dask_dml._optimize.gap import (
+    certify_newton_step,
+    nearly_collinear,
+    null_directions,
+)
+from dask_dml._optimize.protocol import Ask, Evaluation, Optimizer, SolverState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics
-from dask_dml.linear_model._objective.problem import Evaluation, Problem
+from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.queries import (
     ExpectedHessian,
     Likelihood,
     LikelihoodConstant,
 )
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.gap import (
-    certify_newton_step,
-    nearly_collinear,
-    null_directions,
-)
-from dask_dml.linear_model._solvers.protocol import Optimizer, SolverState
 
 
 @dataclass(frozen=True)

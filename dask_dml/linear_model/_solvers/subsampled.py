@@ -17,23 +17,16 @@ import scipy.linalg
 
 from dask_dml._engine.solver import STALLED, check_convergence
 from dask_dml._matrix.sampling import lower_bound_factor
-from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._objective.request import Ask, GramDtype
-from dask_dml.linear_model._solvers.first_order import QuasiNewtonState
-from dask_dml.linear_model._solvers.gap import (
+from dask_dml._optimize.gap import (
     certify_newton_step,
     estimate_least_eigenvalue,
     gradient_gap,
     lower_bound_gap,
 )
-from dask_dml.linear_model._solvers.protocol import (
-    Goal,
-    Optimizer,
-    backtrack,
-    full_step,
-    is_negligible,
-)
+from dask_dml._optimize.line_search import backtrack, full_step
+from dask_dml._optimize.protocol import Ask, Evaluation, Goal, GramDtype, Optimizer, is_negligible
+from dask_dml._optimize.quasi_newton import QuasiNewtonState
+from dask_dml._utils.typing import Array
 
 # Costs are measured in gradient passes over all rows. For a model with one output and q
 # coefficients, a Hessian on all rows costs ``GRAM_COST * q`` passes.

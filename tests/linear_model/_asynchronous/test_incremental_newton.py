@@ -12,13 +12,13 @@ from support.simulation.training import SimulatedTraining, SortedRows
 
 import dask_dml as dml
 from dask_dml._loss.losses import LogisticLoss, PoissonLoss
+from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._asynchronous.incremental_newton import (
     AsynchronousFit,
     AsynchronousState,
 )
-from dask_dml.linear_model._objective.request import Ask
 
 N_BLOCKS = 12
 

@@ -14,6 +14,7 @@ from dask_dml._engine.sums import TreeSum
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import ColumnBlocks
+from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.column_blocks import (
     GramPhase,
@@ -24,7 +25,6 @@ from dask_dml.linear_model._objective.column_blocks import (
 )
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Ask
 
 EDGES = (0, 4, 5, 9)
 

@@ -11,10 +11,10 @@ from support.losses import evaluate
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._loss.losses import HuberLoss
+from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import WidthProblem
-from dask_dml.linear_model._objective.request import Ask
 
 
 @pytest.mark.parametrize("slopes", [(-1.35, 1.35), (-0.2, 0.8)])

@@ -11,14 +11,16 @@ from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.gap_certificate import GapCertificate
+from dask_dml._optimize.gradient_descent import GradientDescent
+from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers import auto as choice
-from dask_dml.linear_model._solvers.auto import SolverChain, choose_for_grid, choose_solver
-from dask_dml.linear_model._solvers.first_order import LBFGS, BlockNewton, GradientDescent
-from dask_dml.linear_model._solvers.gap import GapCertificate
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.proximal import ProximalLBFGS
+from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_solver
 
 
 def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):

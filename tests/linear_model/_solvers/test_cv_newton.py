@@ -11,12 +11,12 @@ from support.solving import Case
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
-from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.builders import build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import JointNewton
-from dask_dml.linear_model._solvers.newton import Newton
 
 P = 3
 N_FOLDS = 3

@@ -9,10 +9,9 @@ from hypothesis import strategies as st
 from sklearn.linear_model import LogisticRegression as Reference
 
 from dask_dml._engine.solver import CONVERGED
+from dask_dml._optimize.lbfgs import LBFGS
+from dask_dml._optimize.protocol import Evaluation, Goal
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._solvers.first_order import LBFGS
-from dask_dml.linear_model._solvers.protocol import Goal
 from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
 
 GOAL = Goal(1e-8, 100, 1.0, np.ones(4), np.zeros(4))

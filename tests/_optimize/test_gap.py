@@ -23,9 +23,7 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
-from dask_dml.linear_model._objective.penalties import L2Penalty
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._solvers.gap import (
+from dask_dml._optimize.gap import (
     bound_least_eigenvalue,
     contracted_gap,
     gradient_gap,
@@ -35,8 +33,9 @@ from dask_dml.linear_model._solvers.gap import (
     relative_gap,
     self_concordant_gaps,
 )
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Evaluation, Goal
+from dask_dml.linear_model._objective.penalties import L2Penalty
 
 
 def goal_of(n, concordance=1.0, convexity=0.0):

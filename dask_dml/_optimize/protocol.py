@@ -1,4 +1,4 @@
-"""The ask/tell interface of the solvers, their shared state, and the backtracking line search.
+"""The ask/tell interface of the solvers, and their shared state.
 
 A solver never evaluates the objective itself. `Optimizer.ask` returns the next point, the caller
 evaluates the objective there, and `Optimizer.tell` receives the result. Each trial point of a line
@@ -13,17 +13,66 @@ of outputs, and d = K * q the number of coordinates.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dask_dml._engine.solver import STALLED, check_convergence
+from dask_dml._engine.solver import check_convergence
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._objective.request import Ask
 
 # Relative rounding error of the objective, which is a sum over all rows.
 ROUNDING = 8.0 * float(np.finfo(np.float64).eps)
+GramDtype = type[np.float64] | type[np.float32]
+
+
+class Ask(NamedTuple):
+    """The next evaluation that a solver needs."""
+
+    point: Array  # all parameters as one flat, scaled vector, shape (d,); see `Problem`
+    order: int  # 1 for the value and gradient, 2 to include the Hessian
+    share: float = 1.0  # fraction of the rows to evaluate, drawn at random
+    gram_fraction: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
+    # Sorted indices of the coefficients to compute the Hessian for, or None for all of them. All
+    # other coefficients must be zero in `point`.
+    terms: NDArray[np.intp] | None = None
+    # Precision used to compute the Hessian. float32 is enough for a preconditioner.
+    gram_dtype: GramDtype = np.float64
+    # If given, the evaluation also includes the preconditioned gradient. The block-diagonal
+    # `Preconditioner` is built from the Hessian at this point, which has shape (d,).
+    preconditioner_point: Array | None = None
+
+    @property
+    def is_whole_hessian(self) -> bool:
+        """Whether this asks for the exact Hessian, over all rows and for all coefficients."""
+        is_exact = self.share * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
+        return self.order == 2 and is_exact and self.terms is None
+
+    @property
+    def description(self) -> str:
+        """Text for `history_`, such as "gradient, and Hessian of 10 % of the rows"."""
+        rows = "" if self.share == 1.0 else f" of {100.0 * self.share:.3g} % of the rows"
+        if self.preconditioner_point is not None:
+            return f"gradient{rows}, preconditioned with the Hessian's diagonal blocks"
+        if self.order == 1:
+            return f"gradient{rows}"
+        hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
+        if self.gram_fraction == 1.0:
+            return f"gradient and {hessian}{rows}"
+        share = 100.0 * self.share * self.gram_fraction
+        return f"gradient{rows}, and {hessian} of {share:.3g} % of the rows"
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluation:
+    """The value and derivatives of the objective at one point."""
+
+    value: float
+    gradient: Array  # shape (d,)
+    # The Hessian has shape (d, d). It is smaller if `Ask.terms` selected only some coefficients.
+    hessian: Array | None
+    # The gradient multiplied by the inverse of the preconditioner, if requested, shape (d,).
+    preconditioned: Array | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,71 +191,6 @@ class Optimizer(Protocol[S]):
 
     def tell(self, state: S, evaluation: Evaluation) -> S:
         """Return the new state, given the evaluation that `ask` requested."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class LineState(SolverState):
-    """State of a solver that does a line search from `point` along `direction`."""
-
-    direction: Array
-    slope: float = 0.0  # directional derivative of the objective at `point`
-    step: float = 1.0  # step size of the trial point, as a multiple of `direction`
-    share: float = 1.0  # fraction of the rows to evaluate; below 1 while solving a subsample
-
-    @property
-    def trial(self) -> Array:
-        """The trial point of the line search, which is evaluated next."""
-        return self.point + self.step * self.direction
-
-    def with_direction(self, direction: Array, slope: float, step: float = 1.0) -> Self:
-        """Set the next search direction, its directional derivative and the initial step size."""
-        return replace(self, direction=direction, slope=slope, step=step)
-
-
-L = TypeVar("L", bound=LineState)
-
-
-def full_step(value: float, slope: float) -> float:
-    """Return the initial step size along a Newton direction, which is normally 1.
-
-    The objective is never negative, so the step is shortened if the quadratic model predicts a
-    negative value at its end.
-    """
-    return min(1.0, 2.0 * value / -slope) if slope < 0.0 else 1.0
-
-
-def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L | None:
-    """Shrink the step size if the trial point fails the Armijo test; return None if it passes.
-
-    The starting point of a fit is always accepted. For a non-monotone line search, give a
-    `ceiling`: `trial_value` is then compared with it, instead of with the current objective.
-    """
-    start = state.value if ceiling is None else ceiling
-    slope = state.slope
-    step = state.step
-    if not np.isfinite(state.value) or is_descent(start, slope, step, trial_value):
-        return None
-    shortest = 0.1 * step
-    longest = 0.5 * step
-    if not np.isfinite(trial_value):
-        step = shortest
-    elif (curvature := trial_value - start - step * slope) > 0.0:
-        # Fit a parabola along the search direction and take its minimizer, clipped to between 0.1
-        # and 0.5 times the previous step.
-        step = float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
-    else:
-        step = longest
-    obstacle = STALLED if is_negligible(state.value, -step * slope) else ""
-    return replace(state, step=step, reason=check_convergence(obstacle=obstacle))
-
-
-def is_descent(value: float, slope: float, step: float, trial_value: float) -> bool:
-    """Test the Armijo (sufficient decrease) condition, allowing for rounding error.
-
-    `value` and `slope` are the objective and its directional derivative at step size zero.
-    """
-    allowed = value + 1e-4 * step * slope + 8.0 * ROUNDING * abs(value)
-    return bool(np.isfinite(trial_value) and trial_value <= allowed)
 
 
 def is_negligible(value: float, expected_decrease: float) -> bool:

@@ -10,7 +10,7 @@ from support.solving import Case
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
+from dask_dml._optimize.newton import Newton, SampleNewton
 
 
 def make_case(multiplier=1.0, n=2_000):

@@ -12,11 +12,10 @@ from support.solving import Case, draw_target
 
 import dask_dml as dml
 from dask_dml._loss.losses import MultinomialLoss
+from dask_dml._optimize.gap_certificate import GapCertificate
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Evaluation, Goal
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._objective.problem import Evaluation
-from dask_dml.linear_model._solvers.gap import GapCertificate
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal
 
 
 def solve_from(seed, n_classes, away, is_stored=False):

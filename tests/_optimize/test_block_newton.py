@@ -13,10 +13,10 @@ from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
+from dask_dml._optimize.newton import Newton
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._solvers.auto import choose_for_grid
-from dask_dml.linear_model._solvers.first_order import LBFGS, BlockNewton
-from dask_dml.linear_model._solvers.newton import Newton
 
 LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredLoss(), PoissonLoss()]
 
@@ -85,7 +85,7 @@ def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):
 @pytest.mark.parametrize("solver", [LBFGS, BlockNewton])
 @pytest.mark.parametrize("max_pairs", [10, 100])
 def test_a_quadratic_takes_no_more_rounds_than_it_has_coordinates(solver, max_pairs, monkeypatch):
-    monkeypatch.setattr("dask_dml.linear_model._solvers.first_order._MAX_PAIRS", max_pairs)
+    monkeypatch.setattr("dask_dml._optimize.quasi_newton._MAX_PAIRS", max_pairs)
     owners = Owners(SquaredLoss(), (20, 15, 25), alike=0.5)
     state = owners.solve(solver(owners.goal(1e-13)))
     assert len(owners.asked) <= owners.problem.n_coordinates

@@ -10,10 +10,11 @@ from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.gap_certificate import GapCertificate
+from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
+from dask_dml._optimize.proximal_newton import ProximalNewton
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
-from dask_dml.linear_model._solvers.auto import SolverChain
-from dask_dml.linear_model._solvers.gap import GapCertificate
-from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton
 
 LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredLoss(), PoissonLoss()]
 

@@ -13,17 +13,14 @@ from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, STALLED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.gradient_descent import GradientDescent
+from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
+from dask_dml._optimize.newton import Newton
+from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.serialization import encode
 from dask_dml.linear_model._objective.penalties import L2Penalty
-from dask_dml.linear_model._objective.request import Ask
-from dask_dml.linear_model._solvers.auto import SolverChain
-from dask_dml.linear_model._solvers.first_order import (
-    LBFGS,
-    BlockNewton,
-    GradientDescent,
-)
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.proximal import ProximalLBFGS
 from dask_dml.linear_model._solvers.subsampled import SubsampledNewton
 
 

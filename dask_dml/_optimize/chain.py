@@ -1,0 +1,90 @@
+"""Runs one optimizer after another."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Generic, TypeVar
+
+import numpy as np
+
+from dask_dml._engine.solver import CONVERGED, MAX_ITER
+from dask_dml._optimize.protocol import Ask, Evaluation, Optimizer, SolverState
+from dask_dml._utils.typing import Array
+
+A = TypeVar("A", bound=SolverState)
+B = TypeVar("B", bound=SolverState)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SolverChainState(SolverState, Generic[A, B]):
+    """State of a `SolverChain`, which holds the states of both of its solvers."""
+
+    first: A
+    second: B
+    is_second: bool = False  # whether the second solver has taken over
+
+
+@dataclass(frozen=True)
+class SolverChain(Generic[A, B]):
+    """Runs the solver `first`, and then the solver `second`, starting from the first one's result.
+
+    `second` is skipped if `first` has already proven that its optimality gap is below `tol`.
+
+    A typical chain is a first-order method followed by Newton's method. A single Hessian is then
+    enough to bound the gap, and its Newton step improves the result at no extra cost.
+    """
+
+    first: Optimizer[A]
+    second: Optimizer[B]
+    tol: float  # the second solver is skipped if the first reaches this relative gap
+    # The second solver runs only if the first stops for one of these reasons. Callers add
+    # `MAX_ITER` if the second solver only bounds the gap and takes no steps.
+    after: frozenset[str] = frozenset({CONVERGED})
+    label: str = ""  # name of the chain; defaults to the first solver's name
+    # Saves a pass if the second solver starts by asking for the first one's last gradient. Both
+    # must ask only for gradients of all rows.
+    reuses_gradient: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.label or self.first.name
+
+    def start(self, point: Array) -> SolverChainState[A, B]:
+        first = self.first.start(point)
+        second = self.second.start(point)
+        return SolverChainState(point, first=first, second=second)
+
+    def ask(self, state: SolverChainState[A, B]) -> Ask:
+        if state.is_second:
+            return self.second.ask(state.second)
+        return self.first.ask(state.first)
+
+    def tell(self, state: SolverChainState[A, B], evaluation: Evaluation) -> SolverChainState[A, B]:
+        """Pass the evaluation to the active solver, and switch to the second when it is due."""
+        first = state.first
+        second = state.second
+        is_second = state.is_second
+        current: SolverState
+        if is_second:
+            current = second = self.second.tell(second, evaluation)
+            is_cut_short = first.reason == MAX_ITER and not second.gap <= self.tol
+            reason = MAX_ITER if second.reason and is_cut_short else second.reason
+        else:
+            current = first = self.first.tell(first, evaluation)
+            is_second = first.reason in self.after and not first.gap <= self.tol
+            reason = "" if is_second else first.reason
+            if is_second:
+                second = self.second.start(first.point)
+                if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
+                    switched = replace(state, first=first, second=second, is_second=True)
+                    return self.tell(switched, evaluation)
+        return SolverChainState(
+            current.point,
+            current.value,
+            current.gap,
+            first.n_iter + second.n_iter,
+            reason,
+            first=first,
+            second=second,
+            is_second=is_second,
+        )
