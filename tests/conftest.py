@@ -66,7 +66,7 @@ def forked_workers() -> Iterator[None]:
                 "dask_dml._distributed.block_manager",
                 "dask_dml.linear_model._least_squares",
                 "dask_dml.linear_model._logistic",
-                "dask_dml.linear_model._kernels.sums",
+                "dask_dml._linear_sums.kernels",
                 "dask_dml.linear_model._kernels.steps",
                 "dask_dml._matrix.kernels.codes",
                 "pytest",

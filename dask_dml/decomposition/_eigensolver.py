@@ -32,11 +32,11 @@ from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, evaluate_in_phases
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
+from dask_dml._linear_sums.column_blocks import StatisticsPhases
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._matrix.operations import ColumnBlocks, take_columns
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.column_blocks import StatisticsPhases
-from dask_dml.linear_model._objective.request import Request
 
 MAX_GRAM_FEATURES = 2000
 # Eigenvalues below this fraction of the largest one have fewer than eight correct digits.

@@ -30,6 +30,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
+from dask_dml._linear_sums.summary import LinearDataSummaryQuery
 from dask_dml._matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -56,7 +57,6 @@ from dask_dml.decomposition._eigensolver import (
     Projection,
 )
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 
 # Minimum number of power iterations, not counting the first multiplication by the scatter matrix.
 _MIN_POWER_ITERATIONS = 4

@@ -24,6 +24,10 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
+from dask_dml._linear_sums.summary import (
+    LinearDataSummary,
+    LinearDataSummaryQuery,
+)
 from dask_dml._optimize.protocol import Optimizer, SolverState
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
@@ -34,10 +38,6 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
-from dask_dml.linear_model._objective.queries import (
-    LinearDataSummary,
-    LinearDataSummaryQuery,
-)
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding

@@ -26,14 +26,14 @@ from dask_dml._engine.executor import PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
+from dask_dml._linear_sums.request import Request
+from dask_dml._linear_sums.summary import LinearDataSummary
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._optimize.newton import Newton
 from dask_dml._optimize.protocol import Ask, Optimizer
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
-from dask_dml.linear_model._objective.queries import LinearDataSummary
-from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.auto import (
     choose_for_grid,
     choose_preconditioned,

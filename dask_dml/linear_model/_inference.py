@@ -20,7 +20,7 @@ from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._objective.queries import Likelihood
+from dask_dml.linear_model._objective.likelihood import Likelihood
 
 INTERCEPT = "(Intercept)"
 

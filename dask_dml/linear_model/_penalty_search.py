@@ -20,6 +20,7 @@ from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.solver import CONVERGED
+from dask_dml._linear_sums.block_sums import take_block_rows
 from dask_dml._matrix.statistics import compute_moments
 from dask_dml._optimize.protocol import Ask
 from dask_dml._utils.typing import Array
@@ -29,7 +30,6 @@ from dask_dml.linear_model._fit import is_worth_solving, solve_sample
 from dask_dml.linear_model._least_squares import ElasticNet, Lasso, Ridge
 from dask_dml.linear_model._logistic import LogisticRegression
 from dask_dml.linear_model._objective import folds
-from dask_dml.linear_model._objective.block_sums import take_block_rows
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.cv_newton import JointNewton, TrainingSet

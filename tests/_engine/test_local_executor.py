@@ -16,14 +16,14 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import TreeSum
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss, SquaredLoss
 from dask_dml._optimize.newton import Newton
 from dask_dml.errors import DataError, FitError
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, consecutive_folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.minimize import minimize
 

@@ -10,6 +10,8 @@ from support.losses import reference_statistics
 
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import EncodedBlock, summarize_block
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -20,8 +22,6 @@ from dask_dml._loss.losses import (
 )
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import stack_rows, take_columns
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 LOSSES = [
     LogisticLoss(),

@@ -10,10 +10,10 @@ import scipy.sparse
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss
 from dask_dml._matrix.sampling import draw_sample, lower_bound_factor, sample_rows
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 
 def made(n, p, deviation=2.0, n_classes=2):

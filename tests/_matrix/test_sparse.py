@@ -13,6 +13,8 @@ from support.queries import survey_rows
 
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, summarize_block
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -22,9 +24,7 @@ from dask_dml._loss.losses import (
     SquaredLoss,
 )
 from dask_dml.errors import DataError
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import Accuracy, ValidationRequest
-from dask_dml.linear_model._objective.request import Request
 
 LOSSES = [
     LogisticLoss(),

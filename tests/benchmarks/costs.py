@@ -29,11 +29,11 @@ from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.block_source import dask_source
 from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.datasets.synthetic import higgs_like
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 NUMPY_ROWS = 16_384
 KERNEL_TURNS = 7

@@ -34,10 +34,10 @@ from dask_dml._distributed.rpc import (
     forward_rpc,
     merge_rpc_results,
 )
+from dask_dml._linear_sums.block_sums import Statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml._supervision.policy import FaultPolicy, Restriction
-from dask_dml.linear_model._objective.block_sums import Statistics
-from dask_dml.linear_model._objective.request import Request
 
 N_WORKERS = 1_000
 N_BLOCKS = 10_000

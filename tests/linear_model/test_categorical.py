@@ -17,13 +17,13 @@ from support.queries import survey_rows
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders
 from dask_dml.errors import CorruptChunkError, DataError, IncompatibleError, IngestError
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 N = 500
 SIZES = (3, 5)

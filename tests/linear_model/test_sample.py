@@ -14,6 +14,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sums import TreeSum
+from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._optimize.protocol import Ask
 from dask_dml.datasets.synthetic import higgs_like, multinomial
@@ -24,7 +25,6 @@ from dask_dml.linear_model._fit import (
     open_sample,
     solve_sample,
 )
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 

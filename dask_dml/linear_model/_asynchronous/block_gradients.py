@@ -11,12 +11,12 @@ from dask_dml._asynchronous.membership import OnBlock, Program
 from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, ShardResult
 from dask_dml._engine.sums import Payload
+from dask_dml._linear_sums.block_sums import Statistics, block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._optimize.protocol import Ask, Evaluation
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
-from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Request
 
 
 @dataclass(frozen=True, slots=True, eq=False)

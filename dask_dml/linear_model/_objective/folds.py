@@ -34,12 +34,12 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sums import SumRecord
+from dask_dml._linear_sums.block_sums import Statistics, take_block_rows
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LossTerms, make_log_loss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model._objective.block_sums import Statistics, take_block_rows
-from dask_dml.linear_model._objective.request import Request
 
 DEFAULT_FOLDS = 5
 

@@ -20,13 +20,13 @@ from numpy.typing import NDArray
 from scipy.linalg import helmert
 
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._linear_sums.block_sums import Statistics
+from dask_dml._linear_sums.request import Preconditioner, Request
 from dask_dml._loss.losses import HuberLoss, Loss
 from dask_dml._optimize.protocol import Ask, Evaluation
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
-from dask_dml.linear_model._objective.request import Preconditioner, Request
 
 # A Hessian of up to this many coefficients (72 MB) fits in the smallest worker that we support.
 SMALL_HESSIAN_COORDINATES = 3000

@@ -22,12 +22,13 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import MAX_ITER, Solver, State, check_convergence
+from dask_dml._linear_sums.block_sums import Statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._optimize.gap import newton_direction, relative_gap
 from dask_dml._optimize.l1_quadratic import minimize_model
 from dask_dml._optimize.protocol import Evaluation, is_negligible
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
-from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.folds import (
     FoldEncoder,
     FoldRequest,
@@ -37,7 +38,6 @@ from dask_dml.linear_model._objective.folds import (
     ValidationRequest,
 )
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.request import Request
 
 _LARGEST_ANSWER_BYTES = 64_000_000  # limit on the size of the sums that one round returns
 _TINY = float(np.finfo(np.float64).tiny)

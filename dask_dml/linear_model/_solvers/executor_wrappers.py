@@ -12,15 +12,15 @@ import numpy as np
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Query
-from dask_dml._utils.typing import Array
-from dask_dml.errors import PreconditionerLostError
-from dask_dml.linear_model._objective.column_blocks import (
+from dask_dml._linear_sums.column_blocks import (
     HessianPhases,
     PhaseQuery,
     PreconditionedPhases,
     factor_hessian,
 )
-from dask_dml.linear_model._objective.request import Preconditioner, Request
+from dask_dml._linear_sums.request import Preconditioner, Request
+from dask_dml._utils.typing import Array
+from dask_dml.errors import PreconditionerLostError
 
 
 @dataclass(frozen=True, slots=True)

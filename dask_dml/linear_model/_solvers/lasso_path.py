@@ -8,9 +8,9 @@ from typing import NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._optimize.l1_quadratic import minimize_model
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.block_sums import Statistics
 
 # If the largest alpha of a path is below this value, scikit-learn uses this value for all alphas.
 _LEAST_ALPHA = float(np.finfo(np.float64).resolution)

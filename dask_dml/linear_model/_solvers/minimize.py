@@ -27,6 +27,7 @@ from dask_dml._engine.solver import (
     State,
     check_convergence,
 )
+from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._optimize.gap import (
     certify_newton_step,
     nearly_collinear,
@@ -35,13 +36,12 @@ from dask_dml._optimize.gap import (
 from dask_dml._optimize.protocol import Ask, Evaluation, Optimizer, SolverState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
-from dask_dml.linear_model._objective.block_sums import Statistics
-from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.queries import (
+from dask_dml.linear_model._objective.likelihood import (
     ExpectedHessian,
     Likelihood,
     LikelihoodConstant,
 )
+from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import build_goal
 
 

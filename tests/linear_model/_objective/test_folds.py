@@ -18,16 +18,16 @@ from dask_dml._engine.data_summary import (
     summarize_block,
 )
 from dask_dml._engine.query import Block
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.errors import DataError
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import (
     FoldEncoder,
     FoldRequest,
     consecutive_folds,
     stratified_folds,
 )
-from dask_dml.linear_model._objective.request import Request
 
 pytestmark = pytest.mark.filterwarnings("ignore:The least populated class")
 

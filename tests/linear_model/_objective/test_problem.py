@@ -8,9 +8,9 @@ from support.losses import evaluate
 
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
+from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._optimize.protocol import Ask
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 

@@ -18,9 +18,9 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
+from dask_dml._linear_sums.request import Request
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
-from dask_dml.linear_model._objective.request import Request
 from support.simulation.programs import n_gradients
 from support.simulation.training import SimulatedTraining
 

@@ -21,9 +21,9 @@ from dask_dml._asynchronous.membership import (
 )
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import EncodedBlock
+from dask_dml._linear_sums.request import Request
 from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
-from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST
 from support.simulation.clock import VirtualClock
 

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from support.queries import survey_rows
 
 from dask_dml._data.targets import TargetKind
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
+from dask_dml._linear_sums.summary import block_moments
 from dask_dml._loss.losses import SquaredLoss
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.queries import block_moments
-from dask_dml.linear_model._objective.request import Request
 
 
 def rows(n=900, p=4, seed=0, far=0.0):

@@ -1,4 +1,4 @@
-"""The evaluation that a solver asks for (`Ask`), and the query sent to blocks (`Request`)."""
+"""The query for a loss and its derivatives."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.sums import count_bytes
+from dask_dml._linear_sums.block_sums import Statistics, sum_block
+from dask_dml._linear_sums.column_blocks import StatisticsPhases
 from dask_dml._loss.losses import Loss
 from dask_dml._optimize.protocol import GramDtype
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.block_sums import Statistics, sum_block
-from dask_dml.linear_model._objective.column_blocks import StatisticsPhases
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord
+from dask_dml._linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._loss.losses import LossTerms
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
@@ -33,10 +34,9 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.output_pairs import add_pair, iterate_pairs, join_outputs
 
 if TYPE_CHECKING:
-    from dask_dml.linear_model._objective.request import Request
+    from dask_dml._linear_sums.request import Request
 
 # `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
 # each band fits in the CPU cache.
@@ -132,9 +132,9 @@ def sum_block(request: Request, block: EncodedBlock) -> Statistics:
         drawn = sample_rows(len(target), request.gram_fraction)
         gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
         return replace(sum_block(replace(request, order=1), block), gram=gram)
+    from dask_dml._linear_sums.kernels import sum_rows
     from dask_dml._loss.kernels import compiled_loss, make_loss_evaluator
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS
-    from dask_dml.linear_model._kernels.sums import sum_rows
 
     loss = compiled_loss(request.loss)
     if loss is None or (request.order == 2 and X.shape[1] > GRAM_COLUMNS):

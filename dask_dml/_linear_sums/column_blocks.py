@@ -30,6 +30,7 @@ from dask_dml._engine.data_summary import TARGET, EncodedQuery, aligned_weight
 from dask_dml._engine.phases import Phase, Phases, TargetResult
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import SumRecord
+from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._loss.losses import Loss, LossTerms
 from dask_dml._matrix.operations import (
     SUBBLOCK_ROWS,
@@ -44,10 +45,9 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import sample_rows
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.block_sums import Statistics
 
 if TYPE_CHECKING:
-    from dask_dml.linear_model._objective.request import Preconditioner, Request
+    from dask_dml._linear_sums.request import Preconditioner, Request
 
 # Constant or duplicate features make a Hessian singular, so this multiple of its mean diagonal
 # entry is added to the diagonal.
@@ -124,7 +124,7 @@ class ScoresPhase(Phase):
     share: float
 
     def __call__(self, X: BlockMatrix, /) -> Array:
-        from dask_dml.linear_model._kernels.sums import score_columns
+        from dask_dml._linear_sums.kernels import score_columns
 
         rows = _take_sample(X, self.share)
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
@@ -197,7 +197,7 @@ class GradientPhase(Phase):
     share: float = 1.0
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
-        from dask_dml.linear_model._kernels.sums import sum_columns
+        from dask_dml._linear_sums.kernels import sum_columns
 
         X = _take_sample(X, self.share)
         # Arrays received over the network may be unaligned.

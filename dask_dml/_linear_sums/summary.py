@@ -1,4 +1,4 @@
-"""Queries for linear models: data summaries and sums for standard errors.
+"""The data summary of linear models and decompositions.
 
 The first pass over the data (the data summary) can also draw a random subsample of the rows, and
 compute the moments (means and scatter matrix) of the features and target. From the moments, the
@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import gammaln, xlogy
 
 from dask_dml._data.block_source import RawBlock
 from dask_dml._engine.data_summary import (
@@ -23,10 +22,9 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import values_of
+from dask_dml._linear_sums.block_sums import Statistics, block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
-    DevianceLoss,
-    Loss,
-    LossTerms,
     SquaredLoss,
 )
 from dask_dml._matrix.column_groups import compute_predecessors
@@ -34,19 +32,11 @@ from dask_dml._matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._matrix.sampling import sample_rows
 from dask_dml._matrix.statistics import Moments
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 # `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
 # would take an extra pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
-# Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
-# the squares of their predicted means from overflowing.
-_MAX_INFERENCE_RAW_PREDICTION = 150.0
-
-
-# -- data summary ---------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -218,79 +208,3 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         This is needed because data that is split by columns produces only the base `DataSummary`.
         """
         return LinearDataSummary(*values_of(total))
-
-
-# -- inference ------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Likelihood:
-    """Sums over all rows, from which an unpenalized model's standard errors are computed."""
-
-    loss: Loss
-    weight: float  # sum of the sample weights, used as the number of observations
-    # Coefficients of the centered features, then the intercept if there is one, shape (K, q).
-    theta: Array
-    center: Array  # shape (p,)
-    # The Fisher information, which is the expected Hessian of the summed loss. Its entries are
-    # grouped by output, and its shape is (K * q, K * q).
-    information: Array
-    # Summed loss of this model and of the null model, which has no features.
-    loss_sum: float
-    null_loss_sum: float
-    # Pearson statistic: the sum of squared residuals, each divided by its variance. It is NaN for
-    # losses whose dispersion is fixed.
-    pearson: float
-    # The term of the log-likelihood that does not depend on the model, or NaN if it has no closed
-    # form.
-    constant: float
-
-
-@dataclass(frozen=True, slots=True)
-class ExpectedHessian(Loss):
-    """Wraps a loss and replaces its hessian with the expected hessian, as in Fisher scoring.
-
-    Standard errors do not need the gradient, so that field is reused. For the gamma and Tweedie
-    losses, `LossTerms.gradient` holds the squared Pearson residuals, from which the dispersion is
-    estimated.
-    """
-
-    loss: Loss
-
-    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, raw_prediction, target, order)
-        if not self.loss.has_dispersion:
-            return terms
-        power = cast("DevianceLoss", self.loss).power
-        mean = np.exp(
-            np.clip(raw_prediction, -_MAX_INFERENCE_RAW_PREDICTION, _MAX_INFERENCE_RAW_PREDICTION)
-        )
-        y = target.astype(np.float64, copy=False)[:, None]
-        pearson = (mean - y) ** 2 * mean**-power
-        hessian = mean ** (2.0 - power) if order == 2 else None
-        return terms._replace(gradient=pearson, hessian=hessian)
-
-
-@dataclass(frozen=True, slots=True)
-class LikelihoodConstant(Loss):
-    """Wraps a loss to sum the part of the log-likelihood that does not depend on the model.
-
-    Each row's contribution to that part is returned in `LossTerms.gradient`.
-    """
-
-    loss: Loss
-
-    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, raw_prediction, target, order)
-        y = target.astype(np.float64, copy=False)[:, None]
-        if self.loss.family == "poisson":
-            constant = xlogy(y, y) - y - gammaln(y + 1.0)
-        else:
-            constant = -np.log(np.where(y > 0.0, y, 1.0))
-        return terms._replace(gradient=constant)
-
-
-def _terms(loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-    from dask_dml._loss.kernels import make_loss_evaluator
-
-    return make_loss_evaluator(loss)(raw_prediction, target, order)

@@ -11,9 +11,9 @@ from support.bits import same_bits
 from support.losses import reference_statistics
 from threadpoolctl import threadpool_limits
 
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
 
 N, P = 3001, 5  # several sub-blocks, of which the last one is short
 

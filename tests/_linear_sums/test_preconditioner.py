@@ -11,18 +11,18 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.query import evaluate_in_phases
 from dask_dml._engine.sums import TreeSum
-from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import ColumnBlocks
-from dask_dml._optimize.protocol import Ask
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.column_blocks import (
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.column_blocks import (
     GramPhase,
     HessianPhases,
     PhaseQuery,
     PreconditionedPhases,
     factor_hessian,
 )
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import ColumnBlocks
+from dask_dml._optimize.protocol import Ask
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 

@@ -17,6 +17,8 @@ from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 
 from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
     GammaLoss,
     HuberLoss,
@@ -28,7 +30,6 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
-from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import (
     Accuracy,
     NegativeBrierScore,
@@ -36,7 +37,6 @@ from dask_dml.linear_model._objective.folds import (
     R2Score,
     ValidationRequest,
 )
-from dask_dml.linear_model._objective.request import Request
 
 LOSSES = [
     LogisticLoss(),
@@ -220,10 +220,10 @@ import hashlib, itertools, json, sys
 import numpy as np
 import scipy.sparse
 from dask_dml._loss.losses import *
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.request import Request
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.request import Request
 from dask_dml.linear_model._objective.folds import *
-from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
+from dask_dml._linear_sums.summary import LinearDataSummaryQuery
 from dask_dml._engine.query import Block
 from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
 from dask_dml._data.targets import TargetKind

@@ -14,6 +14,9 @@ from support.queries import ask_for_sums, survey_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummaryPhases
 from dask_dml._engine.query import Block
+from dask_dml._linear_sums.block_sums import block_statistics
+from dask_dml._linear_sums.column_blocks import StatisticsPhases
+from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
     GammaLoss,
     LogisticLoss,
@@ -27,9 +30,6 @@ from dask_dml._loss.losses import (
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import ColumnBlocks, column_edges
 from dask_dml.errors import DataError
-from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.column_blocks import StatisticsPhases
-from dask_dml.linear_model._objective.request import Request
 
 CLASS_LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredHingeLoss()]
 NUMBER_LOSSES = [

@@ -35,6 +35,7 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._linear_sums.output_pairs import join_outputs, output_pairs
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
 from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
 from dask_dml._matrix.kernels.moments import dense_pieces
@@ -51,7 +52,6 @@ from dask_dml._matrix.kernels.simd import (
     totals,
 )
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.output_pairs import join_outputs, output_pairs
 
 _SCRATCH_BYTES = 128 * 1024
 _MAX_ROWS = 256
