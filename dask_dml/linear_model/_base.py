@@ -40,7 +40,8 @@ from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
-from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
+from dask_dml.linear_model._solvers.minimize import Outcome
+from dask_dml.linear_model._solvers.post_fit import bound_rounding
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd")
 # Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.

@@ -26,7 +26,8 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import Minimization, Outcome, recheck_certificate
+from dask_dml.linear_model._solvers.minimize import Minimization, Outcome
+from dask_dml.linear_model._solvers.post_fit import recheck_certificate
 
 T = TypeVar("T")
 

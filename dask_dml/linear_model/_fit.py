@@ -47,10 +47,9 @@ from dask_dml.linear_model._solvers.executor_wrappers import (
     PreconditionedSums,
     SampledSums,
 )
-from dask_dml.linear_model._solvers.minimize import (
-    Outcome,
+from dask_dml.linear_model._solvers.minimize import Outcome, minimize
+from dask_dml.linear_model._solvers.post_fit import (
     certify_perfect_fit,
-    minimize,
     recheck_certificate,
     with_likelihood,
 )
