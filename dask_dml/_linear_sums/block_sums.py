@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +20,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord
 from dask_dml._linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
+from dask_dml._linear_sums.spec import SumSpec
 from dask_dml._loss.losses import LossTerms
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
@@ -34,9 +35,6 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._utils.typing import Array
-
-if TYPE_CHECKING:
-    from dask_dml._linear_sums.request import Request
 
 # `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
 # each band fits in the CPU cache.
@@ -99,7 +97,7 @@ class Statistics(SumRecord):
 
 
 def block_statistics(
-    request: Request,
+    request: SumSpec,
     X: BlockMatrix,
     target: NDArray[np.generic],
     weight: Array | None,
@@ -112,7 +110,7 @@ def block_statistics(
     return sum_block(request, EncodedBlock(X, target, weight)).with_gram()
 
 
-def sum_block(request: Request, block: EncodedBlock) -> Statistics:
+def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
     """Sum the loss and its derivatives over the rows of one block.
 
     For categorical data, the Gram matrix is returned in compact form. Add up the results of all
@@ -153,7 +151,7 @@ def take_block_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
     return EncodedBlock(subset, target[rows], None if weight is None else weight[rows])
 
 
-def _sum_sample(request: Request, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:
+def _sum_sample(request: SumSpec, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:
     """Sum over the subsample `drawn`, and scale the result to estimate the whole block's sums."""
     sums = sum_block(request, take_block_rows(block, drawn)).with_gram()
     n_rows = len(block.target)
@@ -162,7 +160,7 @@ def _sum_sample(request: Request, block: EncodedBlock, drawn: NDArray[np.intp]) 
     return Statistics(n_rows, factor * sums.loss, factor * sums.gradient, gram)
 
 
-def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBlock) -> Array | None:
+def _sum_columns(request: SumSpec, columns: NDArray[np.intp], block: EncodedBlock) -> Array | None:
     """Compute the Gram matrix for the given columns only, plus the intercept if there is one."""
     terms = np.append(columns, np.arange(len(request.center), request.theta.shape[1]))
     if not len(terms):
@@ -173,7 +171,7 @@ def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBloc
     return sum_block(subset, block._replace(X=take_columns(block.X, columns))).with_gram().gram
 
 
-def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
+def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     """Sum the loss and its derivatives over a sparse or categorical block, without densifying."""
     from dask_dml._loss.kernels import make_loss_evaluator
 
@@ -238,7 +236,7 @@ def _sum_in_order(values: Array) -> float:
 
 def sum_by_blas(
     evaluate: Callable[[Array, NDArray[np.generic], int], LossTerms],
-    request: Request,
+    request: SumSpec,
     block: EncodedBlock,
 ) -> Statistics:
     """Sum the loss and its derivatives with BLAS, which is fastest for large Gram matrices."""

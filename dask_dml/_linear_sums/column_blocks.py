@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import scipy.linalg
@@ -31,6 +31,7 @@ from dask_dml._engine.phases import Phase, Phases, TargetResult
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import SumRecord
 from dask_dml._linear_sums.block_sums import Statistics
+from dask_dml._linear_sums.spec import Preconditioner, SumSpec
 from dask_dml._loss.losses import Loss, LossTerms
 from dask_dml._matrix.operations import (
     SUBBLOCK_ROWS,
@@ -45,9 +46,6 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import sample_rows
 from dask_dml._utils.typing import Array
-
-if TYPE_CHECKING:
-    from dask_dml._linear_sums.request import Preconditioner, Request
 
 # Constant or duplicate features make a Hessian singular, so this multiple of its mean diagonal
 # entry is added to the diagonal.
@@ -83,7 +81,7 @@ class StatisticsPhases:
     `edges` holds the boundaries of the column blocks; see `column_edges`.
     """
 
-    request: Request
+    request: SumSpec
     edges: tuple[int, ...]
 
     has_scores = True
@@ -284,7 +282,7 @@ class HessianPhases(StatisticsPhases):
         return HessianSums(target_sums, tuple(column_sums))
 
 
-def _get_preconditioner(request: Request) -> Preconditioner:
+def _get_preconditioner(request: SumSpec) -> Preconditioner:
     assert request.preconditioner is not None
     return request.preconditioner
 

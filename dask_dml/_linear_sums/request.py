@@ -4,60 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
-from dask.base import tokenize
-from numpy.typing import NDArray
-
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.sums import count_bytes
 from dask_dml._linear_sums.block_sums import Statistics, sum_block
 from dask_dml._linear_sums.column_blocks import StatisticsPhases
-from dask_dml._loss.losses import Loss
-from dask_dml._optimize.protocol import GramDtype
-from dask_dml._utils.typing import Array
-
-
-@dataclass(frozen=True)
-class Preconditioner:
-    """The values that define a block-diagonal preconditioner.
-
-    There is one diagonal block for each output and column block. A diagonal block is the Hessian of
-    the objective with respect to that output's coefficients for those columns.
-    """
-
-    # The coefficients at which the Hessian is evaluated, laid out as in `Request.theta`.
-    theta: Array
-    multiplier: float  # factor applied to the summed loss
-    strength: Array  # second derivatives of the penalty, shape (q,)
-
-    @property
-    def digest(self) -> str:
-        """A hash of the fields, which identifies this preconditioner across processes."""
-        return str(tokenize(self.theta, self.multiplier, self.strength))
+from dask_dml._linear_sums.spec import SumSpec
 
 
 @dataclass(frozen=True, slots=True)
-class Request(EncodedQuery[Statistics]):
+class Request(SumSpec, EncodedQuery[Statistics]):
     """Query for the loss and its derivatives at one point, summed over each block's rows."""
 
-    loss: Loss
-    # The parameters, with one row per output, shape (K, q). A row holds the coefficients of the
-    # centered features, then the intercept if there is one. If the loss fits a scale parameter
-    # (`loss.has_width`), the row ends with a 0 as a placeholder for that parameter.
-    theta: Array
-    center: Array  # subtracted from the features, shape (p,)
-    # See `Ask` for `order`, `share` and `gram_fraction`. Sums over a subsample are scaled up to
-    # estimate the sums over all rows. Multiplying such an estimate of the Gram matrix by
-    # `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram matrix.
-    order: int
-    share: float = 1.0
-    gram_fraction: float = 1.0
-    # Sorted indices of the features to include in the Gram matrix, or None for all. The intercept
-    # is always included. The coefficients of all other features must be zero.
-    columns: NDArray[np.intp] | None = None
-    gram_dtype: GramDtype = np.float64
-    # If given, also return the preconditioned gradient.
-    preconditioner: Preconditioner | None = None
     what: str = ""  # description shown in ``history_``
 
     is_aggregate = True

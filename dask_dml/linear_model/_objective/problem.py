@@ -21,7 +21,8 @@ from scipy.linalg import helmert
 
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._linear_sums.block_sums import Statistics
-from dask_dml._linear_sums.request import Preconditioner, Request
+from dask_dml._linear_sums.request import Request
+from dask_dml._linear_sums.spec import Preconditioner
 from dask_dml._loss.losses import HuberLoss, Loss
 from dask_dml._optimize.protocol import Ask, Evaluation
 from dask_dml._utils.typing import Array

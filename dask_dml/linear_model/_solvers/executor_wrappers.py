@@ -18,7 +18,8 @@ from dask_dml._linear_sums.column_blocks import (
     PreconditionedPhases,
     factor_hessian,
 )
-from dask_dml._linear_sums.request import Preconditioner, Request
+from dask_dml._linear_sums.request import Request
+from dask_dml._linear_sums.spec import Preconditioner
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 
