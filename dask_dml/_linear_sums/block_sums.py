@@ -130,7 +130,7 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
         drawn = sample_rows(len(target), request.gram_fraction)
         gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
         return replace(sum_block(replace(request, order=1), block), gram=gram)
-    from dask_dml._linear_sums.kernels import sum_rows
+    from dask_dml._linear_sums.kernels import sum_dense_rows
     from dask_dml._loss.kernels import compiled_loss, make_loss_evaluator
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS
 
@@ -140,11 +140,11 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
     gram_fraction = request.gram_fraction if request.order == 2 else 0.0
     arrays = X, target, block.weight
     return Statistics(
-        len(target), *sum_rows(loss, request.theta, request.center, gram_fraction, *arrays)
+        len(target), *sum_dense_rows(loss, request.theta, request.center, gram_fraction, *arrays)
     )
 
 
-def take_block_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
+def take_encoded_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
     """Select rows of a block by an array of indices or a slice."""
     X, target, weight, _ = block
     subset = X[rows] if isinstance(rows, slice) else take_rows(X, rows)
@@ -153,7 +153,7 @@ def take_block_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
 
 def _sum_sample(request: SumSpec, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:
     """Sum over the subsample `drawn`, and scale the result to estimate the whole block's sums."""
-    sums = sum_block(request, take_block_rows(block, drawn)).with_gram()
+    sums = sum_block(request, take_encoded_rows(block, drawn)).with_gram()
     n_rows = len(block.target)
     factor = n_rows / max(len(drawn), 1)
     gram = None if sums.gram is None else factor * sums.gram

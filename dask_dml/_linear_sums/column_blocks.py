@@ -119,15 +119,15 @@ class ScoresPhase(Phase):
 
     center: Array | None
     theta: Array
-    share: float
+    fraction: float
 
     def __call__(self, X: BlockMatrix, /) -> Array:
-        from dask_dml._linear_sums.kernels import score_columns
+        from dask_dml._linear_sums.kernels import compute_dense_scores
 
-        rows = _take_sample(X, self.share)
+        rows = _take_sample(X, self.fraction)
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
         if isinstance(rows, np.ndarray):
-            return score_columns(rows, self.theta, center)
+            return compute_dense_scores(rows, self.theta, center)
         raw_prediction = np.empty((rows.shape[0], len(self.theta)))
         for span, part in score_blocks(rows, self.theta, center):
             raw_prediction[span] = part
@@ -148,7 +148,7 @@ class LossPhase(Phase):
 
     loss: Loss
     intercepts: Array
-    share: float
+    fraction: float
     multiplier: float = 1.0
     slope: Array | None = None
     hessian: Array | None = None
@@ -157,8 +157,8 @@ class LossPhase(Phase):
         target, weight, _ = rows.kept[TARGET]
         n_rows = len(target)
         factor = 1.0
-        if self.share < 1.0:
-            drawn = sample_rows(n_rows, self.share)
+        if self.fraction < 1.0:
+            drawn = sample_rows(n_rows, self.fraction)
             target = target[drawn]
             factor = n_rows / max(len(drawn), 1)
             weight = None if weight is None else weight[drawn]
@@ -192,17 +192,17 @@ class GradientPhase(Phase):
     """
 
     center: Array | None
-    share: float = 1.0
+    fraction: float = 1.0
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
-        from dask_dml._linear_sums.kernels import sum_columns
+        from dask_dml._linear_sums.kernels import compute_dense_gradient
 
-        X = _take_sample(X, self.share)
+        X = _take_sample(X, self.fraction)
         # Arrays received over the network may be unaligned.
         residual = np.require(residual, np.float64, ["C", "A"])
         center = np.zeros(X.shape[1]) if self.center is None else self.center
         if isinstance(X, np.ndarray):
-            return sum_columns(X, center, residual)
+            return compute_dense_gradient(X, center, residual)
         rows = implicit_rows(X)
         shift, implied = split_center(rows, center)
         across = np.zeros((X.shape[1] + 1, residual.shape[1]))
@@ -241,10 +241,10 @@ def _sum_rows(values: Array) -> Array:
     return np.asarray(sums[0])
 
 
-def _take_sample(X: BlockMatrix, share: float) -> BlockMatrix:
-    if share == 1.0:
+def _take_sample(X: BlockMatrix, fraction: float) -> BlockMatrix:
+    if fraction == 1.0:
         return X
-    return take_rows(X, sample_rows(X.shape[0], share))
+    return take_rows(X, sample_rows(X.shape[0], fraction))
 
 
 # -- the Hessians of column blocks ----------------------------------------------------------------

@@ -2,14 +2,14 @@
 
 In this module, a *score* is a raw prediction, and a *term* is one coefficient of one output.
 
-`sum_rows` copies the rows into cache-sized *sub-blocks*, converting them to float64 and centering
-them. The copy gains a column of ones for the intercept. It gains another column if the loss has a
-scale parameter to estimate (its *width*), as in Huber regression. The copy is laid out in *panels*:
-the first eight columns of all rows, then the next eight, and so on. Rows with many columns are read
-in place instead, if only a gradient is needed.
+`sum_dense_rows` copies the rows into cache-sized *sub-blocks*, converting them to float64 and
+centering them. The copy gains a column of ones for the intercept. It gains another column if the
+loss has a scale parameter to estimate (its *width*), as in Huber regression. The copy is laid out
+in *panels*: the first eight columns of all rows, then the next eight, and so on. Rows with many
+columns are read in place instead, if only a gradient is needed.
 
-`score_columns` and `sum_columns` are for data that is split by columns. Each makes one pass over
-its columns, reading them in place.
+`compute_dense_scores` and `compute_dense_gradient` are for data that is split by columns. Each
+makes one pass over its columns, reading them in place.
 
 To keep results deterministic, every sum has a fixed order:
 
@@ -75,7 +75,7 @@ class _DenseRows(NamedTuple):
     first_subblock: int
 
 
-class _Plan(NamedTuple):
+class _Batching(NamedTuple):
     """Settings for the `_add_sums` kernel: what to compute, and how to batch the rows."""
 
     # Number of coefficients per output, including any intercept, before padding to a multiple of 8.
@@ -106,7 +106,7 @@ class _Sums(NamedTuple):
     grams: Array
 
 
-def sum_rows(
+def sum_dense_rows(
     loss: CompiledLoss,
     theta: Array,
     center: Array,
@@ -134,7 +134,7 @@ def sum_rows(
     max_rows = min(max(fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
     gram_rows = math.ceil(gram_fraction * max_rows)
     values = np.require(target, np.int32 if target.dtype == np.int32 else np.float64, ["C", "A"])
-    plan = _Plan(n_terms, loss.has_width, is_wide, max_rows, gram_rows, pairs)
+    plan = _Batching(n_terms, loss.has_width, is_wide, max_rows, gram_rows, pairs)
     for rows, piece in dense_pieces(X, max_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         given = _DenseRows(piece, values[rows], piece_weight, rows.start // max_rows)
@@ -152,7 +152,7 @@ def sum_rows(
     return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
 
 
-def score_columns(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
+def compute_dense_scores(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
     """Compute ``(X - center) @ theta.T``, shape (n, K)."""
     scores = np.empty((len(X), len(theta)))
     theta = _pad(theta)
@@ -162,7 +162,7 @@ def score_columns(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
     return scores
 
 
-def sum_columns(X: NDArray[np.generic], center: Array, residual: Array) -> Array:
+def compute_dense_gradient(X: NDArray[np.generic], center: Array, residual: Array) -> Array:
     """Compute ``residual.T @ (X - center)``, shape (K, p)."""
     center = _pad(center)
     gradient = np.zeros((residual.shape[1], len(center)))
@@ -185,7 +185,7 @@ def _summing_kernel(dtype: Any, target_dtype: Any) -> Any:
     rows = record(
         _DenseRows, X=read_only(2, dtype), target=read_only(1, target_dtype), weight=read_only(1)
     )
-    plan = record(_Plan, pairs=read_only(2, np.int64))
+    plan = record(_Batching, pairs=read_only(2, np.int64))
     sums = record(_Sums, loss=writable(1), gradient=writable(2), grams=writable(3))
     return compiled(_add_sums, types.void(*loss, rows, writable(2), writable(1), plan, sums))
 
@@ -202,7 +202,7 @@ def _add_sums(
     rows: _DenseRows,
     theta: Array,
     center: Array,
-    plan: _Plan,
+    plan: _Batching,
     sums: _Sums,
 ) -> None:
     X = rows.X

@@ -42,9 +42,9 @@ class SumSpec:
     # (`loss.has_width`), the row ends with a 0 as a placeholder for that parameter.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)
-    # See `Ask` for `order`, `share` and `gram_fraction`. Sums over a subsample are scaled up to
-    # estimate the sums over all rows. Multiplying such an estimate of the Gram matrix by
-    # `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram matrix.
+    # See `EvaluationSpec` for `order`, `share` and `gram_fraction`. Sums over a subsample are
+    # scaled up to estimate the sums over all rows. Multiplying such an estimate of the Gram matrix
+    # by `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram matrix.
     order: int
     share: float = 1.0
     gram_fraction: float = 1.0

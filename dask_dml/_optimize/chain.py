@@ -8,25 +8,25 @@ from typing import Generic, TypeVar
 import numpy as np
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER
-from dask_dml._optimize.protocol import Ask, Evaluation, Optimizer, SolverState
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 
-A = TypeVar("A", bound=SolverState)
-B = TypeVar("B", bound=SolverState)
+A = TypeVar("A", bound=OptimizerState)
+B = TypeVar("B", bound=OptimizerState)
 
 
 @dataclass(frozen=True, kw_only=True)
-class SolverChainState(SolverState, Generic[A, B]):
-    """State of a `SolverChain`, which holds the states of both of its solvers."""
+class OptimizerChainState(OptimizerState, Generic[A, B]):
+    """State of a `OptimizerChain`, which holds the states of both of its optimizers."""
 
     first: A
     second: B
-    is_second: bool = False  # whether the second solver has taken over
+    is_second: bool = False  # whether the second optimizer has taken over
 
 
 @dataclass(frozen=True)
-class SolverChain(Generic[A, B]):
-    """Runs the solver `first`, and then the solver `second`, starting from the first one's result.
+class OptimizerChain(Generic[A, B]):
+    """Runs the optimizer `first`, and then `second`, starting from the first one's result.
 
     `second` is skipped if `first` has already proven that its optimality gap is below `tol`.
 
@@ -36,12 +36,12 @@ class SolverChain(Generic[A, B]):
 
     first: Optimizer[A]
     second: Optimizer[B]
-    tol: float  # the second solver is skipped if the first reaches this relative gap
-    # The second solver runs only if the first stops for one of these reasons. Callers add
-    # `MAX_ITER` if the second solver only bounds the gap and takes no steps.
+    tol: float  # the second optimizer is skipped if the first reaches this relative gap
+    # The second optimizer runs only if the first stops for one of these reasons. Callers add
+    # `MAX_ITER` if the second optimizer only bounds the gap and takes no steps.
     after: frozenset[str] = frozenset({CONVERGED})
-    label: str = ""  # name of the chain; defaults to the first solver's name
-    # Saves a pass if the second solver starts by asking for the first one's last gradient. Both
+    label: str = ""  # name of the chain; defaults to the first optimizer's name
+    # Saves a pass if the second optimizer starts by asking for the first one's last gradient. Both
     # must ask only for gradients of all rows.
     reuses_gradient: bool = False
 
@@ -49,22 +49,24 @@ class SolverChain(Generic[A, B]):
     def name(self) -> str:
         return self.label or self.first.name
 
-    def start(self, point: Array) -> SolverChainState[A, B]:
+    def start(self, point: Array) -> OptimizerChainState[A, B]:
         first = self.first.start(point)
         second = self.second.start(point)
-        return SolverChainState(point, first=first, second=second)
+        return OptimizerChainState(point, first=first, second=second)
 
-    def ask(self, state: SolverChainState[A, B]) -> Ask:
+    def ask(self, state: OptimizerChainState[A, B]) -> EvaluationSpec:
         if state.is_second:
             return self.second.ask(state.second)
         return self.first.ask(state.first)
 
-    def tell(self, state: SolverChainState[A, B], evaluation: Evaluation) -> SolverChainState[A, B]:
-        """Pass the evaluation to the active solver, and switch to the second when it is due."""
+    def tell(
+        self, state: OptimizerChainState[A, B], evaluation: Evaluation
+    ) -> OptimizerChainState[A, B]:
+        """Pass the evaluation to the active optimizer, and switch to the second when it is due."""
         first = state.first
         second = state.second
         is_second = state.is_second
-        current: SolverState
+        current: OptimizerState
         if is_second:
             current = second = self.second.tell(second, evaluation)
             is_cut_short = first.reason == MAX_ITER and not second.gap <= self.tol
@@ -78,7 +80,7 @@ class SolverChain(Generic[A, B]):
                 if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
                     switched = replace(state, first=first, second=second, is_second=True)
                     return self.tell(switched, evaluation)
-        return SolverChainState(
+        return OptimizerChainState(
             current.point,
             current.value,
             current.gap,

@@ -282,7 +282,7 @@ def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal)
 
     The proof uses strong convexity, so it covers only the penalized coefficients. `GapCertificate`
     later bounds the contribution of the unpenalized intercepts. That contribution is small if the
-    solver predicts only a small further decrease (`expected`).
+    optimizer predicts only a small further decrease (`expected`).
     """
     is_penalized = goal.convexity > 0.0
     gap = _strong_gap(gradient[is_penalized], goal.convexity[is_penalized])

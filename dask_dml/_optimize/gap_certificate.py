@@ -9,12 +9,12 @@ import scipy.linalg
 import scipy.optimize
 
 from dask_dml._optimize.gap import bound_decrease, relative_gap
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, SolverState
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 
 
 @dataclass(frozen=True, kw_only=True)
-class GapCertificateState(SolverState):
+class GapCertificateState(OptimizerState):
     """State of `GapCertificate`.
 
     `values`, `gradients` and `offsets` have one row per evaluated point.
@@ -36,7 +36,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
     """Bounds the optimality gap of a first-order method's result, without changing the result.
 
     By convexity, the value and gradient at any point define a function that never exceeds the
-    objective. This solver evaluates more points along the unpenalized ("free") directions, until
+    objective. This optimizer evaluates more points along the unpenalized ("free") directions, until
     a weighted average of these functions has zero slope along every free direction. The minimum of
     that average is a lower bound on the optimal objective. See `docs/solvers.md`.
     """
@@ -61,9 +61,9 @@ class GapCertificate(Optimizer[GapCertificateState]):
             offset=np.zeros(f),
         )
 
-    def ask(self, state: GapCertificateState) -> Ask:
+    def ask(self, state: GapCertificateState) -> EvaluationSpec:
         """Ask for the gradient at `state.point` first, and then at points with other intercepts."""
-        return Ask(state.point + state.offset @ self.free, 1)
+        return EvaluationSpec(state.point + state.offset @ self.free, 1)
 
     def tell(self, state: GapCertificateState, evaluation: Evaluation) -> GapCertificateState:
         """Bound the gap if the points so far suffice; otherwise choose another point."""

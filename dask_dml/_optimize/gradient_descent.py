@@ -8,7 +8,14 @@ import numpy as np
 
 from dask_dml._optimize.gap import gradient_gap
 from dask_dml._optimize.line_search import LineState, backtrack
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, S, is_negligible
+from dask_dml._optimize.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    Optimizer,
+    S,
+    is_negligible,
+)
 from dask_dml._utils.typing import Array
 
 
@@ -44,8 +51,8 @@ class GradientDescent(Optimizer[GradientDescentState]):
     def start(self, point: Array) -> GradientDescentState:
         return GradientDescentState(point, direction=np.zeros_like(point), recent=np.empty(0))
 
-    def ask(self, state: GradientDescentState) -> Ask:
-        return Ask(state.trial, 1)
+    def ask(self, state: GradientDescentState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 1)
 
     def tell(self, state: GradientDescentState, evaluation: Evaluation) -> GradientDescentState:
         """Accept the trial point and choose the next step size, or backtrack."""

@@ -17,7 +17,7 @@ import numpy as np
 from dask_dml._engine.solver import ILL_CONDITIONED
 from dask_dml._optimize.gap import gradient_gap, is_gap_certified
 from dask_dml._optimize.line_search import full_step
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._optimize.quasi_newton import (
     PATIENCE,
     W,
@@ -52,35 +52,35 @@ def _check(goal: Goal, state: W, obstacle: str = "") -> W:
 class LBFGS(Optimizer[WolfeState]):
     """Limited-memory BFGS; stops when the predicted decrease is below ``tol * |value|``.
 
-    Such a small decrease may be below the rounding error of the objective. The solver then judges
-    progress by the gradient, and continues as long as the predicted decrease keeps shrinking. See
-    Nocedal & Wright 2006, algorithm 7.5.
+    Such a small decrease may be below the rounding error of the objective. The optimizer then
+    judges progress by the gradient, and continues as long as the predicted decrease keeps
+    shrinking. See Nocedal & Wright 2006, algorithm 7.5.
     """
 
     goal: Goal
-    # The solver fits subsamples of increasing size, each warm-started from the previous one. These
-    # are their sizes as fractions of all rows, ending with 1. The tolerance for a subsample is a
-    # tenth of its statistical error.
+    # The optimizer fits subsamples of increasing size, each warm-started from the previous one.
+    # These are their sizes as fractions of all rows, ending with 1. The tolerance for a subsample
+    # is a tenth of its statistical error.
     fractions: tuple[float, ...] = (1.0,)
     n_rows: int = 1  # number of rows in the training data; only needed for fitting subsamples
-    # The solver gives up if it finds that the Hessian's condition number exceeds this.
+    # The optimizer gives up if it finds that the Hessian's condition number exceeds this.
     max_condition: float = np.inf
     # Multiplies a gradient by a fixed, positive definite approximation of the inverse Hessian.
     preconditioner: Callable[[Array], Array] | None = None
     name: str = "lbfgs"
 
     def start(self, point: Array) -> WolfeState:
-        return WolfeState.at(point, share=self.fractions[0])
+        return WolfeState.at(point, fraction=self.fractions[0])
 
-    def ask(self, state: WolfeState) -> Ask:
-        return Ask(state.trial, 1, state.share)
+    def ask(self, state: WolfeState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 1, state.fraction)
 
     def tell(self, state: WolfeState, evaluation: Evaluation) -> WolfeState:
         """Accept the trial point and choose the next direction, or continue the line search."""
         if self.goal.self_concordance == 0.0:
             state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
-            is_over = retry.reason and state.share < 1.0
+            is_over = retry.reason and state.fraction < 1.0
             return self._start_next_stage(state) if is_over else retry
         return self._choose_direction(state.accept_pair(evaluation, state.step * state.direction))
 
@@ -96,12 +96,12 @@ class LBFGS(Optimizer[WolfeState]):
 
         state = state.start_line(state.compute_direction(scale))
         obstacle = ILL_CONDITIONED if self._is_ill_conditioned(state) else ""
-        if state.share == 1.0:
+        if state.fraction == 1.0:
             return _check(self.goal, state, obstacle)
         expected = -0.5 * state.slope
         size = state.size
         is_known = len(state.steps) >= _MIN_PAIRS_FOR_CONDITION or np.isinf(self.max_condition)
-        error = 0.1 * len(state.point) / (state.share * self.n_rows)
+        error = 0.1 * len(state.point) / (state.fraction * self.n_rows)
         is_solved = is_known and expected <= max(self.goal.tol, error) * size
         if (is_solved or is_negligible(size, expected)) and not obstacle:
             return self._start_next_stage(state)
@@ -126,9 +126,9 @@ class LBFGS(Optimizer[WolfeState]):
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
         # Keep the L-BFGS history, because a larger sample has about the same Hessian.
-        fraction = min(s for s in self.fractions if s > state.share)
+        fraction = min(s for s in self.fractions if s > state.fraction)
         zero = np.zeros_like(state.point)
-        return replace(state, share=fraction, value=np.inf, direction=zero, n_trials=0)
+        return replace(state, fraction=fraction, value=np.inf, direction=zero, n_trials=0)
 
     def _is_ill_conditioned(self, state: WolfeState) -> bool:
         """Whether the L-BFGS history proves that the Hessian's condition number is too large.
@@ -143,7 +143,7 @@ class LBFGS(Optimizer[WolfeState]):
         products = np.einsum("ij,ij->i", steps, changes)
         least = products / np.einsum("ij,ij->i", steps, steps)
         largest = np.einsum("ij,ij->i", changes, changes) / products
-        allowance = _CONDITION_SLACK if state.share == 1.0 else 1.0
+        allowance = _CONDITION_SLACK if state.fraction == 1.0 else 1.0
         return bool(largest.max() / least.min() > allowance * self.max_condition)
 
 
@@ -156,9 +156,9 @@ class BlockNewtonState(WolfeState):
 
     # The change in the preconditioned gradient along each stored step, shape (m, d).
     preconditioned_changes: Array
-    metric_point: Array  # point at which the preconditioner was computed
+    preconditioner_point: Array  # point at which the preconditioner was computed
     # The total length of the steps since the preconditioner was computed, in the Hessian norm.
-    # Setting this to inf makes the solver recompute the preconditioner at the next trial point.
+    # Setting this to inf makes the optimizer recompute the preconditioner at the next trial point.
     traveled: float = np.inf
     # The objective's actual decrease divided by its predicted decrease, measured on the first step
     # after the preconditioner was last recomputed.
@@ -174,14 +174,16 @@ class BlockNewton(Optimizer[BlockNewtonState]):
 
     def start(self, point: Array) -> BlockNewtonState:
         empty = np.empty((0, len(point)))
-        return BlockNewtonState.at(point, preconditioned_changes=empty, metric_point=point)
+        return BlockNewtonState.at(point, preconditioned_changes=empty, preconditioner_point=point)
 
-    def ask(self, state: BlockNewtonState) -> Ask:
+    def ask(self, state: BlockNewtonState) -> EvaluationSpec:
         """Ask for the preconditioned gradient at the next trial point."""
-        return Ask(state.trial, 1, preconditioner_point=self._preconditioner_point(state))
+        return EvaluationSpec(
+            state.trial, 1, preconditioner_point=self._preconditioner_point(state)
+        )
 
     def _preconditioner_point(self, state: BlockNewtonState) -> Array:
-        return state.metric_point if np.isfinite(state.traveled) else state.trial
+        return state.preconditioner_point if np.isfinite(state.traveled) else state.trial
 
     def tell(self, state: BlockNewtonState, evaluation: Evaluation) -> BlockNewtonState:
         """Accept the trial point and choose the next direction, or continue the line search."""
@@ -194,7 +196,7 @@ class BlockNewton(Optimizer[BlockNewtonState]):
             evaluation.value,
             gradient=evaluation.gradient,
             preconditioned=evaluation.preconditioned,
-            metric_point=self._preconditioner_point(state),
+            preconditioner_point=self._preconditioner_point(state),
         )
         expected_without_pairs = 0.0
         if np.isfinite(state.value) and not len(state.steps):

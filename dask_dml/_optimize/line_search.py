@@ -8,18 +8,18 @@ from typing import Self, TypeVar
 import numpy as np
 
 from dask_dml._engine.solver import STALLED, check_convergence
-from dask_dml._optimize.protocol import ROUNDING, SolverState, is_negligible
+from dask_dml._optimize.protocol import ROUNDING, OptimizerState, is_negligible
 from dask_dml._utils.typing import Array
 
 
 @dataclass(frozen=True, kw_only=True)
-class LineState(SolverState):
-    """State of a solver that does a line search from `point` along `direction`."""
+class LineState(OptimizerState):
+    """State of an optimizer that does a line search from `point` along `direction`."""
 
     direction: Array
     slope: float = 0.0  # directional derivative of the objective at `point`
     step: float = 1.0  # step size of the trial point, as a multiple of `direction`
-    share: float = 1.0  # fraction of the rows to evaluate; below 1 while solving a subsample
+    fraction: float = 1.0  # fraction of the rows to evaluate; below 1 while solving a subsample
 
     @property
     def trial(self) -> Array:

@@ -9,7 +9,7 @@ import numpy as np
 from dask_dml._engine.solver import VANISHED, check_convergence
 from dask_dml._optimize.gap import certify_newton_step
 from dask_dml._optimize.line_search import LineState, backtrack, full_step
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
 
 
@@ -34,8 +34,8 @@ class Newton(Optimizer[LineState]):
     def start(self, point: Array) -> LineState:
         return LineState(point, direction=np.zeros_like(point))
 
-    def ask(self, state: LineState) -> Ask:
-        return Ask(state.trial, 2)
+    def ask(self, state: LineState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 2)
 
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Accept the trial point and compute the next Newton step, or backtrack."""
@@ -101,7 +101,7 @@ class Newton(Optimizer[LineState]):
 
 @dataclass(frozen=True, kw_only=True)
 class SampleNewton(Newton):
-    """Newton's method on a subsample, to compute a warm start for another solver.
+    """Newton's method on a subsample, to compute a warm start for another optimizer.
 
     The loss is summed over the subsample only, without scaling it up to the full data. The
     problem's penalty is replaced by a stronger ridge penalty, `goal.convexity`. With a weak
@@ -112,8 +112,8 @@ class SampleNewton(Newton):
     fraction: float  # fraction of the rows in the subsample
     penalty: Array  # second derivatives of the problem's own penalty, shape (d,)
 
-    def ask(self, state: LineState) -> Ask:
-        return Ask(state.trial, 2, self.fraction)
+    def ask(self, state: LineState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 2, self.fraction)
 
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Take a Newton step, and stop once the next step's predicted decrease is small."""
@@ -132,5 +132,5 @@ class SampleNewton(Newton):
             if not updated.reason:
                 return updated
             updated = replace(updated, point=updated.trial)
-        # Any result will do as a warm start for the next solver, so report convergence.
+        # Any result will do as a warm start for the next optimizer, so report convergence.
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))

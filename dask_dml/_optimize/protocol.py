@@ -1,9 +1,9 @@
-"""The ask/tell interface of the solvers, and their shared state.
+"""The ask/tell interface of the optimizers, and their shared state.
 
-A solver never evaluates the objective itself. `Optimizer.ask` returns the next point, the caller
-evaluates the objective there, and `Optimizer.tell` receives the result. Each trial point of a line
-search therefore takes one round. The state is plain data, so a fit can be checkpointed between any
-two rounds.
+An optimizer never evaluates the objective itself. `Optimizer.ask` returns the next point, the
+caller evaluates the objective there, and `Optimizer.tell` receives the result. Each trial point of
+a line search therefore takes one round. The state is plain data, so a fit can be checkpointed
+between any two rounds.
 
 The *gap* is the suboptimality, objective minus optimum; the *relative gap* is that divided by the
 objective. A *term* is a feature or the intercept. In shapes, q is the number of terms, K the number
@@ -26,12 +26,12 @@ ROUNDING = 8.0 * float(np.finfo(np.float64).eps)
 GramDtype = type[np.float64] | type[np.float32]
 
 
-class Ask(NamedTuple):
-    """The next evaluation that a solver needs."""
+class EvaluationSpec(NamedTuple):
+    """The next evaluation that an optimizer needs."""
 
     point: Array  # all parameters as one flat, scaled vector, shape (d,); see `Problem`
     order: int  # 1 for the value and gradient, 2 to include the Hessian
-    share: float = 1.0  # fraction of the rows to evaluate, drawn at random
+    fraction: float = 1.0  # fraction of the rows to evaluate, drawn at random
     gram_fraction: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
     # Sorted indices of the coefficients to compute the Hessian for, or None for all of them. All
     # other coefficients must be zero in `point`.
@@ -45,13 +45,13 @@ class Ask(NamedTuple):
     @property
     def is_whole_hessian(self) -> bool:
         """Whether this asks for the exact Hessian, over all rows and for all coefficients."""
-        is_exact = self.share * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
+        is_exact = self.fraction * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
         return self.order == 2 and is_exact and self.terms is None
 
     @property
     def description(self) -> str:
         """Text for `history_`, such as "gradient, and Hessian of 10 % of the rows"."""
-        rows = "" if self.share == 1.0 else f" of {100.0 * self.share:.3g} % of the rows"
+        rows = "" if self.fraction == 1.0 else f" of {100.0 * self.fraction:.3g} % of the rows"
         if self.preconditioner_point is not None:
             return f"gradient{rows}, preconditioned with the Hessian's diagonal blocks"
         if self.order == 1:
@@ -59,8 +59,8 @@ class Ask(NamedTuple):
         hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
         if self.gram_fraction == 1.0:
             return f"gradient and {hessian}{rows}"
-        share = 100.0 * self.share * self.gram_fraction
-        return f"gradient{rows}, and {hessian} of {share:.3g} % of the rows"
+        fraction = 100.0 * self.fraction * self.gram_fraction
+        return f"gradient{rows}, and {hessian} of {fraction:.3g} % of the rows"
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,8 @@ class Evaluation:
 
     value: float
     gradient: Array  # shape (d,)
-    # The Hessian has shape (d, d). It is smaller if `Ask.terms` selected only some coefficients.
+    # The Hessian has shape (d, d). It is smaller if `EvaluationSpec.terms` selected only some
+    # coefficients.
     hessian: Array | None
     # The gradient multiplied by the inverse of the preconditioner, if requested, shape (d,).
     preconditioned: Array | None = None
@@ -84,7 +85,7 @@ class Goal:
     # Limits how fast the curvature of the loss can change; see `Loss.self_concordance`. It is 0 for
     # a quadratic loss, and inf if there is no limit.
     self_concordance: float
-    # For each column of X, scaled as the solver sees it, an upper bound on the absolute values.
+    # For each column of X, scaled as the optimizer sees it, an upper bound on the absolute values.
     # Shape (q,).
     row_extent: Array
     # Strong convexity: at every point, the Hessian is at least ``diag(convexity)``. Shape (d,).
@@ -93,7 +94,7 @@ class Goal:
     # Without a penalty, an objective below this value counts as zero. Such a problem may have no
     # minimizer, for example if the classes are separable.
     vanishing: float = 0.0
-    # If the minimizer is not unique, the solver returns the x with the smallest norm of
+    # If the minimizer is not unique, the optimizer returns the x with the smallest norm of
     # ``norm_weights * x``. Shape (d,).
     norm_weights: Array | float = 1.0
     target_square: float = 0.0  # value of a squared loss when all predictions are zero
@@ -126,8 +127,8 @@ class Goal:
     ) -> S:
         """Return the state with its stopping reason set, if any; see `check_convergence`.
 
-        `remaining` is the decrease that further steps could still achieve. The solver has converged
-        once it is at most ``tol * size``.
+        `remaining` is the decrease that further steps could still achieve. The optimizer has
+        converged once it is at most ``tol * size``.
         """
         enough = self.tol * size
         n_iter = state.n_iter
@@ -138,20 +139,20 @@ class Goal:
 
 
 @dataclass(frozen=True)
-class SolverState:
-    """State common to all solvers.
+class OptimizerState:
+    """State common to all optimizers.
 
     Checkpoints use the field names of this class and its subclasses as keys.
     """
 
-    point: Array  # best point so far, and the result once the solver has stopped, shape (d,)
-    # The objective at `point`. If the solver took its last step without evaluating the result,
+    point: Array  # best point so far, and the result once the optimizer has stopped, shape (d,)
+    # The objective at `point`. If the optimizer took its last step without evaluating the result,
     # this is an estimate from the quadratic approximation.
     value: float = np.inf
     # Upper bound on (objective - optimum) / |objective| at `point`; nan if none is known.
     gap: float = np.nan
     n_iter: int = 0  # number of accepted steps
-    reason: str = ""  # why the solver has stopped; empty while it runs
+    reason: str = ""  # why the optimizer has stopped; empty while it runs
     initial: float = np.inf  # objective at the starting point, on all rows or on a subsample
 
     @property
@@ -174,7 +175,7 @@ class SolverState:
         return replace(self, point=point, value=value, n_iter=n_iter, initial=initial, **changes)
 
 
-S = TypeVar("S", bound=SolverState)
+S = TypeVar("S", bound=OptimizerState)
 
 
 class Optimizer(Protocol[S]):
@@ -186,7 +187,7 @@ class Optimizer(Protocol[S]):
     def start(self, point: Array) -> S:
         """Return the state before the first round."""
 
-    def ask(self, state: S) -> Ask:
+    def ask(self, state: S) -> EvaluationSpec:
         """Return the evaluation that is needed next. Call only while `state.reason` is empty."""
 
     def tell(self, state: S, evaluation: Evaluation) -> S:

@@ -14,7 +14,7 @@ from dask_dml._optimize.gap import (
 )
 from dask_dml._optimize.l1_quadratic import least_subgradient
 from dask_dml._optimize.line_search import backtrack, full_step
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._optimize.quasi_newton import PATIENCE, QuasiNewtonState
 from dask_dml._utils.typing import Array
 
@@ -37,8 +37,8 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
     def start(self, point: Array) -> QuasiNewtonState:
         return QuasiNewtonState.at(point)
 
-    def ask(self, state: QuasiNewtonState) -> Ask:
-        return Ask(state.trial, 1)
+    def ask(self, state: QuasiNewtonState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 1)
 
     def tell(self, state: QuasiNewtonState, evaluation: Evaluation) -> QuasiNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""
@@ -56,10 +56,10 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         value = state.value
         bound = self._bound_gap(state)
         has_free = bool(self._free.any())
-        minimizer = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
-        direction = minimizer - point
+        minimum = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
+        direction = minimum - point
         slope = float(gradient @ direction)
-        slope += float(self.l1_weights @ (np.abs(minimizer) - np.abs(point)))
+        slope += float(self.l1_weights @ (np.abs(minimum) - np.abs(point)))
         state = replace(state, gap=state.gap if has_free else bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))

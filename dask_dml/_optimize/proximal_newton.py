@@ -27,7 +27,7 @@ from dask_dml._optimize.l1_quadratic import (
     minimize_model,
 )
 from dask_dml._optimize.line_search import LineState, backtrack
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
 
 # A gradient entry that should equal its L1 weight can exceed it by this fraction, because of
@@ -56,7 +56,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     l1_weights: Array
     curvature: Array  # global upper bounds on the diagonal of the loss's Hessian, shape (d,)
     n_rows: int  # number of rows in the training data
-    # The solver runs in stages on growing subsamples. These are their fractions of the rows; the
+    # The optimizer runs in stages on growing subsamples. These are their fractions of the rows; the
     # last one is 1.
     fractions: tuple[float, ...] = (1.0,)
     # Whether the Hessian is restricted to an active set. This requires a loss with one output.
@@ -77,21 +77,21 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             terms = np.flatnonzero((point != 0.0) | (self._negative_weights == 0.0))
         zero = np.zeros_like(point)
         fraction = self.fractions[0]
-        return ProximalNewtonState(point, direction=zero, share=fraction, terms=terms)
+        return ProximalNewtonState(point, direction=zero, fraction=fraction, terms=terms)
 
-    def ask(self, state: ProximalNewtonState) -> Ask:
+    def ask(self, state: ProximalNewtonState) -> EvaluationSpec:
         """Ask for the gradient at the next trial point, and for the Hessian unless it is cached."""
         if state.known is not None:
-            return Ask(state.trial, 1, state.share)
+            return EvaluationSpec(state.trial, 1, state.fraction)
         terms = None if len(state.terms) == self._n_terms else state.terms
-        return Ask(state.trial, 2, state.share, terms=terms)
+        return EvaluationSpec(state.trial, 2, state.fraction, terms=terms)
 
     def tell(self, state: ProximalNewtonState, evaluation: Evaluation) -> ProximalNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""
         if state.known is not None:
             evaluation = replace(evaluation, hessian=state.known)
         point = state.trial
-        is_last = state.share == 1.0
+        is_last = state.fraction == 1.0
         if self.is_screened and not is_last and not np.isfinite(state.value):
             # Sampling noise gives irrelevant features a gradient of about `margin`. Adding `margin`
             # to the L1 weights keeps most of these features out of the active set.
@@ -118,18 +118,18 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         """
         point = state.point
         l1_weights = self._weights(state)
-        is_last = state.share == 1.0
+        is_last = state.fraction == 1.0
         hessian = cast("Array", evaluation.hessian)
         gradient = evaluation.gradient
         active = self._coordinates(state.terms)
         negative_weights = self._negative_weights + (l1_weights - self.l1_weights)
         linear = gradient[active] - hessian @ point[active]
-        minimizer = point.copy()
-        minimizer[active] = minimize_model(
+        minimum = point.copy()
+        minimum[active] = minimize_model(
             hessian, linear, l1_weights[active], point[active], negative_weights[active]
         )
-        direction = minimizer - point
-        change = float(l1_weights @ (np.abs(minimizer) - np.abs(point)))
+        direction = minimum - point
+        change = float(l1_weights @ (np.abs(minimum) - np.abs(point)))
         slope = float(gradient @ direction) + change
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
         # close to the optimum. So take one more step even if the objective has stopped changing.
@@ -139,7 +139,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         state = state.with_direction(direction, slope)
         is_quadratic = self.goal.self_concordance == 0.0
         if is_quadratic and is_last and len(active) == len(point):
-            return self._finish(state, evaluation, minimizer)
+            return self._finish(state, evaluation, minimum)
         is_stationary = is_negligible(state.value, -slope)
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
         # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
@@ -155,22 +155,22 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             # Keep coordinates whose gradient is close to their L1 weight, because the next step may
             # make them nonzero.
             near = is_last & (excess > -0.25 * l1_weights)
-            terms = self._choose_terms(minimizer, excess, near | candidates)
+            terms = self._choose_terms(minimum, excess, near | candidates)
             state = replace(state, terms=terms, known=None)
         state = self.goal.check(
             state, is_exact=is_stationary and is_last and not (is_missing or needs_step)
         )
         # A subsample only approximates the full data. Move on to more rows once the predicted
         # decrease is below a tenth of the error due to sampling.
-        n_support = max(int(np.count_nonzero(minimizer)), 1)
+        n_support = max(int(np.count_nonzero(minimum)), 1)
         enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)
         if state.reason or is_last or is_missing or -slope > enough:
             return state
-        fraction = min(s for s in self.fractions if s > state.share)
-        return replace(self.start(minimizer), n_iter=state.n_iter + 1, share=fraction)
+        fraction = min(s for s in self.fractions if s > state.fraction)
+        return replace(self.start(minimum), n_iter=state.n_iter + 1, fraction=fraction)
 
     def _n_sampled(self, state: ProximalNewtonState) -> float:
-        return max(state.share * self.n_rows, 1.0)
+        return max(state.fraction * self.n_rows, 1.0)
 
     @property
     def _negative_weights(self) -> Array:
@@ -194,14 +194,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return (starts[:, None] + terms).ravel()
 
     def _finish(
-        self, state: ProximalNewtonState, evaluation: Evaluation, minimizer: Array
+        self, state: ProximalNewtonState, evaluation: Evaluation, minimum: Array
     ) -> ProximalNewtonState:
         """Stop at the minimizer of a quadratic objective, or refine it once if it is inaccurate."""
         hessian = cast("Array", evaluation.hessian)
         curved = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ curved)
         there = Evaluation(value, evaluation.gradient + curved, hessian)
-        gap, _ = self._bound_gap(minimizer, there, self._coordinates(state.terms))
+        gap, _ = self._bound_gap(minimum, there, self._coordinates(state.terms))
         gap = relative_gap(value, gap, gap)
         if not gap <= self.goal.tol and state.n_iter == 0:
             # Evaluate again at the minimizer, where residuals are smaller and so is the rounding
@@ -209,7 +209,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             return replace(state, known=hessian)
         n_iter = state.n_iter + 1
         reason = check_convergence(gap, self.goal.tol, is_exact=True)
-        return replace(state, point=minimizer, value=value, gap=gap, n_iter=n_iter, reason=reason)
+        return replace(state, point=minimum, value=value, gap=gap, n_iter=n_iter, reason=reason)
 
     def _bound_gap(
         self, point: Array, evaluation: Evaluation, active: NDArray[np.intp]
@@ -258,14 +258,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return gap, uncertified
 
     def _choose_terms(
-        self, minimizer: Array, excess: Array, joining: NDArray[np.bool_]
+        self, minimum: Array, excess: Array, joining: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
         """Return the next active set: the nonzero and unpenalized coefficients, plus new ones.
 
         `joining` marks the candidates for the set. `excess` is the amount by which each gradient
         entry exceeds its L1 weight. Candidates with the largest excess are added first.
         """
-        kept = (minimizer != 0.0) | (self._negative_weights == 0.0)
+        kept = (minimum != 0.0) | (self._negative_weights == 0.0)
         new = np.flatnonzero(joining & ~kept)
         max_new = max(100, 2 * int(np.count_nonzero(kept)))
         kept[new[np.argsort(-excess[new], kind="stable")[:max_new]]] = True

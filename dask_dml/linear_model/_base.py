@@ -28,7 +28,7 @@ from dask_dml._linear_sums.summary import (
     LinearDataSummary,
     LinearDataSummaryQuery,
 )
-from dask_dml._optimize.protocol import Optimizer, SolverState
+from dask_dml._optimize.protocol import Optimizer, OptimizerState
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
@@ -40,7 +40,7 @@ from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
-from dask_dml.linear_model._solvers.minimize import Outcome
+from dask_dml.linear_model._solvers.minimize import Solution
 from dask_dml.linear_model._solvers.post_fit import bound_rounding
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd")
@@ -179,7 +179,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             self._warn_about_leakage(source)
         return self
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one outcome per column of y."""
         solutions = [outcome.problem.coefficients(outcome.state.point) for outcome in outcomes]
         coef, intercept = (np.concatenate(parts) for parts in zip(*solutions, strict=True))
@@ -205,7 +205,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 UserWarning,
             )
 
-    def _warn_unless_converged(self, state: SolverState, advice: str, better_solver: str) -> None:
+    def _warn_unless_converged(
+        self, state: OptimizerState, advice: str, better_solver: str
+    ) -> None:
         name = f"{type(self).__name__}(solver={self.solver!r})"
         if state.reason != CONVERGED:
             default_advice = "Increase the number of iterations: raise max_iter"
@@ -235,7 +237,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     # -- solving ----------------------------------------------------------------------------
 
-    def _minimize(self, run: Run) -> list[Outcome]:
+    def _minimize(self, run: Run) -> list[Solution]:
         """Summarize the data, then solve the optimization problem for each column of y."""
         source = run.source
         plan = run.plan
@@ -248,7 +250,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         is_wide = len(source.feature_names) > PRECONDITIONED_FEATURES
         with_predecessors = is_wide and has_whole_rows and not self._needs_newton
         summary = self._summarize_data(run, fraction, with_moments, with_predecessors)
-        outcomes: list[Outcome] = []
+        outcomes: list[Solution] = []
         for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
             problem = self._formulate(weighted)
@@ -479,7 +481,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
             return compute_lazy_accuracy(self, X, y, weight)
         return float(ClassifierMixin.score(self, X, y, weight))
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         super()._set_solutions(outcomes)
         (outcome,) = outcomes
         self.coef_, self.intercept_ = outcome.problem.coefficients(outcome.state.point)
@@ -525,7 +527,7 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
     score = LinearEstimator.score
 
 
-def _uncertainty(fit: tuple[SolverState, str]) -> tuple[bool, bool, float]:
+def _uncertainty(fit: tuple[OptimizerState, str]) -> tuple[bool, bool, float]:
     """Sort key that puts the worst fit last.
 
     An unconverged fit is worst, followed by one whose optimality gap is unknown. The remaining fits

@@ -14,7 +14,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._optimize.proximal_newton import ProximalNewton
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
@@ -26,7 +26,7 @@ from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import Minimization, Outcome
+from dask_dml.linear_model._solvers.minimize import Minimization, Solution
 from dask_dml.linear_model._solvers.post_fit import recheck_certificate
 
 T = TypeVar("T")
@@ -82,7 +82,9 @@ class JointlySolved(CrossValidated):
 
     alpha_per_target: bool = False  # `RidgeCV` exposes this as a parameter
 
-    def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
+    def _formulate_grid(
+        self, summary: DataSummary
+    ) -> tuple[list[Problem], folds.FoldMetric, float]:
         """Return a problem for each candidate penalty, the scoring metric, and a tolerance.
 
         The tolerance applies to the models fitted on the folds.
@@ -95,7 +97,7 @@ class JointlySolved(CrossValidated):
         """Set the cross-validation attributes from each target's solver and final state."""
         raise NotImplementedError
 
-    def _minimize(self, run: Run) -> list[Outcome]:
+    def _minimize(self, run: Run) -> list[Solution]:
         fraction = self._choose_sample_fraction(run.source)
         passes = 1.0
         summary = self._summarize_data(run, fraction)
@@ -108,7 +110,7 @@ class JointlySolved(CrossValidated):
             start = middle.start()
             if fraction and is_worth_solving(middle, fraction):
                 start, passes = solve_sample(middle, encoder, summary)
-            theta = middle.request(Ask(start, 1)).theta
+            theta = middle.request(EvaluationSpec(start, 1)).theta
             fold_encoder = folds.FoldEncoder(encoder, block_folds)
             solver = JointNewton(
                 problems, n_folds, fold_encoder, theta, metric, tol, self._max_iter
@@ -130,13 +132,13 @@ class JointlySolved(CrossValidated):
             solvers, chosen, refits, states[len(solvers) :], strict=True
         ):
             hessian = getattr(refitted, "last_hessian", ())
-            outcome = Outcome(solver.problems[grid.best], last.solver, passes, *hessian)
+            outcome = Solution(solver.problems[grid.best], last.optimizer, passes, *hessian)
             if not outcome.state.gap <= self.tol and isinstance(refitted, Minimization):
                 run.executor.derive(solver.encoder)
                 outcome = recheck_certificate(run.executor, outcome, self.tol)
             if grid.reason != CONVERGED:
                 state = replace(outcome.state, reason=MAX_ITER)
-                outcome = Outcome(outcome.problem, state, outcome.passes)
+                outcome = Solution(outcome.problem, state, outcome.passes)
             outcomes.append(outcome)
         return outcomes
 

@@ -30,14 +30,14 @@ from dask_dml._linear_sums.request import Request
 from dask_dml._linear_sums.summary import LinearDataSummary
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import Ask, Optimizer
+from dask_dml._optimize.protocol import EvaluationSpec, Optimizer
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._solvers.auto import (
     choose_for_grid,
+    choose_optimizer,
     choose_preconditioned,
-    choose_solver,
     has_short_rows,
     needs_preconditioner,
 )
@@ -47,7 +47,7 @@ from dask_dml.linear_model._solvers.executor_wrappers import (
     PreconditionedSums,
     SampledSums,
 )
-from dask_dml.linear_model._solvers.minimize import Outcome, minimize
+from dask_dml.linear_model._solvers.minimize import Solution, minimize
 from dask_dml.linear_model._solvers.post_fit import (
     certify_perfect_fit,
     recheck_certificate,
@@ -159,7 +159,7 @@ def solve(
     summary: RoundResult[LinearDataSummary],
     sample_fraction: float,
     passes: float,
-) -> Outcome:
+) -> Solution:
     """Solve the problem for one column of y.
 
     - ``start``: the initial point in the problem's coordinates, shape (d,).
@@ -179,7 +179,7 @@ def solve(
     with sample_context as sample:
         wrapped = executor
         if (moments := summary.total.moments) is not None:
-            known = moments.statistics(problem.request(Ask(start, 2)))
+            known = moments.statistics(problem.request(EvaluationSpec(start, 2)))
             wrapped = PrecomputedSums(wrapped, Request, known, summary)
         if sample is not None:
             wrapped = SampledSums(wrapped, sample)
@@ -201,7 +201,7 @@ def solve(
             solver = method
             why = "the only one for this model"
         elif has_whole_rows:
-            solver, why = choose_solver(method, *goal, kept_fraction)
+            solver, why = choose_optimizer(method, *goal, kept_fraction)
             predecessors = summary.total.predecessors
             if predecessors is not None and needs_preconditioner(method, problem):
                 passes += 1.0

@@ -39,7 +39,7 @@ from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.huber import NO_SCALE, PerspectiveNewton
-from dask_dml.linear_model._solvers.minimize import Outcome
+from dask_dml.linear_model._solvers.minimize import Solution
 from dask_dml.linear_model._solvers.quantile import SmoothingNewton
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
@@ -340,7 +340,7 @@ class HuberRegressor(SolverParameters, LinearRegressor):
         goal = build_goal(problem, self.tol, self._max_iter)
         return PerspectiveNewton(goal, float(self.epsilon))
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         super()._set_solutions(outcomes)
         self.scale_ = outcomes[0].state.point[-1]
 

@@ -17,7 +17,7 @@ from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._optimize.gap import is_unresolved
-from dask_dml._optimize.protocol import Ask, SolverState
+from dask_dml._optimize.protocol import EvaluationSpec, OptimizerState
 from dask_dml._optimize.proximal_newton import ProximalNewton, ProximalNewtonState
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
@@ -45,7 +45,7 @@ from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import NARROW_TERMS, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.lasso_path import MeanProducts, squared_loss_after
-from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Outcome
+from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Solution
 
 # With up to this many features, the first pass over the data also computes the features' second
 # moments. For more features, that matrix would be slow to send through the client. It is then
@@ -207,7 +207,7 @@ class Lasso(_LeastSquares):
         """The coefficients as a sparse matrix, with one row per target."""
         return scipy.sparse.csr_matrix(self.coef_)
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         super()._set_solutions(outcomes)
         gaps = [float(outcome.state.gap * outcome.state.value) for outcome in outcomes]
         self.dual_gap_ = gaps[0] if len(gaps) == 1 else np.array(gaps)
@@ -314,8 +314,10 @@ class RidgeCV(JointlySolved, LinearRegressor):
         alphas = np.atleast_1d(np.asarray(self.alphas))
         return penalty_values("RidgeCV", "alphas", alphas, allow_zero=self.cv is not None)
 
-    def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
-        metric: folds.Metric = folds.NegativeSquaredError()
+    def _formulate_grid(
+        self, summary: DataSummary
+    ) -> tuple[list[Problem], folds.FoldMetric, float]:
+        metric: folds.FoldMetric = folds.NegativeSquaredError()
         if self.scoring is None and self.cv is None:
             metric = folds.NegativeSquaredError(summary.n_rows)
         elif self.scoring != "neg_mean_squared_error":
@@ -358,7 +360,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         if not reason or is_unresolved(value, before):
             return super()._refit(solver, state)
         n_iter = int(joint.n_iter[number])
-        return KnownMinimum(SolverState(solver.best_point(state), value, gap, n_iter, reason))
+        return KnownMinimum(OptimizerState(solver.best_point(state), value, gap, n_iter, reason))
 
     def _set_scores(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
@@ -456,7 +458,7 @@ class LassoCV(CrossValidated, LinearRegressor):
         super()._check_arguments()
         read_penalties(type(self).__name__, "alphas", self.alphas, allow_zero=True)
 
-    def _minimize(self, run: Run) -> list[Outcome]:
+    def _minimize(self, run: Run) -> list[Solution]:
         summary = self._summarize_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         name = type(self).__name__
@@ -490,10 +492,10 @@ class LassoCV(CrossValidated, LinearRegressor):
         self.mse_path_: Any = path.errors[0] if is_single else path.errors
         self.alpha_ = path.alpha
         self.l1_ratio_ = path.l1_ratio
-        final = last.solver
+        final = last.optimizer
         self.dual_gap_ = float(final.gap * final.value)
         best, _ = first.make_best_problem(path)
-        return [Outcome(best, final, passes)]
+        return [Solution(best, final, passes)]
 
 
 @with_parameters
@@ -582,7 +584,7 @@ class PathSolver(Solver[PathState]):
         return (self.encoder,)
 
     def ask(self, state: PathState) -> Query[Any]:
-        request = self.problem.request(Ask(self.problem.start(), 2))
+        request = self.problem.request(EvaluationSpec(self.problem.start(), 2))
         return folds.FoldRequest((request,), self.n_folds)
 
     def tell(self, state: PathState, query: Query[Any], answer: Any) -> PathState:
@@ -606,7 +608,7 @@ class PathSolver(Solver[PathState]):
 
     def _solve_all(self, sums: folds.FoldStatistics) -> tuple[Array, Array]:
         """Return the penalty grid and the validation error of every penalty on every fold."""
-        theta = self.problem.request(Ask(self.problem.start(), 1)).theta[0]
+        theta = self.problem.request(EvaluationSpec(self.problem.start(), 1)).theta[0]
         intercept = float(theta[-1]) if self.problem.fit_intercept else None
         weight = sums.weight
         positive = self.problem.penalty.is_positive

@@ -15,7 +15,7 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
-from dask_dml._optimize.protocol import SolverState
+from dask_dml._optimize.protocol import OptimizerState
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -38,7 +38,7 @@ from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import KnownMinimum, Outcome
+from dask_dml.linear_model._solvers.minimize import KnownMinimum, Solution
 
 # The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
@@ -169,7 +169,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         requirement = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
         return requirement if self._ratio else None
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         super()._set_solutions(outcomes)
         self.n_iter_ = np.array([self.n_iter_], dtype=np.int32)
 
@@ -192,7 +192,7 @@ _PATH_TOL_FACTOR = 3e-3
 # Values of `scoring` that mean accuracy; "warn" is scikit-learn's default.
 _ACCURACY = (None, "warn", "accuracy")
 
-_METRICS: dict[str, folds.Metric] = {
+_METRICS: dict[str, folds.FoldMetric] = {
     "accuracy": folds.Accuracy(),
     "neg_log_loss": folds.NegativeLogLoss(),
     "neg_brier_score": folds.NegativeBrierScore(),
@@ -327,12 +327,14 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
             )
         return ratios
 
-    def _scorer(self) -> folds.Metric:
+    def _scorer(self) -> folds.FoldMetric:
         is_accuracy = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
         scoring = "accuracy" if is_accuracy else self.scoring
         return look_up_scoring("LogisticRegressionCV", scoring, _METRICS)
 
-    def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
+    def _formulate_grid(
+        self, summary: DataSummary
+    ) -> tuple[list[Problem], folds.FoldMetric, float]:
         if self.scoring in _BINARY_METRICS and len(summary.classes) > 2:
             raise IncompatibleError(
                 f"LogisticRegressionCV(scoring={self.scoring!r}) is for two classes, and y has "
@@ -375,7 +377,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
         self.n_iter_: Any = state.joint.n_iter[solver.scored].reshape(shape).swapaxes(1, 2)
 
-    def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
+    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
         fold_n_iter = self.n_iter_
         super()._set_solutions(outcomes)
         self.n_iter_ = fold_n_iter
@@ -407,7 +409,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         theta = state.joint.trial[best].mean(axis=0)
         point = (theta * solver.problems[state.best].scale).ravel()
         n_iter = int(state.joint.n_iter.max())
-        return KnownMinimum(SolverState(point, np.nan, np.nan, n_iter, state.reason))
+        return KnownMinimum(OptimizerState(point, np.nan, np.nan, n_iter, state.reason))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:

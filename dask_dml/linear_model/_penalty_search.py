@@ -22,7 +22,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuer
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._linear_sums.block_sums import take_block_rows
 from dask_dml._matrix.statistics import compute_moments
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
@@ -55,7 +55,7 @@ _MAX_SCALE = 1e3
 
 # scikit-learn scorers that can be computed from sums over rows. Each entry builds the metric from
 # the data summary of all rows.
-SUMMED_SCORES: dict[str, Callable[[DataSummary], folds.Metric]] = {
+SUMMED_SCORES: dict[str, Callable[[DataSummary], folds.FoldMetric]] = {
     "score": lambda summary: SUMMED_SCORES["accuracy" if len(summary.classes) else "r2"](summary),
     "accuracy": lambda _: folds.Accuracy(),
     "neg_log_loss": lambda _: folds.NegativeLogLoss(),
@@ -204,7 +204,7 @@ def search_penalties(
         start = middle.start()
         if fraction and is_worth_solving(middle, fraction):
             start, passes = solve_sample(middle, encoder, summary)
-        theta = middle.request(Ask(start, 1)).theta
+        theta = middle.request(EvaluationSpec(start, 1)).theta
         summed = SUMMED_SCORES[metric or "score"](total)
         options = summed, first.tol, first._max_iter, training_sets
         solver = JointNewton(problems, n_folds, fold_encoder, theta, *options)

@@ -11,7 +11,7 @@ from dask_dml._engine.solver import CONVERGED, Solver, State, check_convergence
 from dask_dml._optimize.protocol import Evaluation
 from dask_dml._optimize.quasi_newton import PATIENCE, WolfeState, continue_line_search
 from dask_dml._utils.typing import Array
-from dask_dml.optimize._objective import Evaluate, Objective, check_finite
+from dask_dml.optimize._objective import CustomObjective, Evaluate, check_finite_at_start
 
 # On badly scaled problems, L-BFGS underestimates the possible decrease until it has found the flat
 # directions. So the estimate must stay below the tolerance for this many steps.
@@ -20,17 +20,17 @@ _STEPS_BELOW_TOL = 3
 
 @dataclass(frozen=True, kw_only=True)
 class LBFGSState(State):
-    """State of `LBFGS`."""
+    """State of `LBFGSSolver`."""
 
     search: WolfeState
     n_below_tol: int = 0  # the number of consecutive steps that predicted a negligible decrease
 
 
 @dataclass(frozen=True, eq=False)
-class LBFGS(Solver[LBFGSState]):
+class LBFGSSolver(Solver[LBFGSState]):
     """Minimizes the objective. Each trial point of the line search takes one round."""
 
-    objective: Objective
+    objective: CustomObjective
     theta: Array
     tol: float
     max_iter: int
@@ -46,7 +46,7 @@ class LBFGS(Solver[LBFGSState]):
         value, gradient = self.objective.complete(search.trial, answer[0])
         means = np.append(gradient, value)
         if not np.isfinite(search.value):
-            check_finite(means)
+            check_finite_at_start(means)
         trial = Evaluation(value if np.isfinite(means).all() else np.inf, gradient, None)
         if (retry := continue_line_search(search, trial)) is not None:
             # A loss that is computed in float32 stalls at its rounding error.

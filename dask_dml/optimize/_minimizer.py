@@ -31,13 +31,13 @@ from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import FitError, IncompatibleError
-from dask_dml.optimize._lbfgs import LBFGS
+from dask_dml.optimize._lbfgs import LBFGSSolver
 from dask_dml.optimize._objective import (
     CheckLoss,
     Curvature,
+    CustomObjective,
     GradientScales,
     MiniBatchSteps,
-    Objective,
     WholeObjective,
     check_penalty,
 )
@@ -59,7 +59,7 @@ _MAX_MAGNITUDE_RATIO = 50.0
 _BADLY_SCALED_TOL = 1e-4
 
 
-class _Result(NamedTuple):
+class _Minimum(NamedTuple):
     theta: Array
     value: float
     n_iter: int
@@ -178,7 +178,7 @@ class Minimizer(RunParameters, Estimator):
             rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if is_shuffled else None
         ) as run:
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            objective = Objective(
+            objective = CustomObjective(
                 loss=self.loss,
                 penalty=self.penalty,
                 shape=start.shape,
@@ -217,16 +217,26 @@ class Minimizer(RunParameters, Estimator):
         return _DEFAULT_TOL[self.solver] if self.tol is None else self.tol
 
     def _run_lbfgs(
-        self, run: Run, summary: RoundResult[Any], objective: Objective, start: Array, tol: float
-    ) -> _Result:
-        solver = LBFGS(objective, start, tol, self.max_iter)
+        self,
+        run: Run,
+        summary: RoundResult[Any],
+        objective: CustomObjective,
+        start: Array,
+        tol: float,
+    ) -> _Minimum:
+        solver = LBFGSSolver(objective, start, tol, self.max_iter)
         state, passes = run.train(solver, run.describe("lbfgs", "custom"), summary)
         problem = _describe_early_stop(state.reason)
-        return _Result(state.search.point, float(state.value), state.n_iter, passes, problem)
+        return _Minimum(state.search.point, float(state.value), state.n_iter, passes, problem)
 
     def _run_sgd(
-        self, run: Run, summary: RoundResult[Any], objective: Objective, start: Array, seed: int
-    ) -> _Result:
+        self,
+        run: Run,
+        summary: RoundResult[Any],
+        objective: CustomObjective,
+        start: Array,
+        seed: int,
+    ) -> _Minimum:
         row_chunks = summary.total.row_chunks
         schedule = BlockSchedule(row_chunks, min(int(self.batch_size), max(row_chunks)), seed)
         schedule = adapt_to_blocks(run, summary.total, schedule, self.local_steps)
@@ -274,9 +284,11 @@ class Minimizer(RunParameters, Estimator):
                 "is clearly above the minimum. Fit again with start=theta_, "
                 f"try another learning_rate than {eta:.3g}, or use solver='lbfgs'"
             )
-        return _Result(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
+        return _Minimum(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
 
-    def _choose_eta(self, run: Run, objective: Objective, start: Array, batch_size: int) -> float:
+    def _choose_eta(
+        self, run: Run, objective: CustomObjective, start: Array, batch_size: int
+    ) -> float:
         block = _choose_inspected_block(run)
         near, far = (
             run.run_query(Curvature(objective, start, block, batch_size, step))

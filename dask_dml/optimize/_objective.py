@@ -30,7 +30,7 @@ _POWER_ITERATIONS = 8
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class Objective:
+class CustomObjective:
     """A user's loss and penalty, as functions of a flat vector.
 
     What is minimized is their sum, divided by the total weight of the rows.
@@ -105,7 +105,7 @@ def _invalid(problem: str, function: str = "loss") -> IncompatibleError:
 class Evaluate(Query[Any]):
     """Returns a row for each point, with the gradient of a block's loss and then the loss."""
 
-    objective: Objective
+    objective: CustomObjective
     points: Sequence[Array]
 
     what = "loss and gradient"
@@ -125,7 +125,7 @@ class WholeObjective:
     """The objective on all rows; see `TrueObjective`."""
 
     run_query: Callable[[Query[Any]], Any]
-    objective: Objective
+    objective: CustomObjective
     inspected_block: int
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
@@ -146,7 +146,7 @@ class WholeObjective:
 class MiniBatchSteps(LocalSteps):
     """Takes SGD steps on mini-batches of a block. `state` is theta, with the shape (1, 1, d)."""
 
-    objective: Objective
+    objective: CustomObjective
 
     what = "SGD steps"
     order = 1
@@ -174,7 +174,7 @@ class MiniBatchSteps(LocalSteps):
 class Inspect(Query[Any]):
     """Base class of the queries that examine the loss function on a few rows of one block."""
 
-    objective: Objective
+    objective: CustomObjective
     theta: Array
     block: int
 
@@ -268,7 +268,7 @@ class CheckLoss(Inspect):
             # Equal weights, or zeros, would hide a mistake in their use.
             block = block._replace(sample_weight=rng.uniform(0.5, 2.0, len(block.y)))
         loss = partial(self.objective.sum_loss, block=block, rows=rows)
-        check_finite(np.append(*loss(self.theta)))
+        check_finite_at_start(np.append(*loss(self.theta)))
         if self.is_smooth:
             # A penalty inside the loss usually vanishes at a start such as zero.
             for distance in (0.0, 0.01, 1.0):
@@ -304,7 +304,7 @@ class CheckLoss(Inspect):
             )
 
 
-def check_penalty(objective: Objective, theta: Array, is_smooth: bool) -> None:
+def check_penalty(objective: CustomObjective, theta: Array, is_smooth: bool) -> None:
     """Raise an `IncompatibleError` if the penalty function is faulty; see `CheckLoss`."""
     if objective.penalty is None:
         return
@@ -358,7 +358,7 @@ def _check_gradient(
                 )
 
 
-def check_finite(sums: Array) -> None:
+def check_finite_at_start(sums: Array) -> None:
     """Raise an `IncompatibleError` unless the loss and the gradient at the start are finite."""
     if not np.isfinite(sums).all():
         raise _invalid(

@@ -22,7 +22,7 @@ from dask_dml._linear_sums.column_blocks import (
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import ColumnBlocks
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 
@@ -50,7 +50,7 @@ def make_case(loss, fit_intercept, strength, seed=0):
 
 def evaluate(problem, X, y, weight, point, there, n_blocks):
     """Precondition at `there` and evaluate at `point`, over blocks of rows, as executors do."""
-    request = problem.request(Ask(point, 1, preconditioner_point=there))
+    request = problem.request(EvaluationSpec(point, 1, preconditioner_point=there))
     edges = np.linspace(0, len(X), n_blocks + 1).astype(int)
     rows = [slice(a, b) for a, b in pairwise(edges)]
     blocks = [ColumnBlocks(tuple(X[own, a:b] for a, b in pairwise(EDGES))) for own in rows]
@@ -78,12 +78,12 @@ def test_gradients_are_multiplied_by_the_inverse_of_each_diagonal_block(loss, fi
     statistics = evaluate(problem, X, y, weight, point, there, 3)
     found = problem.evaluation(point, statistics)
     plain = problem.evaluation(
-        point, block_statistics(problem.request(Ask(point, 1)), X, y, weight)
+        point, block_statistics(problem.request(EvaluationSpec(point, 1)), X, y, weight)
     )
     np.testing.assert_allclose(found.gradient, plain.gradient, rtol=1e-9, atol=1e-9)
 
     # The oracle solves with each diagonal block of the whole Hessian.
-    whole = block_statistics(problem.request(Ask(there, 2)), X, y, weight)
+    whole = block_statistics(problem.request(EvaluationSpec(there, 2)), X, y, weight)
     q = problem.n_terms
     n_outputs = loss.n_outputs
     hessian = (0.7 * whole.gram).reshape(n_outputs, q, n_outputs, q)

@@ -55,7 +55,7 @@ class Owners(Case):
 
     @property
     def n_preconditioners(self):
-        return len({ask.preconditioner_point.tobytes() for ask in self.asked})
+        return len({spec.preconditioner_point.tobytes() for spec in self.asked})
 
     def optimum(self):
         return self.sums(self.solve(Newton(self.goal(1e-14))).point).value
@@ -74,7 +74,7 @@ def solve_both(owners, tol=1e-10):
 def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):
     owners = Owners(loss, sizes, alike=0.98)
     plain, n_plain, state, n_rounds = solve_both(owners)
-    assert all(ask.order == 1 and ask.share == 1.0 for ask in owners.asked)
+    assert all(spec.order == 1 and spec.fraction == 1.0 for spec in owners.asked)
     best = owners.optimum()
     assert plain.reason == state.reason == CONVERGED
     assert state.value - best <= 1e-9 * best
@@ -118,8 +118,8 @@ def test_preconditioners_are_formed_at_trial_points_and_rarely():
     owners = Owners(LogisticLoss(), (10, 20, 30))
     owners.solve(BlockNewton(owners.goal()))
     assert 1 < owners.n_preconditioners < 0.5 * len(owners.asked)
-    trials = {ask.point.tobytes() for ask in owners.asked}
-    assert {ask.preconditioner_point.tobytes() for ask in owners.asked} <= trials
+    trials = {spec.point.tobytes() for spec in owners.asked}
+    assert {spec.preconditioner_point.tobytes() for spec in owners.asked} <= trials
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_a_fit_that_runs_out_of_iterations_has_a_gap_too():
     for max_iter in (1, 5, 9):
         stopped = owners.solve(BlockNewton(owners.goal(1e-16, max_iter)))
         chosen = choose_for_grid("block-newton", owners.problem, 1e-8, max_iter, (10, 10))
-        state = owners.solve(chosen.solver)
+        state = owners.solve(chosen.optimizer)
         assert state.n_iter == max_iter
         assert state.point.tobytes() == stopped.point.tobytes()
         assert (state.value - best) / state.value <= state.gap <= 1.0 + 1e-12

@@ -30,8 +30,8 @@ def test_a_sample_is_solved_with_its_own_sums_and_another_penalty():
     state = case.solve(solver)
     assert state.reason == CONVERGED
     assert np.isnan(state.gap)
-    assert all(ask.share == share for ask in case.asked)
-    there = case.sums(state.point, share=share)
+    assert all(spec.fraction == share for spec in case.asked)
+    there = case.sums(state.point, fraction=share)
     slope = share * there.gradient + (0.1 * held - share * goal.convexity) * state.point
     np.testing.assert_allclose(slope, 0.0, atol=1e-6 * there.value)
 

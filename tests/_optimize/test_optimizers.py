@@ -13,11 +13,11 @@ from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, STALLED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.chain import OptimizerChain
 from dask_dml._optimize.gradient_descent import GradientDescent
 from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.serialization import encode
 from dask_dml.linear_model._objective.penalties import L2Penalty
@@ -96,7 +96,7 @@ class RandomCase(Case):
 
 def subsampled(goal, shares=(1.0,), n_rows=150):
     first = SubsampledNewton(goal, n_rows, len(goal.row_extent), shares)
-    return SolverChain(first, Newton(goal), goal.tol)
+    return OptimizerChain(first, Newton(goal), goal.tol)
 
 
 LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredLoss()]
@@ -106,8 +106,8 @@ SOLVERS = {
     "block-newton": BlockNewton,
     "proximal-lbfgs": lambda goal: ProximalLBFGS(goal, np.zeros_like(goal.convexity)),
     "gd": GradientDescent,
-    "lbfgs, newton": lambda goal: SolverChain(LBFGS(goal), Newton(goal), goal.tol),
-    "gd, newton": lambda goal: SolverChain(GradientDescent(goal), Newton(goal), goal.tol),
+    "lbfgs, newton": lambda goal: OptimizerChain(LBFGS(goal), Newton(goal), goal.tol),
+    "gd, newton": lambda goal: OptimizerChain(GradientDescent(goal), Newton(goal), goal.tol),
     "subsampled newton": subsampled,
 }
 SAMPLING = {
@@ -282,8 +282,8 @@ def test_a_chain_starts_the_second_solver_where_the_first_has_converged():
     case = RandomCase(LogisticLoss(), spread=2)
     goal = case.goal()
     alone = case.solve(LBFGS(goal))
-    state = case.solve(SolverChain(LBFGS(goal), Newton(goal), goal.tol))
-    assert [ask.order for ask in case.asked] == [1] * (len(case.asked) - 1) + [2]
+    state = case.solve(OptimizerChain(LBFGS(goal), Newton(goal), goal.tol))
+    assert [spec.order for spec in case.asked] == [1] * (len(case.asked) - 1) + [2]
     np.testing.assert_array_equal(case.asked[-1].point, alone.point)
     assert state.n_iter > alone.n_iter
     assert case.objective(state.point) < case.objective(alone.point)
@@ -292,13 +292,13 @@ def test_a_chain_starts_the_second_solver_where_the_first_has_converged():
 def test_a_chain_stops_with_a_first_solver_that_has_not_converged():
     case = RandomCase(LogisticLoss(), spread=2)
     goal = case.goal(tol=1e-14, max_iter=1)
-    state = case.solve(SolverChain(LBFGS(goal), Newton(goal), goal.tol))
+    state = case.solve(OptimizerChain(LBFGS(goal), Newton(goal), goal.tol))
     assert state.reason == MAX_ITER
-    assert all(ask.order == 1 for ask in case.asked)
+    assert all(spec.order == 1 for spec in case.asked)
 
 
 def test_history_describes_what_was_asked():
     point = np.zeros(3)
-    assert Ask(point, 2).description == "gradient and Hessian"
-    some = Ask(point, 2, gram_fraction=0.1)
+    assert EvaluationSpec(point, 2).description == "gradient and Hessian"
+    some = EvaluationSpec(point, 2, gram_fraction=0.1)
     assert some.description == "gradient, and Hessian of 10 % of the rows"

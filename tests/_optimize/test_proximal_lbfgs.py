@@ -10,7 +10,7 @@ from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
-from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.chain import OptimizerChain
 from dask_dml._optimize.gap_certificate import GapCertificate
 from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml._optimize.proximal_newton import ProximalNewton
@@ -92,7 +92,7 @@ def test_coefficients_are_those_of_proximal_newton(n, p, share, ratio, loss, int
 @pytest.mark.parametrize("share", [0.3, 0.03])
 def test_with_an_intercept_a_few_more_gradients_certify_the_result(loss, share):
     case = Correlated(loss, 800, 90, share)
-    state = case.solve(SolverChain(case.solver(), case.certificate(), 1e-8))
+    state = case.solve(OptimizerChain(case.solver(), case.certificate(), 1e-8))
     assert state.reason == CONVERGED
     assert (state.value - case.optimum().value) / state.value <= state.gap <= 1e-8
 

@@ -16,7 +16,7 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sums import TreeSum
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._fit import (
@@ -52,7 +52,7 @@ def surveyed(X, y, share, weight=None) -> DataSummary:
 
 
 def evaluated(problem, point, X, y):
-    request = problem.request(Ask(point, 1))
+    request = problem.request(EvaluationSpec(point, 1))
     return problem.evaluation(point, block_statistics(request, X, y.astype(np.int32), None)).value
 
 
@@ -114,7 +114,7 @@ def test_sums_over_the_sample_estimate_those_over_all_rows(higgs):
     X, y = higgs
     survey = surveyed(X, y, SHARE)
     problem = Problem(LogisticLoss(), L2Penalty(1.0), 1.0, survey, True)
-    request = problem.request(Ask(problem.start(), 2))
+    request = problem.request(EvaluationSpec(problem.start(), 2))
     with open_sample(EncodeTarget(survey.classes), survey) as sample:
         some = problem.evaluation(problem.start(), sample.executor.run_round(request).total)
         assert sample.fraction == SHARE

@@ -13,7 +13,7 @@ from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml.core import Block
 from dask_dml.core._custom import BlockFormat
 from dask_dml.optimize import Minimizer
-from dask_dml.optimize._objective import MiniBatchSteps, Objective
+from dask_dml.optimize._objective import CustomObjective, MiniBatchSteps
 
 
 @pytest.mark.sampled(1)
@@ -25,7 +25,7 @@ def test_peers_with_unlike_rows_get_close_to_the_optimum(mixing, strikes, seed):
     order = np.argsort(X[:, 1])
     parts = np.split(order, [100, 300, 400, 900, 1_200, 1_700])
     blocks = {number: Block(number, X[rows], y[rows]) for number, rows in enumerate(parts)}
-    objective = Objective(
+    objective = CustomObjective(
         loss=weibull, shape=(5,), form=BlockFormat((), True), n_rows=len(X), total_weight=len(X)
     )
     schedule = BlockSchedule(tuple(map(len, parts)), batch_size=100, seed=seed, max_local_steps=1)

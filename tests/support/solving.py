@@ -11,7 +11,7 @@ from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import _record_types
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._utils.serialization import Encoded, decode, encode, from_bytes, to_bytes
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
@@ -54,16 +54,16 @@ class Case:
 
     def sums(self, point, order=1, **options):
         """The evaluation at a point, of all rows unless the options say otherwise."""
-        ask = Ask(point, order, **options)
-        found = block_statistics(self.problem.request(ask), self.X, self.target, self.weight)
-        return self.problem.evaluation(point, found, ask.terms)
+        spec = EvaluationSpec(point, order, **options)
+        found = block_statistics(self.problem.request(spec), self.X, self.target, self.weight)
+        return self.problem.evaluation(point, found, spec.terms)
 
-    def evaluate(self, ask):
-        self.asked.append(ask)
-        found = self.sums(**ask._replace(preconditioner_point=None)._asdict())
-        if ask.preconditioner_point is None:
+    def evaluate(self, spec):
+        self.asked.append(spec)
+        found = self.sums(**spec._replace(preconditioner_point=None)._asdict())
+        if spec.preconditioner_point is None:
             return found
-        hessian = self.sums(ask.preconditioner_point, 2).hessian
+        hessian = self.sums(spec.preconditioner_point, 2).hessian
         preconditioned = np.empty_like(found.gradient)
         for own in self.blocks:
             block = hessian[np.ix_(own, own)]

@@ -13,7 +13,7 @@ from dask_dml._engine.query import Block, ShardResult
 from dask_dml._engine.sums import Payload
 from dask_dml._linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._linear_sums.request import Request
-from dask_dml._optimize.protocol import Ask, Evaluation
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.problem import Problem
@@ -24,7 +24,7 @@ class BlockEvaluation:
     """Computes the loss of one block and its derivatives, without the penalty."""
 
     problem: Problem
-    ask: Ask
+    ask: EvaluationSpec
 
     def __call__(self, block: Block) -> Evaluation:
         request = self.problem.request(self.ask)
@@ -40,9 +40,11 @@ def evaluate_block(
     They may overflow after too long a step, which the caller then takes back. If they are not
     finite at `start` either, no step is to blame, and a `FitError` names the worker.
     """
-    evaluation: Evaluation = yield OnBlock(block, BlockEvaluation(problem, Ask(point, 1)))
+    evaluation: Evaluation = yield OnBlock(
+        block, BlockEvaluation(problem, EvaluationSpec(point, 1))
+    )
     if not _is_finite(evaluation.value, evaluation.gradient):
-        at_start = yield OnBlock(block, BlockEvaluation(problem, Ask(start, 1)))
+        at_start = yield OnBlock(block, BlockEvaluation(problem, EvaluationSpec(start, 1)))
         _check_start(at_start.value, at_start.gradient, worker)
     return evaluation
 

@@ -25,7 +25,7 @@ from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Re
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation, evaluate_block
 from dask_dml.linear_model._objective.problem import Problem
@@ -121,7 +121,7 @@ class AsynchronousFit:
 
         Its Hessian is estimated on the same subsample of rows as ``self.hessian``.
         """
-        ask = Ask(self.point, 2, self.sample_fraction)
+        ask = EvaluationSpec(self.point, 2, self.sample_fraction)
         evaluation = yield OnBlock(block, BlockEvaluation(self.problem, ask))
         n_blocks, d = self.gradients.shape
         hessian = evaluation.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)

@@ -22,7 +22,7 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import Ask, Optimizer
+from dask_dml._optimize.protocol import EvaluationSpec, Optimizer
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
@@ -34,7 +34,7 @@ from dask_dml.linear_model._asynchronous.peers import PeerFit
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.auto import choose_around_async
 from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.minimize import Outcome, minimize
+from dask_dml.linear_model._solvers.minimize import Solution, minimize
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
@@ -57,10 +57,10 @@ def minimize_asynchronously(
     listeners: Sequence[Callback],
     passes: float,
     local_fraction: float,
-) -> Outcome:
+) -> Solution:
     """Train asynchronously on the workers, then bound the optimality gap in synchronous rounds.
 
-    See `minimize` for the parameters, and `choose_solver` for ``local_fraction``. Raises
+    See `minimize` for the parameters, and `choose_optimizer` for ``local_fraction``. Raises
     `IncompatibleError` if the problem has too many coefficients.
     """
     d = problem.n_coordinates
@@ -75,7 +75,7 @@ def minimize_asynchronously(
     rounds = Rounds(run, emit, passes)
     shared = executor, run, summary, (rounds.forward,)
 
-    def run_synchronously(solver: Optimizer[Any], first: Array) -> Outcome:
+    def run_synchronously(solver: Optimizer[Any], first: Array) -> Solution:
         return minimize(problem, solver, first, *shared, rounds.passes)
 
     before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
@@ -115,12 +115,12 @@ def _make_trainer(
     # minimum is the first subsample size that `growing_fractions` returns.
     cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
     fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
-    sums = rounds.run_query(executor, problem.request(Ask(point, 2, fraction)))
+    sums = rounds.run_query(executor, problem.request(EvaluationSpec(point, 2, fraction)))
     with single_threaded_blas():
         evaluation = problem.evaluation(point, sums)
     hessian = cast("Array", evaluation.hessian)
     tol = rounds.run.tol
-    gradients_query = StartingGradientsQuery(problem.request(Ask(point, 1)))
+    gradients_query = StartingGradientsQuery(problem.request(EvaluationSpec(point, 1)))
     if not np.isfinite(hessian).all():
         # Unlike the sum, this query can name the worker whose values are not finite.
         rounds.run_query(executor, gradients_query)

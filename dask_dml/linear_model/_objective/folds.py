@@ -34,7 +34,7 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sums import SumRecord
-from dask_dml._linear_sums.block_sums import Statistics, take_block_rows
+from dask_dml._linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LossTerms, make_log_loss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
@@ -299,7 +299,7 @@ class FoldRequest(EncodedQuery[FoldSums]):
         results: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
         fold_weight = np.zeros(self.n_folds)
         for k, rows in fold_rows(block.get_held_out().fold):
-            part = take_block_rows(block, rows)
+            part = take_encoded_rows(block, rows)
             fold_weight[k] = len(part.target) if part.weight is None else part.weight.sum()
             for result, request in zip(results, self.requests, strict=True):
                 result[k] = request.evaluate(part).with_gram()
@@ -309,7 +309,7 @@ class FoldRequest(EncodedQuery[FoldSums]):
 # -- scores ---------------------------------------------------------------------------------------
 
 
-class Metric:
+class FoldMetric:
     """A score computed from weighted sums over rows, where greater is better.
 
     By default, the score is the weighted mean of one value per row. As in training, the sums are
@@ -341,7 +341,7 @@ class Metric:
 
 
 @dataclass(frozen=True, slots=True)
-class Accuracy(Metric):
+class Accuracy(FoldMetric):
     """Fraction of samples that are classified correctly."""
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
@@ -351,7 +351,7 @@ class Accuracy(Metric):
 
 
 @dataclass(frozen=True, slots=True)
-class NegativeLogLoss(Metric):
+class NegativeLogLoss(FoldMetric):
     """Negative mean log loss."""
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
@@ -360,7 +360,7 @@ class NegativeLogLoss(Metric):
 
 
 @dataclass(frozen=True, slots=True)
-class NegativeBrierScore(Metric):
+class NegativeBrierScore(FoldMetric):
     """Negative mean squared error of the class probabilities, summed over the classes.
 
     For binary targets, only the probability of the positive class is used.
@@ -386,7 +386,7 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
 
 
 @dataclass(frozen=True, slots=True)
-class F1(Metric):
+class F1(FoldMetric):
     """Harmonic mean of precision and recall for the positive class of a binary target."""
 
     n_sums = 4
@@ -404,7 +404,7 @@ class F1(Metric):
 
 
 @dataclass(frozen=True, slots=True)
-class NegativeSquaredError(Metric):
+class NegativeSquaredError(FoldMetric):
     """Negative weighted sum of squared errors, divided by ``n_rows``.
 
     If ``n_rows`` is None, the sum is divided by the total sample weight instead.
@@ -420,7 +420,7 @@ class NegativeSquaredError(Metric):
 
 
 @dataclass(frozen=True, slots=True)
-class R2Score(Metric):
+class R2Score(FoldMetric):
     """Coefficient of determination, R2.
 
     `center` is a value close to the target's mean. It is subtracted to avoid cancellation when
@@ -458,7 +458,7 @@ class ScoredRows(SumRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class AreaUnderCurve(Metric):
+class AreaUnderCurve(FoldMetric):
     """Area under the ROC or precision-recall curve.
 
     It depends on the ranking of all rows, so it is computed from `ScoredRows` and not from sums.
@@ -489,7 +489,7 @@ class ValidationRequest(EncodedQuery[Any]):
     because the caller computes the score. Folds that have no models in ``theta`` are skipped.
     """
 
-    metric: Metric | None
+    metric: FoldMetric | None
     # Coefficients of the centered features, followed by the intercept if there is one, shape
     # (n_folds, n_models, K, q).
     theta: Array
@@ -541,7 +541,7 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     :math:`\alpha`. The result holds the metric's sums, shape (1, n_models, n_sums).
     """
 
-    metric: Metric
+    metric: FoldMetric
     center: Array  # feature means, or zeros if there is no intercept, shape (p,)
     basis: Array  # eigenvectors of the centered features' Gram matrix, shape (p, p)
     inverse: Array  # eigenvalues of the inverse penalized Gram matrix, shape (n_models, p)

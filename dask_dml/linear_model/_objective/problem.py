@@ -24,7 +24,7 @@ from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._linear_sums.spec import Preconditioner
 from dask_dml._loss.losses import HuberLoss, Loss
-from dask_dml._optimize.protocol import Ask, Evaluation
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
@@ -186,9 +186,9 @@ class Problem:
             return coef, np.zeros(len(coef))
         return coef, theta[:, -1] - (coef * self.center).sum(axis=1)
 
-    def request(self, ask: Ask) -> Request:
+    def request(self, spec: EvaluationSpec) -> Request:
         """Build the query that computes the evaluation a solver asked for."""
-        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point = ask
+        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point = spec
         if order == 2:
             n_terms = self.n_terms if terms is None else len(terms)
             self.check_hessian_fits(self.loss.n_outputs * n_terms)
@@ -199,7 +199,7 @@ class Problem:
                 self._theta(preconditioner_point), self.multiplier, self.strengths
             )
         rows = order, share, gram_fraction, columns, gram_dtype, preconditioner
-        return Request(self.loss, self._theta(point), self.center, *rows, ask.description)
+        return Request(self.loss, self._theta(point), self.center, *rows, spec.description)
 
     @property
     def strengths(self) -> Array:
@@ -413,10 +413,10 @@ class WidthProblem(Problem):
     def coefficients(self, point: Array) -> tuple[Array, Array]:
         return super().coefficients(point[:-1])
 
-    def request(self, ask: Ask) -> Request:
-        request = super().request(ask._replace(point=ask.point[:-1]))
+    def request(self, spec: EvaluationSpec) -> Request:
+        request = super().request(spec._replace(point=spec.point[:-1]))
         theta = np.column_stack([request.theta, np.zeros(1)])
-        return replace(request, theta=theta, loss=replace(self.loss, width=float(ask.point[-1])))
+        return replace(request, theta=theta, loss=replace(self.loss, width=float(spec.point[-1])))
 
     def evaluation(
         self, point: Array, statistics: Statistics, terms: NDArray[np.intp] | None = None

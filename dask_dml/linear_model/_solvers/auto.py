@@ -1,6 +1,6 @@
-"""Selection of the solver for a linear model.
+"""Selection of the optimizer for a linear model.
 
-`choose_solver` handles data that is split by rows only. `choose_for_grid` handles data that is
+`choose_optimizer` handles data that is split by rows only. `choose_for_grid` handles data that is
 split by columns too.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dask_dml._engine.solver import CONVERGED, ILL_CONDITIONED, MAX_ITER
-from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.chain import OptimizerChain
 from dask_dml._optimize.gap_certificate import GapCertificate
 from dask_dml._optimize.gradient_descent import GradientDescent
 from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
@@ -101,16 +101,16 @@ _MAX_ROW_RATIO = 1000.0
 
 
 class Choice(NamedTuple):
-    """A solver, and a sentence that explains why it was chosen."""
+    """An optimizer, and a sentence that explains why it was chosen."""
 
-    solver: Optimizer[Any]
+    optimizer: Optimizer[Any]
     why: str
 
 
-def choose_solver(
+def choose_optimizer(
     name: str, problem: Problem, tol: float, max_iter: int, local_fraction: float
 ) -> Choice:
-    """Choose the solver for data that are partitioned by rows only.
+    """Choose the optimizer for data that are partitioned by rows only.
 
     - ``name``: one of "auto", "newton", "block-newton", "lbfgs", "gd".
     - ``tol``, ``max_iter``: see `Goal`.
@@ -119,10 +119,10 @@ def choose_solver(
     """
     goal = build_goal(problem, tol, max_iter)
     if not problem.penalty.is_smooth:
-        solver = build_proximal_newton(problem, tol, max_iter)
+        optimizer = build_proximal_newton(problem, tol, max_iter)
         if problem.penalty.is_positive:
-            return Choice(solver, "non-negative coefficients need a proximal step")
-        return Choice(solver, "an L1 penalty needs a proximal step")
+            return Choice(optimizer, "non-negative coefficients need a proximal step")
+        return Choice(optimizer, "an L1 penalty needs a proximal step")
     if name == "auto":
         return _choose_automatically(problem, goal, local_fraction)
     why = f"requested with solver={name!r}"
@@ -165,11 +165,11 @@ def choose_preconditioned(
         f"{problem.summary.n_rows:,} rows and {problem.n_coordinates:,} coefficients: too many for "
         "Hessians, so that of the frequent features serves as preconditioner"
     )
-    solver = _with_certificate(lbfgs, problem, goal, reuses_gradient=True)
+    optimizer = _with_certificate(lbfgs, problem, goal, reuses_gradient=True)
     if problem.has_affordable_hessian and not _is_certified_by_penalty(problem, goal):
         # Newton's method runs only if rounding errors in the gradient keep that bound above `tol`.
-        solver = SolverChain(solver, Newton(goal), tol)
-    return Choice(solver, why)
+        optimizer = OptimizerChain(optimizer, Newton(goal), tol)
+    return Choice(optimizer, why)
 
 
 def _estimate_intercept_coupling(problem: Problem) -> float:
@@ -186,9 +186,9 @@ def _estimate_intercept_coupling(problem: Problem) -> float:
 def choose_for_grid(
     name: str, problem: Problem, tol: float, max_iter: int, part_terms: Sequence[int]
 ) -> Choice:
-    """Choose the solver when columns are split across workers, so no full Hessian is available.
+    """Choose the optimizer when columns are split across workers, so no full Hessian is available.
 
-    ``part_terms`` holds the number of columns in each column block. See `choose_solver` for the
+    ``part_terms`` holds the number of columns in each column block. See `choose_optimizer` for the
     other parameters.
     """
     goal = build_goal(problem, tol, max_iter)
@@ -213,21 +213,21 @@ def choose_for_grid(
         else:
             name = "block-newton"
             why = f"{shape}: Hessians of {blocks} save more than they cost"
-    solver = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
-    return Choice(_certified_by_gradients(solver, problem), why)
+    optimizer = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
+    return Choice(_certified_by_gradients(optimizer, problem), why)
 
 
 def choose_around_async(
     problem: Problem, tol: float, max_iter: int, local_fraction: float
 ) -> tuple[Optimizer[Any] | None, Optimizer[Any]]:
-    """Choose the synchronous solvers that run before and after asynchronous training.
+    """Choose the synchronous optimizers that run before and after asynchronous training.
 
-    Returns two solvers:
+    Returns two optimizers:
 
     - one that computes a warm start on a subsample, or None for small data;
     - one that refines the result of asynchronous training and bounds its optimality gap.
 
-    See `choose_solver` for the parameters.
+    See `choose_optimizer` for the parameters.
     """
     goal = build_goal(problem, tol, max_iter)
     n_rows = problem.summary.n_rows
@@ -235,7 +235,7 @@ def choose_around_async(
     fraction = local_fraction or growing_fractions(n_rows, n_terms)[0]
     if fraction == 1.0 or n_rows * n_terms < _LARGE:
         return None, Newton(goal)
-    after = SolverChain(SubsampledNewton(goal, n_rows, n_terms, (1.0,)), Newton(goal), tol)
+    after = OptimizerChain(SubsampledNewton(goal, n_rows, n_terms, (1.0,)), Newton(goal), tol)
     return _on_sample(problem, goal, fraction), after
 
 
@@ -263,7 +263,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         why = f"{shape}: {n_rare:,} features are too rare for subsampled Hessians"
         return Choice(Newton(goal), why)
     if local_fraction or has_rows:
-        by_hessians = SolverChain(sampled, Newton(goal), goal.tol)
+        by_hessians = OptimizerChain(sampled, Newton(goal), goal.tol)
         # There are two ways to bound the optimality gap: from the Hessian's eigenvalues, or from a
         # few more gradient passes. `is_slow` means that the eigenvalues would take longer.
         n_passes = _CERTIFYING_PASSES + len(problem.free_directions)
@@ -276,7 +276,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         after = frozenset({CONVERGED, ILL_CONDITIONED})
         label = f"{by_gradients.name} or {by_hessians.name}"
         why = f"{why}; gradients suffice if the condition number is below {_WELL_CONDITIONED:g}"
-        return Choice(SolverChain(by_gradients, by_hessians, goal.tol, after, label), why)
+        return Choice(OptimizerChain(by_gradients, by_hessians, goal.tol, after, label), why)
     several = problem.loss.n_outputs > 1
     if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
         return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
@@ -306,11 +306,11 @@ def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choic
         return Choice(newton, why)
     fraction = local_fraction or growing_fractions(n_rows, problem.n_terms)[0]
     why = f"{why}; {100.0 * fraction:.3g} % of the rows are solved first"
-    return Choice(SolverChain(_on_sample(problem, goal, fraction), newton, goal.tol), why)
+    return Choice(OptimizerChain(_on_sample(problem, goal, fraction), newton, goal.tol), why)
 
 
 def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
-    """Build a Newton solver that fits a subsample of the rows.
+    """Build a Newton optimizer that fits a subsample of the rows.
 
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
     """
@@ -367,23 +367,23 @@ def _by_gradients(name: str, problem: Problem, goal: Goal) -> Optimizer[Any]:
     """
     prefers_newton = problem.n_coordinates <= WIDE or not _is_certified_by_penalty(problem, goal)
     if prefers_newton and problem.has_affordable_hessian:
-        return SolverChain(_make_first_order(name, problem, goal), Newton(goal), goal.tol)
+        return OptimizerChain(_make_first_order(name, problem, goal), Newton(goal), goal.tol)
     return _certified_by_gradients(_make_first_order(name, problem, _stopping_early(goal)), problem)
 
 
-def _certified_by_gradients(solver: Any, problem: Problem) -> Optimizer[Any]:
+def _certified_by_gradients(optimizer: Any, problem: Problem) -> Optimizer[Any]:
     """Adapt a first-order method so that its optimality gap can be bounded without a Hessian.
 
     Such a bound is loose, so the method's tolerance is tightened to compensate.
     """
-    goal = solver.goal
+    goal = optimizer.goal
     tol_factor = np.clip(
         _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal),
         _MIN_TOL_FACTOR,
         _MAX_TOL_FACTOR,
     )
     tighter = replace(goal, tol=goal.tol * float(tol_factor))
-    return _with_certificate(replace(solver, goal=tighter), problem, goal)
+    return _with_certificate(replace(optimizer, goal=tighter), problem, goal)
 
 
 def _stopping_early(goal: Goal) -> Goal:
@@ -419,19 +419,19 @@ def _is_fully_penalized(problem: Problem, goal: Goal) -> bool:
 
 
 def _with_certificate(
-    solver: Optimizer[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
+    optimizer: Optimizer[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
 ) -> Optimizer[Any]:
-    """Follow `solver` with a `GapCertificate`, which bounds the optimality gap from gradients.
+    """Follow `optimizer` with a `GapCertificate`, which bounds the optimality gap from gradients.
 
     This is done only if the intercepts are unpenalized and all other coefficients are penalized.
-    Otherwise `solver` is returned unchanged.
+    Otherwise `optimizer` is returned unchanged.
     """
     free = problem.free_directions
     if not len(free) or not _is_fully_penalized(problem, goal):
-        return solver
+        return optimizer
     certificate = GapCertificate(goal, problem.absolute_weights, free)
-    return SolverChain(
-        solver,
+    return OptimizerChain(
+        optimizer,
         certificate,
         goal.tol,
         after=frozenset({CONVERGED, MAX_ITER}),

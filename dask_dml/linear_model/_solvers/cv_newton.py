@@ -31,10 +31,10 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.folds import (
     FoldEncoder,
+    FoldMetric,
     FoldRequest,
     FoldSums,
     LeaveOneOutRequest,
-    Metric,
     ValidationRequest,
 )
 from dask_dml.linear_model._objective.problem import Problem
@@ -54,7 +54,7 @@ class TrainingSet(NamedTuple):
     scale: Array | None = None
 
 
-class _Step(NamedTuple):
+class _ModelStep(NamedTuple):
     """The next step of one model; `JointState` describes the fields."""
 
     direction: Array
@@ -87,7 +87,7 @@ class JointState:
     gram: Array
     n_iter: NDArray[np.intp]
 
-    def update_model(self, number: int, theta: Array, step: _Step) -> None:
+    def update_model(self, number: int, theta: Array, step: _ModelStep) -> None:
         """Set the coefficients of model `number` to `theta`, in place, and store its next step."""
         self.theta[number] = theta
         self.is_alone[number] = False
@@ -149,7 +149,7 @@ class JointNewton(Solver[GridState]):
     n_folds: int
     encoder: FoldEncoder
     first: Array  # initial coefficients, shape (K, q)
-    metric: Metric
+    metric: FoldMetric
     tol: float  # tolerance on the relative optimality gap of the models that are scored
     max_iter: int  # maximum number of steps per model
     own_sets: Sequence[TrainingSet] = ()
@@ -315,7 +315,7 @@ class JointNewton(Solver[GridState]):
         sums: Statistics,
         fraction: float,
         scale: Array | None,
-    ) -> _Step:
+    ) -> _ModelStep:
         """Compute a model's Newton step from `theta`, and estimate the optimality gap after it.
 
         `near` is an initial guess of the point after the step. See `TrainingSet` for `scale`.
@@ -332,7 +332,7 @@ class JointNewton(Solver[GridState]):
         is_rounding = is_negligible(value, decrease)
         if decrease > value:
             # The objective is never negative, so a step that predicts a negative value is too long.
-            return _Step(direction, value / decrease, value, 0.0, np.nan, is_rounding)
+            return _ModelStep(direction, value / decrease, value, 0.0, np.nan, is_rounding)
         in_loss = length2 / problem.multiplier
         sampling = 0.0
         change2 = float(self._score_change2(in_loss, cast("Array", sums.gram)))
@@ -342,7 +342,7 @@ class JointNewton(Solver[GridState]):
             problem.multiplier * float(_gap_after(change2, in_loss) + sampling) + rounding
         )
         remaining_gap = relative_gap(value, decrease, remaining_gap if change2 <= 1.0 else np.inf)
-        return _Step(direction, 1.0, value, decrease, remaining_gap, is_rounding)
+        return _ModelStep(direction, 1.0, value, decrease, remaining_gap, is_rounding)
 
     @cached_property
     def _mean_squares(self) -> Array:

@@ -9,7 +9,7 @@ import numpy as np
 
 from dask_dml._optimize.gap import newton_step, relative_gap
 from dask_dml._optimize.line_search import LineState, backtrack
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
 
 NO_SCALE = "the scale falls to zero: too many rows lie exactly on one plane"
@@ -41,13 +41,13 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
     name: str = "perspective-newton"
 
     def start(self, point: Array) -> PerspectiveNewtonState:
-        # The solver stops if the residual scale falls to 1e-7 of its initial value. By then, the
+        # The optimizer stops if the residual scale falls to 1e-7 of its initial value. By then, the
         # Huber objective agrees with the absolute-error objective to 7 digits.
         least = 1e-7 * float(point[-1])
         return PerspectiveNewtonState(point, direction=np.zeros_like(point), least_scale=least)
 
-    def ask(self, state: PerspectiveNewtonState) -> Ask:
-        return Ask(state.trial, 2)
+    def ask(self, state: PerspectiveNewtonState) -> EvaluationSpec:
+        return EvaluationSpec(state.trial, 2)
 
     def tell(self, state: PerspectiveNewtonState, evaluation: Evaluation) -> PerspectiveNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""

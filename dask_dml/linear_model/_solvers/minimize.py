@@ -20,7 +20,7 @@ from dask_dml._engine.solver import (
     Solver,
     State,
 )
-from dask_dml._optimize.protocol import Ask, Evaluation, Optimizer, SolverState
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.likelihood import (
@@ -36,14 +36,14 @@ class Evaluated:
     point: Array = field(default_factory=lambda: np.empty(0))  # empty before the first round
     gradient: Array = field(default_factory=lambda: np.empty(0))
     value: float = np.nan
-    share: float = 1.0  # fraction of the rows that were evaluated
+    fraction: float = 1.0  # fraction of the rows that were evaluated
 
 
 @dataclass(frozen=True, kw_only=True)
 class MinimizationState(State):
     """State of `Minimization`."""
 
-    solver: SolverState
+    optimizer: OptimizerState
     last: Evaluated = Evaluated()
 
 
@@ -71,33 +71,33 @@ class Minimization(Solver[MinimizationState]):
         self._steps = steps
 
     def start(self) -> MinimizationState:
-        return MinimizationState(solver=self.optimizer.start(self._first))
+        return MinimizationState(optimizer=self.optimizer.start(self._first))
 
     def steps(self, state: MinimizationState) -> Sequence[Step]:
         return self._steps
 
     def ask(self, state: MinimizationState) -> Query[Any]:
-        return self.problem.request(self.optimizer.ask(state.solver))
+        return self.problem.request(self.optimizer.ask(state.optimizer))
 
     def tell(self, state: MinimizationState, query: Query[Any], answer: Any) -> MinimizationState:
-        ask = self.optimizer.ask(state.solver)
-        evaluation = self.problem.evaluation(ask.point, answer, ask.terms)
+        spec = self.optimizer.ask(state.optimizer)
+        evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
-        if ask.is_whole_hessian:
-            self.last_hessian = ask.point, evaluation
-        after = self.optimizer.tell(state.solver, evaluation)
+        if spec.is_whole_hessian:
+            self.last_hessian = spec.point, evaluation
+        after = self.optimizer.tell(state.optimizer, evaluation)
         return MinimizationState(
             value=after.value if after.reason else evaluation.value,
             gap=after.gap,
             n_iter=after.n_iter,
             reason=after.reason,
-            solver=after,
-            last=Evaluated(ask.point, evaluation.gradient, evaluation.value, ask.share),
+            optimizer=after,
+            last=Evaluated(spec.point, evaluation.gradient, evaluation.value, spec.fraction),
         )
 
     def recall(self, state: MinimizationState) -> Query[Any] | None:
         last = state.last
-        return self.problem.request(Ask(last.point, 1, last.share))
+        return self.problem.request(EvaluationSpec(last.point, 1, last.fraction))
 
     def describe_difference(self, state: MinimizationState, answer: Any) -> str:
         there = state.last
@@ -115,21 +115,21 @@ class Minimization(Solver[MinimizationState]):
 class KnownMinimum(Solver[MinimizationState]):
     """A solver that runs no rounds, because the minimum is already known."""
 
-    state: SolverState
+    state: OptimizerState
 
     def start(self) -> MinimizationState:
         own = self.state
         return MinimizationState(
-            value=own.value, gap=own.gap, n_iter=own.n_iter, reason=own.reason, solver=own
+            value=own.value, gap=own.gap, n_iter=own.n_iter, reason=own.reason, optimizer=own
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class Solution:
     """Result of a fit."""
 
     problem: Problem
-    state: SolverState  # final state of the solver
+    state: OptimizerState  # final state of the solver
     passes: float  # passes over the full data
     # Last point at which the full Hessian was computed, shape (d,).
     evaluated: Array | None = None
@@ -147,11 +147,11 @@ def minimize(
     listeners: Sequence[Callback],
     passes: float = 1.0,
     keeper: StateKeeper | None = None,
-) -> Outcome:
+) -> Solution:
     """Minimize an objective from the point `first`; see `run_solver` and `Minimization`."""
     method = Minimization(problem, optimizer, first)
     state, passes = run_solver(method, executor, spec, summary, listeners, passes, keeper)
-    return Outcome(problem, state.solver, passes, *method.last_hessian)
+    return Solution(problem, state.optimizer, passes, *method.last_hessian)
 
 
 def _check_overflow(evaluation: Evaluation, is_first: bool) -> None:

@@ -20,7 +20,7 @@ from dask_dml._engine.solver import (
 )
 from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._optimize.gap import certify_newton_step, nearly_collinear, null_directions
-from dask_dml._optimize.protocol import Ask, Evaluation, SolverState
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.likelihood import (
     ExpectedHessian,
@@ -29,7 +29,7 @@ from dask_dml.linear_model._objective.likelihood import (
 )
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.minimize import Outcome
+from dask_dml.linear_model._solvers.minimize import Solution
 
 _EPS = float(np.finfo(np.float64).eps)
 _MIN_SQUARE = float(np.finfo(np.float64).tiny)  # smaller squares are subnormal and lose precision
@@ -48,7 +48,7 @@ _FAR = 100.0
 _MAX_COORDINATES = 2000
 
 
-def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
+def recheck_certificate(executor: Executor, outcome: Solution, tol: float) -> Solution:
     """Find out why an unpenalized fit could not bound its optimality gap, and try to bound it.
 
     There are two possible causes:
@@ -107,7 +107,7 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
     return replace(outcome, state=state, passes=passes)
 
 
-def certify_perfect_fit(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
+def certify_perfect_fit(executor: Executor, outcome: Solution, tol: float) -> Solution:
     """Bound the unknown gap of least squares without a Hessian, if no residuals are left.
 
     That is the usual result if there are fewer samples than features. The check takes one pass.
@@ -128,12 +128,12 @@ def certify_perfect_fit(executor: Executor, outcome: Outcome, tol: float) -> Out
 
 def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) -> Evaluation:
     """Evaluate the objective in one pass over all rows."""
-    total = executor.run_round(problem.request(Ask(point, order))).total
+    total = executor.run_round(problem.request(EvaluationSpec(point, order))).total
     with single_threaded_blas():
         return problem.evaluation(point, total)
 
 
-def _compute_flat_direction(state: SolverState, hessian: Array) -> Array | None:
+def _compute_flat_direction(state: OptimizerState, hessian: Array) -> Array | None:
     """Return a long step in the direction in which the coefficients may be diverging.
 
     The step is `_FAR` times the solution's component along the directions with almost no
@@ -155,7 +155,7 @@ def _compute_flat_direction(state: SolverState, hessian: Array) -> Array | None:
     return None if state.reason == CONVERGED else _FAR * point
 
 
-def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState, str]:
+def bound_rounding(outcome: Solution, names: Sequence[str]) -> tuple[OptimizerState, str]:
     """Add the effect of rounding the coefficients and intercept to a fit's optimality gap.
 
     Returns the updated solver state and a message. The message tells the user what to do if the gap
@@ -201,7 +201,7 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
     )
 
 
-def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
+def with_likelihood(executor: Executor, outcome: Solution) -> Solution:
     """Add the sums needed for standard errors to the outcome of a converged, unpenalized fit.
 
     This takes one more pass over the data for log losses, two for GLM deviances, and usually none
@@ -246,7 +246,7 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
             pearson = float(here.gradient[0, -1])
             passes = 2.0
             sums = (information, here.loss, first.loss, pearson, constant)
-    theta = problem.request(Ask(state.point, 1)).theta
+    theta = problem.request(EvaluationSpec(state.point, 1)).theta
     likelihood = Likelihood(loss, problem.summary.weight, theta, problem.center, *sums)
     return replace(outcome, passes=outcome.passes + passes, likelihood=likelihood)
 
@@ -263,14 +263,14 @@ def _sum_terms(
     The gradient entry for this column of ones is the plain sum of `LossTerms.gradient` over the
     rows. Callers need that sum even if the model has no intercept.
     """
-    request = problem.request(Ask(point, order))
+    request = problem.request(EvaluationSpec(point, order))
     theta = request.theta
     if not problem.fit_intercept:
         theta = np.column_stack([theta, np.zeros(len(theta))])
     return executor.run_round(replace(request, theta=theta, loss=loss)).total
 
 
-def _sum_squares(executor: Executor, outcome: Outcome) -> tuple[float, tuple[Any, ...]]:
+def _sum_squares(executor: Executor, outcome: Solution) -> tuple[float, tuple[Any, ...]]:
     """Derive the sums for least-squares standard errors from the last evaluated Hessian.
 
     The objective is quadratic, so one evaluation with a Hessian gives its value at any point.

@@ -12,14 +12,14 @@ from dask_dml._engine.solver import STALLED
 from dask_dml._optimize.gap import relative_gap
 from dask_dml._optimize.l1_quadratic import least_subgradient, minimize_model
 from dask_dml._optimize.line_search import LineState, backtrack
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
 
 # Each stage multiplies the smoothing width of the quantile loss by a factor in this range.
 _MIN_WIDTH_RATIO = 0.1
 _MAX_WIDTH_RATIO = 0.6
-# If shrinking the smoothing width makes a step fail, the solver retries with a width closer to the
-# previous one. It stops retrying once the ratio of new to previous width reaches this value.
+# If shrinking the smoothing width makes a step fail, the optimizer retries with a width closer to
+# the previous one. It stops retrying once the ratio of new to previous width reaches this value.
 _MAX_RETRY_RATIO = 0.9
 _RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative residual norm
 
@@ -43,7 +43,7 @@ class SmoothingState(LineState):
     first_width: float
     # The Hessian at the previous smoothing width. It is used to regularize the current Hessian if
     # that is singular.
-    metric: Array
+    regularizer: Array
     cut: float = _MIN_WIDTH_RATIO  # ratio of the next smoothing width to the current one
 
     @property
@@ -69,7 +69,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     quantile: float
     weight: float  # sum of the sample weights s
     n_rows: int  # number of rows in the training data
-    # Weighted mean of each column of X, scaled as the solver sees it, shape (q,).
+    # Weighted mean of each column of X, scaled as the optimizer sees it, shape (q,).
     mean_row: Array
     name: str = "smoothing-newton"
 
@@ -82,14 +82,14 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             vertex=point,
             best=point,
             first_width=float(point[-1]),
-            metric=np.eye(len(point) - 1),
+            regularizer=np.eye(len(point) - 1),
         )
 
-    def ask(self, state: SmoothingState) -> Ask:
+    def ask(self, state: SmoothingState) -> EvaluationSpec:
         """Ask for the objective at a candidate solution, or for the Hessian at the trial point."""
         if state.is_at_vertex:
-            return Ask(state.vertex, 1)
-        return Ask(state.trial, 2, self._row_fraction(state.narrowing))
+            return EvaluationSpec(state.vertex, 1)
+        return EvaluationSpec(state.trial, 2, self._row_fraction(state.narrowing))
 
     def tell(self, state: SmoothingState, evaluation: Evaluation) -> SmoothingState:
         """Check a candidate solution if one was evaluated; otherwise take a step or backtrack."""
@@ -108,11 +108,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         hessian = whole[:-1, :-1]
         cross_terms = whole[-1, :-1]
         inner = Evaluation(value, evaluation.gradient[:-1], hessian)
-        minimizer, is_flat = self._minimize(current, inner, state.metric)
+        minimum, is_flat = self._minimize(current, inner, state.regularizer)
         if is_flat and fraction < _MAX_RETRY_RATIO:
             return self._restart(state, fraction)
-        direction = minimizer - current
-        change = float(self.l1_weights @ (np.abs(minimizer) - np.abs(current)))
+        direction = minimum - current
+        change = float(self.l1_weights @ (np.abs(minimum) - np.abs(current)))
         slope = float(inner.gradient @ direction) + change
         vertex = self._extrapolate(current + direction, width, hessian, cross_terms)
         smoothing = -width * float(evaluation.gradient[-1])
@@ -125,14 +125,14 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         )
         is_last = state.n_iter + int(not first) >= self.goal.max_iter
         is_sample = self._row_fraction(state.narrowing) < 1.0
-        rows_in_kink = self._rows_in_kink(state, hessian, minimizer)
+        rows_in_kink = self._rows_in_kink(state, hessian, minimum)
         # `cut` is the factor by which the smoothing width shrinks next. On small data a pass is
         # cheap, so the smallest factor is always used. On large data, the smoothed region should
         # keep two residuals per nonzero coordinate, because fewer do not determine the minimizer.
         has_many = self._row_fraction(1.0) < 1.0
         widest = _MAX_WIDTH_RATIO if has_many else _MIN_WIDTH_RATIO
         cut = float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, widest))
-        regularizer = state.metric
+        regularizer = state.regularizer
         if settled:
             # Save this Hessian to regularize the next stage. A small smoothing width makes the
             # Hessian large, and regularized steps would be too short to bring new residuals into
@@ -151,7 +151,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             vertex=np.append(vertex, 1e-15 * state.first_width),
             is_at_vertex=settled or is_last,
             lower=lower,
-            metric=regularizer,
+            regularizer=regularizer,
             cut=cut,
         ).with_direction(np.append(direction, 0.0), slope)
         # `is_high` predicts that the objective at the candidate solution (`vertex`) is too high to
@@ -161,7 +161,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         is_far = is_high and has_many and rows_in_kink >= 4.0
         is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
         if is_near and (is_far or is_sample) and not is_last:
-            return self._narrow(replace(accepted, point=np.append(minimizer, width)))
+            return self._narrow(replace(accepted, point=np.append(minimum, width)))
         return accepted
 
     def _row_fraction(self, narrowing: float) -> float:
@@ -240,11 +240,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         """
         hessian = cast("Array", inner.hessian)
         gradient = inner.gradient
-        minimizer = self._minimize_model(hessian, current, gradient)
-        model_gradient = gradient + hessian @ (minimizer - current)
-        residual = np.linalg.norm(least_subgradient(minimizer, model_gradient, self.l1_weights))
+        minimum = self._minimize_model(hessian, current, gradient)
+        model_gradient = gradient + hessian @ (minimum - current)
+        residual = np.linalg.norm(least_subgradient(minimum, model_gradient, self.l1_weights))
         if residual <= _RESIDUAL_TOL * np.sqrt(inner.value):
-            return minimizer, False
+            return minimum, False
         return self._minimize_model(hessian + regularizer, current, gradient), True
 
     def _minimize_model(self, hessian: Array, current: Array, gradient: Array) -> Array:

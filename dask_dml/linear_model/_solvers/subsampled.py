@@ -24,7 +24,14 @@ from dask_dml._optimize.gap import (
     lower_bound_gap,
 )
 from dask_dml._optimize.line_search import backtrack, full_step
-from dask_dml._optimize.protocol import Ask, Evaluation, Goal, GramDtype, Optimizer, is_negligible
+from dask_dml._optimize.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    GramDtype,
+    Optimizer,
+    is_negligible,
+)
 from dask_dml._optimize.quasi_newton import QuasiNewtonState
 from dask_dml._utils.typing import Array
 
@@ -70,9 +77,9 @@ class SubsampledState(QuasiNewtonState):
     look: float = 0.0
     preconditioner_fraction: float = 0.0  # fraction of all rows used for the preconditioner
     # The fraction of all rows that the last attempt to prove convergence used for its Hessian.
-    certified_share: float = 0.0
+    certified_fraction: float = 0.0
     # The smallest eigenvalue of the preconditioner, after its rows and columns are divided by
-    # `Goal.row_extent`. It is inf while the solver is still working on subsamples.
+    # `Goal.row_extent`. It is inf while the optimizer is still working on subsamples.
     least_eigenvalue: float = np.inf
     # The value that `relative` had just after the last update of the preconditioner.
     expected: float = np.inf
@@ -85,15 +92,15 @@ class SubsampledState(QuasiNewtonState):
 class SubsampledNewton(Optimizer[SubsampledState]):
     """Subsampled quasi-Newton method that computes each Hessian on as few rows as possible.
 
-    The solver stops when it can bound the gap (objective minus optimum) by the tolerance. A Hessian
-    summed over a fraction f of the rows is a lower bound on the full Hessian. It therefore still
-    gives a valid bound on the gap, but one that is 1 / f times as large. One more step makes up for
-    that, because each step divides the gap by more than 1 / f.
+    The optimizer stops when it can bound the gap (objective minus optimum) by the tolerance. A
+    Hessian summed over a fraction f of the rows is a lower bound on the full Hessian. It therefore
+    still gives a valid bound on the gap, but one that is 1 / f times as large. One more step makes
+    up for that, because each step divides the gap by more than 1 / f.
 
     The bound uses the Hessian of the first subsample, if that subsample is large enough. Otherwise,
     a Hessian on more rows is computed along with a full gradient. A point closer to the optimum
-    needs fewer rows, so the solver takes more steps first if that saves time overall. If even the
-    full Hessian gives no bound on the gap, the solver stops without one.
+    needs fewer rows, so the optimizer takes more steps first if that saves time overall. If even
+    the full Hessian gives no bound on the gap, the optimizer stops without one.
 
     See Erdogdu & Montanari 2015; Bollapragada, Byrd & Nocedal 2019.
     """
@@ -108,7 +115,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         gram_fraction = self.first_rows / (self.fractions[0] * self.n_rows)
         empty = np.empty((0, 0))
         return SubsampledState.at(
-            point, share=self.fractions[0], gram_fraction=gram_fraction, factor=empty
+            point, fraction=self.fractions[0], gram_fraction=gram_fraction, factor=empty
         )
 
     @property
@@ -122,15 +129,15 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         most = max(6 * self.n_terms, 2.5e8 / (self.n_terms * n_coordinates))
         return n_rows if most > 0.5 * n_rows else most
 
-    def ask(self, state: SubsampledState) -> Ask:
+    def ask(self, state: SubsampledState) -> EvaluationSpec:
         """Ask for the gradient at the next trial point, and for a Hessian if one is due."""
         if state.look:
             dtype = np.float64 if np.isfinite(state.value) else self._preconditioner_dtype
-            return Ask(state.point, 2, self.fractions[0], state.look, gram_dtype=dtype)
+            return EvaluationSpec(state.point, 2, self.fractions[0], state.look, gram_dtype=dtype)
         if not state.gram_fraction:
-            return Ask(state.trial, 1, state.share)
-        dtype = np.float64 if state.share == 1.0 else self._preconditioner_dtype
-        return Ask(state.trial, 2, state.share, state.gram_fraction, gram_dtype=dtype)
+            return EvaluationSpec(state.trial, 1, state.fraction)
+        dtype = np.float64 if state.fraction == 1.0 else self._preconditioner_dtype
+        return EvaluationSpec(state.trial, 2, state.fraction, state.gram_fraction, gram_dtype=dtype)
 
     @property
     def _preconditioner_dtype(self) -> GramDtype:
@@ -156,14 +163,14 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         state = state.accept_pair(evaluation, state.step * state.direction)
         # A new Hessian is more up to date than the preconditioner. So it becomes the preconditioner
         # if it used more than 90 % as many rows.
-        fraction = state.gram_fraction * state.share
+        fraction = state.gram_fraction * state.fraction
         if fraction > 0.9 * state.preconditioner_fraction:
             state = self._update_preconditioner(state, fraction, evaluation)
         return self._choose_direction(state, evaluation)
 
     def _end_stage(self, state: SubsampledState, is_exact: bool = False) -> SubsampledState:
         """Continue with more rows, or stop if this was the last stage."""
-        if state.share < 1.0:
+        if state.fraction < 1.0:
             return self._start_next_stage(state)
         return self.goal.check(state, is_exact=is_exact, obstacle=STALLED)
 
@@ -173,7 +180,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         assert evaluation.hessian is not None
         factor = _factorize(evaluation.hessian)
         least = np.inf
-        if state.share == 1.0 and self._is_certifiable:
+        if state.fraction == 1.0 and self._is_certifiable:
             extent = np.tile(self.goal.row_extent, len(factor) // len(self.goal.row_extent))
             least = estimate_least_eigenvalue(factor, extent)
         return replace(
@@ -206,7 +213,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         expected = state.expected if len(state.steps) else relative
         state = replace(state, n_trials=0, expected=expected, relative=relative)
         state = state.with_direction(direction, slope, full_step(state.value, slope))
-        if state.share == 1.0:
+        if state.fraction == 1.0:
             state = self._certify(state, evaluation, is_rounding)
         else:
             state = self.goal.check(state)
@@ -218,7 +225,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         """Decide whether the next round computes a Hessian, and on which rows."""
         ratio = self._contraction(state)
         sample_fraction = fraction = 0.0
-        if state.share == 1.0 and self._is_certifiable:
+        if state.fraction == 1.0 and self._is_certifiable:
             sample_fraction = self._choose_sample_fraction(state, ratio)
             fraction = 0.0 if sample_fraction else self._choose_certifying_fraction(state, ratio)
         if not (sample_fraction or fraction):
@@ -235,7 +242,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         state = replace(state, look=0.0)
         if not np.isfinite(state.value):
             return self._update_preconditioner(state, fraction, evaluation)
-        state = replace(state, certified_share=max(fraction, state.certified_share))
+        state = replace(state, certified_fraction=max(fraction, state.certified_fraction))
         here = replace(evaluation, value=state.value, gradient=state.gradient)
         gap = float(np.fmin(state.gap, lower_bound_gap(here, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
@@ -256,7 +263,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         # ``state.relative / bound_factor``, so call it only if that estimate meets `tol`.
         if self._is_certifiable and state.gram_fraction and state.relative <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
-            state = replace(state, gap=gap, certified_share=state.gram_fraction)
+            state = replace(state, gap=gap, certified_fraction=state.gram_fraction)
             if gap <= tol:
                 state = self._improve(state, evaluation)
             # If this Hessian already used all rows, stop even without a good enough bound on the
@@ -281,11 +288,11 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def _start_next_stage(self, state: SubsampledState) -> SubsampledState:
         return replace(
             state,
-            share=min(s for s in self.fractions if s > state.share),
+            fraction=min(s for s in self.fractions if s > state.fraction),
             gram_fraction=0.0,
             # The first stage's preconditioner was computed at the starting point, which may be far
             # from here, so recompute it.
-            look=1.0 if state.share == self.fractions[0] else 0.0,
+            look=1.0 if state.fraction == self.fractions[0] else 0.0,
             value=np.inf,
             direction=np.zeros_like(state.point),
             n_trials=0,
@@ -308,9 +315,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
     def _stage_tolerance(self, state: SubsampledState) -> float:
         """Return the tolerance: `tol` on all rows, or a tenth of a subsample's sampling error."""
-        if state.share == 1.0:
+        if state.fraction == 1.0:
             return self.goal.tol
-        error = len(state.point) / (state.share * self.n_rows)
+        error = len(state.point) / (state.fraction * self.n_rows)
         return max(self.goal.tol, 0.1 * error)
 
     def _contraction(self, state: SubsampledState) -> float:
@@ -330,7 +337,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             return 0.0
         least = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (sample * self.n_rows)
         least = min(max(least, 1.0 / self._gram_cost), 1.0)
-        least = max(least, _MORE_ROWS * state.certified_share / sample)
+        least = max(least, _MORE_ROWS * state.certified_fraction / sample)
 
         def fraction_for(relative: float) -> float:
             needed = self._needed_fraction(state, relative) / sample
@@ -369,7 +376,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             return 0.0
         # Enlarge the preconditioner's subsample by 25 % only if halving the remaining iterations
         # would pay for it.
-        fraction = state.share
+        fraction = state.fraction
         n_left = np.log(enough / state.relative) / np.log(ratio)
         more = min(1.25 * state.preconditioner_fraction, fraction)
         is_worth_it = 0.5 * n_left * (fraction + self._round_cost) > self._gram_cost * more
@@ -384,9 +391,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         predicted = 2.0 * state.relative * ratio
         sample = 0.0 if self.fractions[0] == 1.0 else self.fractions[0]
         least = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
-        least = min(max(least, _MORE_ROWS * state.certified_share), 1.0)
+        least = min(max(least, _MORE_ROWS * state.certified_fraction), 1.0)
         needed = self._needed_fraction(state, predicted)
-        if needed <= sample and state.certified_share < sample:
+        if needed <= sample and state.certified_fraction < sample:
             return 0.0
         now = max(needed, least)
         if is_negligible(state.value, state.relative * abs(state.value)):

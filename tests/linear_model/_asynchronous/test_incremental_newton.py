@@ -12,7 +12,7 @@ from support.simulation.training import SimulatedTraining, SortedRows
 
 import dask_dml as dml
 from dask_dml._loss.losses import LogisticLoss, PoissonLoss
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._asynchronous.incremental_newton import (
@@ -33,7 +33,7 @@ class Rows(SortedRows):
     def start_at(self, point):
         near = self.case.sums(point, 2)
         problem = self.case.problem
-        evaluate = BlockEvaluation(problem, Ask(point, 1))
+        evaluate = BlockEvaluation(problem, EvaluationSpec(point, 1))
         gradients = np.stack([evaluate(block).gradient for block in self.blocks.values()])
         return AsynchronousFit(problem, point, near.value, gradients, near.hessian, 1.0, 1e-8)
 

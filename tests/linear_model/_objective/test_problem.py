@@ -10,7 +10,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 
@@ -39,7 +39,7 @@ class Case:
         )
 
     def evaluate(self, point, order=2):
-        request = self.problem.request(Ask(point, order))
+        request = self.problem.request(EvaluationSpec(point, order))
         return self.problem.evaluation(
             point, block_statistics(request, self.X, self.target, self.weight)
         )

@@ -12,7 +12,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import HuberLoss
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import WidthProblem
 
@@ -31,7 +31,7 @@ def test_derivatives(slopes, fit_intercept):
 
     def at(point, order=1):
         return problem.evaluation(
-            point, block_statistics(problem.request(Ask(point, order)), X, y, weight)
+            point, block_statistics(problem.request(EvaluationSpec(point, order)), X, y, weight)
         )
 
     point = problem.start() + 0.1 * rng.normal(size=problem.n_coordinates) ** 2

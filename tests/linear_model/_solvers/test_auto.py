@@ -11,7 +11,7 @@ from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._optimize.chain import SolverChain
+from dask_dml._optimize.chain import OptimizerChain
 from dask_dml._optimize.gap_certificate import GapCertificate
 from dask_dml._optimize.gradient_descent import GradientDescent
 from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
@@ -20,7 +20,7 @@ from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers import auto as choice
-from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_solver
+from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_optimizer
 
 
 def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
@@ -45,7 +45,7 @@ def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
 )
 def test_column_parts_get_hessians_where_those_pay(part_terms, n_rows, expected):
     found = choose_for_grid("auto", problem(sum(part_terms), n_rows=n_rows), 1e-8, 100, part_terms)
-    assert type(found.solver) is expected
+    assert type(found.optimizer) is expected
     for number in (n_rows, sum(part_terms), len(part_terms), max(part_terms)):
         assert f"{number:,}" in found.why
 
@@ -54,8 +54,8 @@ def test_the_outputs_of_several_classes_have_a_hessian_each():
     terms = (1_000, 1_500)
     two = choose_for_grid("auto", problem(2_500, n_rows=2_600), 1e-8, 100, terms)
     many = problem(2_500, n_rows=2_600, loss=MultinomialLoss(3))
-    assert type(two.solver) is BlockNewton
-    assert type(choose_for_grid("auto", many, 1e-8, 100, terms).solver) is LBFGS
+    assert type(two.optimizer) is BlockNewton
+    assert type(choose_for_grid("auto", many, 1e-8, 100, terms).optimizer) is LBFGS
 
 
 @pytest.mark.parametrize(
@@ -64,8 +64,8 @@ def test_the_outputs_of_several_classes_have_a_hessian_each():
 )
 def test_what_is_asked_for_is_what_one_gets(name, expected):
     found = choose_for_grid(name, problem(20), 1e-8, 100, (10, 10))
-    assert type(found.solver) is expected
-    assert found.solver.name == name
+    assert type(found.optimizer) is expected
+    assert found.optimizer.name == name
     assert name in found.why
 
 
@@ -73,7 +73,7 @@ def test_what_is_asked_for_is_what_one_gets(name, expected):
 def test_absolute_values_need_a_proximal_step(name):
     penalty = ElasticNetPenalty(0.1, 0.1)
     found = choose_for_grid(name, problem(20, penalty=penalty), 1e-8, 100, (10, 10))
-    assert type(found.solver) is ProximalLBFGS
+    assert type(found.optimizer) is ProximalLBFGS
     assert "L1" in found.why
 
 
@@ -82,13 +82,13 @@ def test_absolute_values_need_a_proximal_step(name):
 def test_free_intercepts_get_a_gap_certificate(penalty, loss):
     free = problem(20, penalty=penalty, loss=loss, intercept=True)
     found = choose_for_grid("auto", free, 1e-8, 100, (10, 10))
-    assert type(found.solver) is SolverChain
-    assert type(found.solver.second) is GapCertificate
+    assert type(found.optimizer) is OptimizerChain
+    assert type(found.optimizer.second) is GapCertificate
 
 
 def test_nothing_certifies_columns_that_are_free_too():
     free = problem(20, penalty=L2Penalty(0.0), intercept=True)
-    assert type(choose_for_grid("auto", free, 1e-8, 100, (10, 10)).solver) is BlockNewton
+    assert type(choose_for_grid("auto", free, 1e-8, 100, (10, 10)).optimizer) is BlockNewton
 
 
 @pytest.mark.sampled(1)
@@ -97,10 +97,10 @@ def test_the_condition_number_decides_between_gradients_and_hessians(spread, nee
     rng = np.random.default_rng(0)
     X = rng.normal(size=(6_000, 150)) + spread * rng.normal(size=(6_000, 1))
     case = Case(LogisticLoss(), X, rng.random(6_000) < 1.0 / (1.0 + np.exp(-X[:, 0])))
-    solver = choose_solver("auto", case.problem, 1e-8, 100, 0.0).solver
+    solver = choose_optimizer("auto", case.problem, 1e-8, 100, 0.0).optimizer
     state = case.solve(solver)
     assert state.gap <= 1e-8
-    assert any(ask.order == 2 for ask in case.asked) == needs_hessians
+    assert any(spec.order == 2 for spec in case.asked) == needs_hessians
     # A fit that is interrupted after any round goes on to the same bits.
     np.testing.assert_array_equal(case.solve(solver, is_stored=True).point, state.point)
 
@@ -121,21 +121,21 @@ def orders_case(strength, n_rows=12_000, size=60):
 def test_tables_with_rare_levels_take_few_hessians_at_any_strength(strength, monkeypatch):
     monkeypatch.setattr(choice, "_LARGE", 50_000)
     case = orders_case(strength)
-    found = choose_solver("auto", case.problem, 1e-8, 100, 0.0)
+    found = choose_optimizer("auto", case.problem, 1e-8, 100, 0.0)
     assert "with up to 5 values" in found.why
-    state = case.solve(found.solver)
+    state = case.solve(found.optimizer)
     assert state.reason == CONVERGED
     assert state.gap <= 1e-8
-    assert all(ask.order == 2 for ask in case.asked)
-    assert case.asked[0].share < 0.2
-    assert sum(ask.share == 1.0 for ask in case.asked) <= (4 if strength <= 1.0 else 14)
+    assert all(spec.order == 2 for spec in case.asked)
+    assert case.asked[0].fraction < 0.2
+    assert sum(spec.fraction == 1.0 for spec in case.asked) <= (4 if strength <= 1.0 else 14)
     exact = case.solve(Newton(case.goal(1e-12)))
     assert state.value <= exact.value * (1.0 + 1e-8)
     # A fit that is interrupted after any round goes on to the same bits.
-    np.testing.assert_array_equal(case.solve(found.solver, is_stored=True).point, state.point)
+    np.testing.assert_array_equal(case.solve(found.optimizer, is_stored=True).point, state.point)
 
 
 def test_many_values_a_row_or_few_rows_are_solved_as_before():
-    assert "with up to" not in choose_solver("auto", problem(20), 1e-8, 100, 0.0).why
+    assert "with up to" not in choose_optimizer("auto", problem(20), 1e-8, 100, 0.0).why
     few = orders_case(1.0, n_rows=600)
-    assert "with up to" not in choose_solver("auto", few.problem, 1e-8, 100, 0.0).why
+    assert "with up to" not in choose_optimizer("auto", few.problem, 1e-8, 100, 0.0).why

@@ -12,7 +12,7 @@ from support.solving import Case
 from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._solvers.builders import build_proximal_newton
@@ -47,7 +47,7 @@ class Folds:
         """Solve the members that are scored, and return the solver and the state of all."""
         first = self.problems[0]
         encoder = FoldEncoder(EncodeTarget(), [self.folds])
-        theta = first.request(Ask(first.start(), 1)).theta
+        theta = first.request(EvaluationSpec(first.start(), 1)).theta
         joint = JointNewton(
             self.problems, N_FOLDS, encoder, theta, NegativeLogLoss(), tol, max_iter=100
         )

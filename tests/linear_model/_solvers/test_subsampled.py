@@ -69,11 +69,11 @@ class Quadratic:
         self.optimum = rng.normal(size=4)
         self.shift = rng.normal(size=4)
 
-    def evaluate(self, ask):
-        away = ask.point - self.optimum - 0.01 * (1.0 - ask.share) * self.shift
-        matrix = self.matrix * (1.0 + 0.1 * (1.0 - ask.share))
+    def evaluate(self, spec):
+        away = spec.point - self.optimum - 0.01 * (1.0 - spec.fraction) * self.shift
+        matrix = self.matrix * (1.0 + 0.1 * (1.0 - spec.fraction))
         gradient = matrix @ away
-        hessian = matrix if ask.order == 2 else None
+        hessian = matrix if spec.order == 2 else None
         return Evaluation(1.0 + 0.5 * float(away @ gradient), gradient, hessian)
 
     def solve(self, solver):
@@ -81,9 +81,9 @@ class Quadratic:
         state = solver.start(np.zeros(4))
         shares = []
         while not state.reason:
-            ask = solver.ask(state)
-            shares.append(ask.share)
-            state = solver.tell(state, self.evaluate(ask))
+            spec = solver.ask(state)
+            shares.append(spec.fraction)
+            state = solver.tell(state, self.evaluate(spec))
             assert len(shares) < 200
         return state, shares
 

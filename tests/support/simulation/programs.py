@@ -22,13 +22,13 @@ from dask_dml._asynchronous.membership import (
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import EncodedBlock
 from dask_dml._linear_sums.request import Request
-from dask_dml._optimize.protocol import Ask
+from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST
 from support.simulation.clock import VirtualClock
 
 
-def n_gradients(asked: Ask | Request, n_coordinates: int) -> float:
+def n_gradients(asked: EvaluationSpec | Request, n_coordinates: int) -> float:
     """Return how many times as long an evaluation takes as the gradient of all rows."""
     gram = asked.gram_fraction * GRAM_COST * n_coordinates if asked.order == 2 else 0.0
     return asked.share * (1.0 + gram)
