@@ -82,10 +82,10 @@ class OptimizerChain(Generic[A, B]):
                     return self.tell(switched, evaluation)
         return OptimizerChainState(
             current.point,
-            current.value,
-            current.gap,
-            first.n_iter + second.n_iter,
-            reason,
+            value=current.value,
+            gap=current.gap,
+            n_iter=first.n_iter + second.n_iter,
+            reason=reason,
             first=first,
             second=second,
             is_second=is_second,

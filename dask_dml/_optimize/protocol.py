@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.solver import check_convergence
+from dask_dml._engine.solver import State
 from dask_dml._utils.typing import Array
 
 # Relative rounding error of the objective, which is a sum over all rows.
@@ -139,20 +140,16 @@ class Goal:
 
 
 @dataclass(frozen=True)
-class OptimizerState:
+class OptimizerState(State):
     """State common to all optimizers.
+
+    `value` and `gap` refer to `point`, and `n_iter` counts accepted steps. If the last step was
+    taken without evaluating the result, `value` is an estimate from the quadratic approximation.
 
     Checkpoints use the field names of this class and its subclasses as keys.
     """
 
     point: Array  # best point so far, and the result once the optimizer has stopped, shape (d,)
-    # The objective at `point`. If the optimizer took its last step without evaluating the result,
-    # this is an estimate from the quadratic approximation.
-    value: float = np.inf
-    # Upper bound on (objective - optimum) / |objective| at `point`; nan if none is known.
-    gap: float = np.nan
-    n_iter: int = 0  # number of accepted steps
-    reason: str = ""  # why the optimizer has stopped; empty while it runs
     initial: float = np.inf  # objective at the starting point, on all rows or on a subsample
 
     @property

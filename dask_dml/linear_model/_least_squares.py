@@ -360,7 +360,11 @@ class RidgeCV(JointlySolved, LinearRegressor):
         if not reason or is_unresolved(value, before):
             return super()._refit(solver, state)
         n_iter = int(joint.n_iter[number])
-        return KnownMinimum(OptimizerState(solver.best_point(state), value, gap, n_iter, reason))
+        return KnownMinimum(
+            OptimizerState(
+                solver.best_point(state), value=value, gap=gap, n_iter=n_iter, reason=reason
+            )
+        )
 
     def _set_scores(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]

@@ -409,7 +409,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         theta = state.joint.trial[best].mean(axis=0)
         point = (theta * solver.problems[state.best].scale).ravel()
         n_iter = int(state.joint.n_iter.max())
-        return KnownMinimum(OptimizerState(point, np.nan, np.nan, n_iter, state.reason))
+        return KnownMinimum(
+            OptimizerState(point, value=np.nan, gap=np.nan, n_iter=n_iter, reason=state.reason)
+        )
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:

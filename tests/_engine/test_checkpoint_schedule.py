@@ -29,7 +29,9 @@ def keeper(tmp_path, clock, **every):
 
 def progress(n_rounds, reason=""):
     point = np.array([1.0, 2.0])
-    state = LineState(point, 3.0, np.nan, n_rounds, reason, direction=point, slope=-1.0)
+    state = LineState(
+        point, value=3.0, gap=np.nan, n_iter=n_rounds, reason=reason, direction=point, slope=-1.0
+    )
     return Progress(state, n_rounds, 1.0 + n_rounds)
 
 
