@@ -17,7 +17,14 @@ import numpy as np
 from dask_dml._engine.solver import ILL_CONDITIONED
 from dask_dml._optimize.gap import gradient_gap, is_gap_certified
 from dask_dml._optimize.line_search import full_step
-from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    Optimizer,
+    is_negligible,
+    subsample_tolerance,
+)
 from dask_dml._optimize.quasi_newton import (
     PATIENCE,
     W,
@@ -101,7 +108,7 @@ class LBFGS(Optimizer[WolfeState]):
         expected = -0.5 * state.slope
         size = state.size
         is_known = len(state.steps) >= _MIN_PAIRS_FOR_CONDITION or np.isinf(self.max_condition)
-        error = 0.1 * len(state.point) / (state.fraction * self.n_rows)
+        error = subsample_tolerance(len(state.point), state.fraction * self.n_rows)
         is_solved = is_known and expected <= max(self.goal.tol, error) * size
         if (is_solved or is_negligible(size, expected)) and not obstacle:
             return self._start_next_stage(state)

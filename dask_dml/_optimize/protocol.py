@@ -194,3 +194,12 @@ class Optimizer(Protocol[S]):
 def is_negligible(value: float, expected_decrease: float) -> bool:
     """Whether an expected decrease is smaller than the rounding error of the objective."""
     return expected_decrease <= ROUNDING * abs(value)
+
+
+def subsample_tolerance(n_coordinates: int, n_rows: float) -> float:
+    """Return the relative gap to which a subsample of `n_rows` rows is worth solving.
+
+    On all rows, the subsample's optimum has a relative gap of about ``n_coordinates / n_rows``.
+    The tolerance is a tenth of this sampling error.
+    """
+    return 0.1 * n_coordinates / n_rows

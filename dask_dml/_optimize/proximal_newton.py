@@ -27,7 +27,14 @@ from dask_dml._optimize.l1_quadratic import (
     minimize_model,
 )
 from dask_dml._optimize.line_search import LineState, backtrack
-from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
+from dask_dml._optimize.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    Optimizer,
+    is_negligible,
+    subsample_tolerance,
+)
 from dask_dml._utils.typing import Array
 
 # A gradient entry that should equal its L1 weight can exceed it by this fraction, because of
@@ -163,7 +170,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         # A subsample only approximates the full data. Move on to more rows once the predicted
         # decrease is below a tenth of the error due to sampling.
         n_support = max(int(np.count_nonzero(minimum)), 1)
-        enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)
+        enough = subsample_tolerance(n_support, self._n_sampled(state)) * abs(state.value)
         if state.reason or is_last or is_missing or -slope > enough:
             return state
         fraction = min(s for s in self.fractions if s > state.fraction)

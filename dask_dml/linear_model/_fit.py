@@ -30,7 +30,7 @@ from dask_dml._linear_sums.request import Request
 from dask_dml._linear_sums.summary import LinearDataSummary
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import EvaluationSpec, Optimizer
+from dask_dml._optimize.protocol import EvaluationSpec, Optimizer, subsample_tolerance
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
@@ -143,7 +143,7 @@ def solve_sample(
         if sample is None:
             return start, 1.0
         n_rows = summary.total.n_rows
-        tol = 0.1 * problem.n_coordinates / (sample.fraction * n_rows)
+        tol = subsample_tolerance(problem.n_coordinates, sample.fraction * n_rows)
         solver = Newton(build_goal(problem, tol, _MAX_ITER))
         run = RunSpec("sample", solver.name, "", n_rows, 0, _N_BLOCKS, _MAX_ITER, tol)
         outcome = minimize(problem, solver, start, sample.executor, run, summary, (), 0.0)

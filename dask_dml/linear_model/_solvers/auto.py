@@ -18,7 +18,7 @@ from dask_dml._optimize.gap_certificate import GapCertificate
 from dask_dml._optimize.gradient_descent import GradientDescent
 from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
 from dask_dml._optimize.newton import Newton, SampleNewton
-from dask_dml._optimize.protocol import Goal, Optimizer
+from dask_dml._optimize.protocol import Goal, Optimizer, subsample_tolerance
 from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem
@@ -319,7 +319,9 @@ def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
     # as much curvature as the loss of a single row can.
     least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, least), 0.0)
-    tol = max(0.1 * problem.n_coordinates / (fraction * problem.summary.n_rows), goal.tol)
+    tol = max(
+        subsample_tolerance(problem.n_coordinates, fraction * problem.summary.n_rows), goal.tol
+    )
     near = replace(goal, tol=tol, convexity=ridge)
     return SampleNewton(near, fraction=fraction, penalty=goal.convexity)
 
