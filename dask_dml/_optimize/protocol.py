@@ -18,8 +18,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.solver import check_convergence
-from dask_dml._engine.solver import State
+from dask_dml._engine.solver import State, check_convergence
 from dask_dml._utils.typing import Array
 
 # Relative rounding error of the objective, which is a sum over all rows.

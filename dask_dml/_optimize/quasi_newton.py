@@ -18,12 +18,13 @@ from dask_dml._utils.typing import Array
 # rounds as a fit with 10.
 _MIN_PAIRS = 10
 _MAX_PAIRS = 100
-PATIENCE = 20  # an optimizer stops after this many consecutive steps without measurable progress
+# An optimizer stops after this many consecutive steps without measurable progress.
+PATIENCE = 20
 
 
 @dataclass(frozen=True, kw_only=True)
 class QuasiNewtonState(LineState):
-    """State of an optimizer that estimates the Hessian from the gradient changes along its steps."""
+    """State of an optimizer that estimates the Hessian from the changes of the gradient."""
 
     gradient: Array  # gradient at `point`
     # The L-BFGS history, oldest first. `steps` holds the latest m steps, and `changes` holds the

@@ -31,7 +31,8 @@ from support.simulation.clock import VirtualClock
 def n_gradients(asked: EvaluationSpec | Request, n_coordinates: int) -> float:
     """Return how many times as long an evaluation takes as the gradient of all rows."""
     gram = asked.gram_fraction * GRAM_COST * n_coordinates if asked.order == 2 else 0.0
-    return asked.share * (1.0 + gram)
+    fraction = asked.fraction if isinstance(asked, EvaluationSpec) else asked.share
+    return fraction * (1.0 + gram)
 
 
 class SimulatedNetwork:
