@@ -20,7 +20,7 @@ from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._linear_sums.block_sums import take_block_rows
+from dask_dml._linear_sums.block_sums import take_encoded_rows
 from dask_dml._matrix.statistics import compute_moments
 from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._utils.typing import Array
@@ -121,7 +121,7 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
         moments: list[Any] = [None] * self.n_folds
         n_rows = np.zeros(self.n_folds)
         for k, rows in folds.fold_rows(block.get_held_out().fold):
-            part = take_block_rows(block, rows)
+            part = take_encoded_rows(block, rows)
             moments[k], n_rows[k] = compute_moments(part.X, None), len(part.target)
         return folds.FoldStatistics(tuple(moments), n_rows)
 
