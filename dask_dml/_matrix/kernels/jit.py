@@ -109,8 +109,8 @@ def lazy_jit(*arguments: Any) -> Callable[[F], F]:
         compile_once = functools.cache(lambda: compiled(function, types.void(*arguments)))
 
         @functools.wraps(function)
-        def call(*args: Any) -> None:
-            compile_once()(*args)
+        def call(*args: Any, **kwargs: Any) -> None:
+            compile_once()(*args, **kwargs)
 
         return cast(F, call)
 
@@ -130,8 +130,9 @@ def lazy_jit_by_dtype(
         for_dtype = functools.cache(lambda dtype: lazy_jit(*arguments(dtype))(function))
 
         @functools.wraps(function)
-        def call(*args: Any) -> None:
-            for_dtype(args[position].dtype)(*args)
+        def call(*args: Any, **kwargs: Any) -> None:
+            array = args[position] if position < len(args) else kwargs[name]
+            for_dtype(array.dtype)(*args, **kwargs)
 
         return cast(F, call)
 
