@@ -96,3 +96,18 @@ def test_the_fields_of_a_record_are_converted_only_if_that_is_safe():
     assert kernel(Scaled(np.frombuffer(np.full(1, 3.0).tobytes()), 0.5)) == 1.5
     with pytest.raises(TypeError, match="No matching definition"):
         kernel(Scaled(np.ones(1, np.float32), 2.0))
+
+
+def test_lazy_kernels_accept_keyword_arguments():
+    kind = compiling.record(Scaled, values=compiling.read_only(1))
+
+    @compiling.lazy_jit_by_dtype("out", lambda dtype: (kind, compiling.writable(1, dtype)))
+    def add_first(scaled, out):
+        out[0] += scaled.values[0] * scaled.factor
+
+    scaled = Scaled(np.full(1, 3.0), 2)
+    out = np.zeros(1, np.float32)
+    add_first(scaled, out)
+    add_first(scaled, out=out)
+    add_first(out=out, scaled=scaled)
+    assert out[0] == 18.0
