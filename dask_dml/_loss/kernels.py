@@ -104,27 +104,34 @@ class _LossEvaluator:
     def __init__(self, loss: CompiledLoss, allocate: Callable[..., Array]) -> None:
         self._loss = loss
         self._allocate = allocate
-        self._rows = np.empty((2, 0))
-        self._outputs = np.empty((3, 0))
+        self._row_buffers = np.empty((2, 0))
+        self._output_buffers = np.empty((3, 0))
 
     def __call__(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        loss, n_rows, n_outputs = self._loss, *raw_prediction.shape
-        if self._outputs.shape[1] < n_rows * n_outputs or self._rows.shape[1] < n_rows:
-            self._rows = self._allocate((2, n_rows), np.float64)
-            self._outputs = self._allocate((3, n_rows * n_outputs), np.float64)
-        losses, values = self._rows[:, :n_rows]
+        loss = self._loss
+        n_rows, n_outputs = raw_prediction.shape
+        n_values = n_rows * n_outputs
+        if self._output_buffers.shape[1] < n_values or self._row_buffers.shape[1] < n_rows:
+            self._row_buffers = self._allocate((2, n_rows), np.float64)
+            self._output_buffers = self._allocate((3, n_values), np.float64)
+        losses, float_target = self._row_buffers[:, :n_rows]
         by_output, gradients, hessians = (
-            numbers[: n_rows * n_outputs].reshape(n_outputs, n_rows) for numbers in self._outputs
+            buffer[:n_values].reshape(n_outputs, n_rows) for buffer in self._output_buffers
         )
+
         by_output[...] = raw_prediction.T
-        values[...] = target
+        float_target[...] = target
         terms = TermArrays(losses, gradients, hessians)
-        _caller()(loss.evaluate, by_output, values, loss.parameters, terms)
+        _caller()(loss.evaluate, by_output, float_target, loss.parameters, terms)
         width_column = by_output[0] if loss.has_width else None
         if order == 1:
-            return LossTerms(losses, gradients.T, None, None, width_column)
+            return LossTerms(
+                losses, gradients.T, hessian=None, coupling=None, width_column=width_column
+            )
         coupling = hessians.T if loss.is_coupled else None
-        return LossTerms(losses, gradients.T, hessians.T, coupling, width_column)
+        return LossTerms(
+            losses, gradients.T, hessian=hessians.T, coupling=coupling, width_column=width_column
+        )
 
 
 @functools.cache
@@ -152,26 +159,30 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
     # Writing the loss in terms of the margin avoids cancellation for samples that are classified
     # correctly with high confidence.
     for i in range(len(target)):
-        losses[i] = exp(-abs(raw_prediction[0, i]))
+        losses[i] = exp(-abs(raw_prediction[0, i]))  # Kept here until the next loop.
     for i in range(len(target)):
         sign = 1.0 - 2.0 * target[i]
         neg_margin = sign * raw_prediction[0, i]
         tail = losses[i]
         # Division is slow, so one reciprocal provides both 1 / (1 + tail) and 1 / (2 + tail). The
         # second is needed for log(1 + tail) = 2 artanh(tail / (2 + tail)).
-        one = 1.0 + tail
-        two = 2.0 + tail
-        inverse = 1.0 / (one * two)
-        near = two * inverse
-        far = tail * near
-        gradients[0, i] = sign * (near if neg_margin >= 0.0 else far)
-        hessians[0, i] = near * far
-        losses[i] = twice_artanh(tail * (one * inverse)) + positive(neg_margin)
+        one_plus_tail = 1.0 + tail
+        two_plus_tail = 2.0 + tail
+        inverse = 1.0 / (one_plus_tail * two_plus_tail)
+        p_likely = two_plus_tail * inverse
+        p_unlikely = tail * p_likely
+        gradients[0, i] = sign * (p_likely if neg_margin >= 0.0 else p_unlikely)
+        hessians[0, i] = p_likely * p_unlikely
+        losses[i] = twice_artanh(tail * (one_plus_tail * inverse)) + positive(neg_margin)
 
 
 def _multinomial(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
+    """Evaluate the softmax loss, relative to the highest raw prediction of each sample.
+
+    The inner loops run over the samples and have no branches, so that they are vectorized.
+    """
     losses, gradients, hessians = terms
     n_outputs = len(raw_prediction)
     n_rows = len(target)
@@ -197,18 +208,22 @@ def _multinomial(
             hessians[k, i] = power
             rest[i] += 0.0 if top_class[i] == float(k) else power
             at_target[i] = shifted if target[i] == float(k) else at_target[i]
+
+    # Both arrays are reused, to save two allocations.
+    inverse_sum = rest
+    p_other_classes = at_target
     for i in range(n_rows):
         losses[i] = log1p(rest[i]) - at_target[i]
-        rest[i] = 1.0 / (1.0 + rest[i])
-        at_target[i] = 0.0
+        inverse_sum[i] = 1.0 / (1.0 + rest[i])
+        p_other_classes[i] = 0.0
     for k in range(n_outputs):
         for i in range(n_rows):
-            probability = hessians[k, i] * rest[i]
+            probability = hessians[k, i] * inverse_sum[i]
             hessians[k, i] = probability
             gradients[k, i] = 0.0 if target[i] == float(k) else probability
-            at_target[i] += gradients[k, i]
+            p_other_classes[i] += gradients[k, i]
     for i in range(n_rows):
-        gradients[int(target[i]), i] = -at_target[i]
+        gradients[int(target[i]), i] = -p_other_classes[i]
 
 
 def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
@@ -236,17 +251,17 @@ def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     (power,) = parameters
-    above = 2.0 - power
-    below = power - 1.0
+    two_minus_p = 2.0 - power
+    p_minus_one = power - 1.0
     for i in range(len(target)):
         z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
-        up = exp(above * z)
-        down = y * exp(-below * z)
-        best = exp(above * log(y)) / (below * above) if y > 0.0 else 0.0
-        losses[i] = up / above + down / below - best
-        gradients[0, i] = up - down
-        hessians[0, i] = above * up + below * down
+        rising = exp(two_minus_p * z)
+        falling = y * exp(-p_minus_one * z)
+        minimum = exp(two_minus_p * log(y)) / (p_minus_one * two_minus_p) if y > 0.0 else 0.0
+        losses[i] = rising / two_minus_p + falling / p_minus_one - minimum
+        gradients[0, i] = rising - falling
+        hessians[0, i] = two_minus_p * rising + p_minus_one * falling
 
 
 def _squared_hinge(
@@ -288,7 +303,8 @@ def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
         slope = clip(error, lower, upper)
         losses[i] = width * (slope * error - 0.5 * (slope * slope))
         gradients[0, i] = slope
-        hessians[0, i] = inverse_width if slope == error else 0.0
+        is_quadratic = slope == error
+        hessians[0, i] = inverse_width if is_quadratic else 0.0
         raw_prediction[0, i] = -error
 
 

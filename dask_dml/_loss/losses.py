@@ -235,7 +235,8 @@ class DevianceLoss(Loss):
         return np.log(mean) if self.is_log else mean
 
     def typical_hessian(self, mean: Array) -> float:
-        return float(mean[0] ** ((2.0 if self.is_log else 0.0) - self.power))
+        exponent = 2.0 - self.power if self.is_log else -self.power
+        return float(mean[0] ** exponent)
 
     def half_deviance(self, target: Any, mean: Any) -> Any:
         """Compute the pointwise loss from predicted means, given as NumPy or dask arrays."""
@@ -324,10 +325,12 @@ class GeneralTweedieLoss(DevianceLoss):
             slope = (mean - y) * mean**-p
             hessian = (1.0 - p) * mean**-p + p * y * mean ** (-p - 1.0)
         if self.is_log:
-            slope, hessian = slope * mean, (hessian * mean + slope) * mean
+            # The chain rule turns derivatives by the mean into derivatives by its logarithm.
+            hessian = (hessian * mean + slope) * mean
+            slope = slope * mean
         is_valid = np.isfinite(loss) & ((mean[:, 0] > 0.0) | (p == 0.0))
         loss = np.where(is_valid, loss, np.inf)
-        return LossTerms(loss, slope, hessian if order == 2 else None, None)
+        return LossTerms(loss, slope, hessian=hessian if order == 2 else None, coupling=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,8 +398,9 @@ class PinballLoss(Loss):
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         error = raw_prediction - target.astype(np.float64, copy=False)[:, None]
+        # The masks select one of the slopes, or neither if the prediction is exact.
         slope = self.lower * (error < 0.0) + self.upper * (error > 0.0)
-        return LossTerms((slope * error)[:, 0], slope, np.ones_like(slope), None)
+        return LossTerms((slope * error)[:, 0], slope, hessian=np.ones_like(slope), coupling=None)
 
 
 def make_log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
@@ -420,7 +424,8 @@ class ReweightedHuberLoss(Loss):
         error = raw_prediction - target.astype(np.float64, copy=False)[:, None]
         slope = np.clip(error, -self.delta, self.delta)
         hessian = self.delta / np.maximum(np.abs(error), self.delta)
-        return LossTerms((slope * (error - 0.5 * slope))[:, 0], slope, hessian, None)
+        loss = slope * (error - 0.5 * slope)
+        return LossTerms(loss[:, 0], slope, hessian=hessian, coupling=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -444,27 +449,32 @@ class CustomLoss(Loss):
 
     @property
     def link(self) -> Link:  # type: ignore[override]
-        return (self.log_loss or Loss).link
+        return "identity" if self.log_loss is None else self.log_loss.link
 
     def inverse_link(self, raw_prediction: Array) -> Array:
-        return (self.log_loss or Loss()).inverse_link(raw_prediction)
+        if self.log_loss is None:
+            return raw_prediction[:, 0]
+        return self.log_loss.inverse_link(raw_prediction)
 
     def best_constant(self, mean: Array) -> Array:
         return np.zeros(1) if self.log_loss is None else self.log_loss.best_constant(mean)
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        given = raw_prediction[:, 0] if self.n_outputs == 1 else raw_prediction
+        squeezed = raw_prediction[:, 0] if self.n_outputs == 1 else raw_prediction
         # The function gets copies, because it may well work in place.
-        gradient, hessian = _check_derivatives(self.function(target.copy(), given.copy()), given)
+        returned = self.function(target.copy(), squeezed.copy())
+        gradient, hessian = _check_derivatives(returned, squeezed)
         loss = np.full(len(target), np.nan)
         if self.log_loss is not None:
             log_probabilities = self.log_loss.log_probabilities(raw_prediction)
             loss = -log_probabilities[np.arange(len(target)), target.astype(np.intp)]
         shape = raw_prediction.shape
-        return LossTerms(loss, gradient.reshape(shape), hessian.reshape(shape), None)
+        return LossTerms(
+            loss, gradient.reshape(shape), hessian=hessian.reshape(shape), coupling=None
+        )
 
 
-def _check_derivatives(returned: Any, raw_prediction: Array) -> list[Array]:
+def _check_derivatives(returned: object, raw_prediction: Array) -> list[Array]:
     """Return the result of a user's loss as two arrays, or raise an error that explains it."""
     shape = raw_prediction.shape
     call = "loss(y, raw_prediction)"
@@ -480,7 +490,9 @@ def _check_derivatives(returned: Any, raw_prediction: Array) -> list[Array]:
                 f"{call} returned a {name} of shape {values.shape}, expected {shape}: return one "
                 "value for each entry of raw_prediction"
             )
-        is_bad = ~np.isfinite(values) | ((values < 0.0) & (name == "hessian"))
+        is_bad = ~np.isfinite(values)
+        if name == "hessian":
+            is_bad |= values < 0.0
         if is_bad.any():
             expected = "finite and not negative" if name == "hessian" else "finite"
             raise IncompatibleError(
@@ -499,13 +511,14 @@ def make_regression_loss(
     name: RegressionLossName, quantile: float, delta: float, power: float
 ) -> Loss:
     """Return the loss of this name. Each of the other arguments belongs to one loss."""
+    special_tweedie_losses = {1.0: PoissonLoss(), 2.0: GammaLoss()}
     losses: dict[RegressionLossName, Loss] = {
         "squared_error": SquaredLoss(),
-        "absolute_error": PinballLoss(-1.0, 1.0),
+        "absolute_error": PinballLoss(lower=-1.0, upper=1.0),
         "huber": ReweightedHuberLoss(delta),
         "poisson": PoissonLoss(),
         "gamma": GammaLoss(),
-        "tweedie": {1.0: PoissonLoss(), 2.0: GammaLoss()}.get(power, TweedieLoss(power)),
-        "quantile": PinballLoss(-quantile, 1.0 - quantile),
+        "tweedie": special_tweedie_losses.get(power, TweedieLoss(power)),
+        "quantile": PinballLoss(lower=-quantile, upper=1.0 - quantile),
     }
     return losses[name]
