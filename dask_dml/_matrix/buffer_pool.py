@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 _MIN_BUFFER_BYTES = 2**22
 _MAX_POOLED_BYTES = 2**26
@@ -25,7 +25,7 @@ class BufferPool:
     def __init__(self) -> None:
         self._free: list[memoryview] = []
 
-    def empty(self, shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
+    def empty(self, shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
         """Return an uninitialized array, like `numpy.empty`."""
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize

@@ -56,10 +56,12 @@ class CategoricalBlock:
         if isinstance(rows, int | np.integer):
             return self[[rows]].toarray()[0, columns]
         block = self
-        if not (isinstance(rows, slice) and rows == slice(None)):
+        takes_all_rows = isinstance(rows, slice) and rows == slice(None)
+        if not takes_all_rows:
             block = CategoricalBlock(self.numbers[rows], self.codes[rows], self.sizes)
         n_columns = self.shape[1]
-        if isinstance(columns, slice) and columns.indices(n_columns) == (0, n_columns, 1):
+        all_columns = (0, n_columns, 1)
+        if isinstance(columns, slice) and columns.indices(n_columns) == all_columns:
             return block
         if isinstance(columns, slice) and columns == slice(0, 0):
             # Dask takes this empty slice as the ``meta`` that records the type of the chunks.
@@ -92,23 +94,26 @@ class CategoricalBlock:
     def __matmul__(self, coef: Array) -> Array:
         from dask_dml._matrix.kernels.codes import CodedRows
 
-        coef, scores = np.ascontiguousarray(coef, np.float64), np.empty((len(self), coef.shape[1]))
+        coef = np.ascontiguousarray(coef, np.float64)
+        scores = np.empty((len(self), coef.shape[1]))
         rows = CodedRows(self.numbers, self.codes, self.sizes)
-        rows.put_scores(np.empty(0), coef, np.zeros(coef.shape[1]), scores)
+        rows.put_scores(
+            shift=np.empty(0), coef=coef, constant=np.zeros(coef.shape[1]), scores=scores
+        )
         return scores
 
     def to_csr(self) -> Any:
         """Convert to a CSR array."""
         n_rows, n_numbers = self.numbers.shape
-        is_known = self.codes != NO_CATEGORY
-        present = np.hstack([np.ones((n_rows, n_numbers), dtype=bool), is_known])
-        columns = np.empty(present.shape, dtype=np.int32)
+        has_category = self.codes != NO_CATEGORY
+        is_stored = np.hstack([np.ones((n_rows, n_numbers), dtype=bool), has_category])
+        columns = np.empty(is_stored.shape, dtype=np.int32)
         columns[:, :n_numbers] = np.arange(n_numbers)
         columns[:, n_numbers:] = self.codes + self.offsets
-        values = np.ones(present.shape, dtype=self.dtype)
+        values = np.ones(is_stored.shape, dtype=self.dtype)
         values[:, :n_numbers] = self.numbers
-        indptr = np.concatenate([[0], np.cumsum(present.sum(axis=1))])
-        return scipy.sparse.csr_array((values[present], columns[present], indptr), self.shape)
+        indptr = np.concatenate([[0], np.cumsum(is_stored.sum(axis=1))])
+        return scipy.sparse.csr_array((values[is_stored], columns[is_stored], indptr), self.shape)
 
     @property
     def offsets(self) -> NDArray[np.int64]:
@@ -166,8 +171,9 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
     def __getitem__(self, key: Any) -> Any:
         """Index the matrix. Selecting whole rows returns a `CodedMatrix` that keeps the codes."""
         rows, *columns = key if isinstance(key, tuple) else (key,)
-        is_whole = columns in ([], [slice(None)])
-        if "block" in vars(self) and is_whole and not isinstance(rows, int | np.integer):
+        takes_all_columns = columns in ([], [slice(None)])
+        is_single_row = isinstance(rows, int | np.integer)
+        if "block" in vars(self) and takes_all_columns and not is_single_row:
             return CodedMatrix(self.block[rows])
         return super().__getitem__(key)
 

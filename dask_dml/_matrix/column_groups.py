@@ -21,11 +21,13 @@ def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
     two columns of different features are taken to share a row.
     """
     if isinstance(X, CategoricalBlock):
-        starts = np.append(np.arange(X.numbers.shape[1]), np.repeat(X.offsets, X.sizes))
-        return starts.astype(np.intp) - 1
+        group_starts = np.append(np.arange(X.numbers.shape[1]), np.repeat(X.offsets, X.sizes))
+        return group_starts.astype(np.intp) - 1
     rows = as_csr(X)
+    # For each stored value, the column of the value before it in its row.
     previous = np.roll(rows.indices, 1)
-    previous[rows.indptr[:-1][row_counts(rows) > 0]] = NO_COLUMN
+    row_starts = rows.indptr[:-1][row_counts(rows) > 0]
+    previous[row_starts] = NO_COLUMN
     predecessors = np.full(X.shape[1], NO_COLUMN, previous.dtype)
     np.maximum.at(predecessors, rows.indices, previous)
     return predecessors.astype(np.intp)
@@ -35,10 +37,10 @@ def label_groups(predecessors: NDArray[np.intp]) -> NDArray[np.intp]:
     """Number the runs of adjacent columns that share no row, and return each column's number."""
     is_start = np.zeros(len(predecessors), dtype=bool)
     candidates = np.flatnonzero(predecessors != NO_COLUMN)
-    start = 0
+    group_start = 0
     for column, before in zip(candidates.tolist(), predecessors[candidates].tolist(), strict=True):
-        if before >= start:
-            start = column
+        if before >= group_start:
+            group_start = column
             is_start[column] = True
     return np.cumsum(is_start, dtype=np.intp)
 

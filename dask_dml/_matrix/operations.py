@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 import numpy as np
 import scipy.sparse
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
 from dask_dml._utils.typing import Array
@@ -24,6 +24,7 @@ Csr = Any
 # Losses are summed in sub-blocks of this many rows, or fewer if there are several outputs. Much
 # smaller ones would be slow, since the overhead of each call costs as much as a few hundred rows.
 SUBBLOCK_ROWS = 16384
+_MIN_SUBBLOCK_ROWS = 256
 # Temporary copies of rows are limited to this size, so that they stay in the CPU cache.
 _SCRATCH_BYTES = 2 * 1024 * 1024
 _MIN_SCRATCH_ROWS = 256
@@ -43,7 +44,7 @@ def is_memory_mapped(X: object) -> bool:
     return isinstance(X, np.memmap)
 
 
-def max_row_nbytes(X: Any) -> int:
+def max_row_nbytes(X: BlockMatrix) -> int:
     """Return the maximum bytes that the values of one row can take, given X's format and width.
 
     A sparse row is counted as if it were dense.
@@ -53,7 +54,7 @@ def max_row_nbytes(X: Any) -> int:
     return int(X.dtype.itemsize * X.shape[1])
 
 
-def longest_row(X: Any) -> int:
+def longest_row(X: BlockMatrix) -> int:
     """Return the maximum number of stored values per row, or 0 for a dense block."""
     if isinstance(X, np.ndarray):
         return 0
@@ -65,8 +66,9 @@ def longest_row(X: Any) -> int:
 def stack_rows(blocks: Sequence[Any]) -> Any:
     """Stack matrices of the same format vertically, preserving that format."""
     if isinstance(blocks[0], CategoricalBlock):
-        numbers, codes = ([getattr(X, name) for X in blocks] for name in ("numbers", "codes"))
-        return CategoricalBlock(np.concatenate(numbers), np.concatenate(codes), blocks[0].sizes)
+        numbers = np.concatenate([block.numbers for block in blocks])
+        codes = np.concatenate([block.codes for block in blocks])
+        return CategoricalBlock(numbers, codes, blocks[0].sizes)
     if scipy.sparse.issparse(blocks[0]):
         return scipy.sparse.vstack(blocks, format="csr")
     return np.concatenate(blocks)
@@ -90,25 +92,26 @@ def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:
         return X[:, columns]
     # numpy.take copies unaligned arrays first. Working in small batches keeps that copy in cache.
     chosen = np.empty((len(X), len(columns)), X.dtype)
-    rows = scratch_rows(X.shape[1])
-    for start in range(0, len(X), rows):
-        part = slice(start, start + rows)
+    batch_rows = scratch_rows(X.shape[1])
+    for start in range(0, len(X), batch_rows):
+        part = slice(start, start + batch_rows)
         np.take(X[part], columns, axis=1, out=chosen[part], mode="clip")
     return chosen
 
 
-def is_csr(values: Any) -> bool:
+def is_csr(values: object) -> bool:
     """Return whether `values` is a CSR array or matrix."""
     return isinstance(values, scipy.sparse.csr_array | scipy.sparse.csr_matrix)
 
 
-def as_csr(values: Any, dtype: Any = None) -> Csr:
+def as_csr(values: Any, dtype: DTypeLike | None = None) -> Csr:
     """Convert a block to canonical CSR format, with sorted indices and no duplicates.
 
     If `dtype` is not given, float32 is preserved and all other dtypes are converted to float64.
     """
     values = expand_codes(values)
-    dtype = dtype or (np.float32 if values.dtype == np.float32 else np.float64)
+    if dtype is None:
+        dtype = np.float32 if values.dtype == np.float32 else np.float64
     is_ready = isinstance(values, scipy.sparse.csr_array) and values.dtype == dtype
     rows = values if is_ready else scipy.sparse.csr_array(values, dtype=dtype)
     if not rows.has_canonical_format:
@@ -128,7 +131,8 @@ def csr_rows(X: Csr, start: int, stop: int) -> Csr:
     last = X.indptr[stop]
     rows = type(X)((stop - start, X.shape[1]), dtype=X.dtype)
     # We assign the attributes directly, because the constructor copies small views of large arrays.
-    rows.data, rows.indices = X.data[first:last], X.indices[first:last]
+    rows.data = X.data[first:last]
+    rows.indices = X.indices[first:last]
     rows.indptr = X.indptr[start : stop + 1] - first
     rows.has_canonical_format = X.has_canonical_format
     return rows
@@ -155,12 +159,13 @@ def describe_defect(X: Any) -> str:
         return ""
     n_rows, n_columns = X.shape
     indptr = X.indptr
-    if len(indptr) != n_rows + 1 or indptr[0] != 0 or indptr[-1] > min(len(X.data), len(X.indices)):
+    n_stored = min(len(X.data), len(X.indices))
+    if len(indptr) != n_rows + 1 or indptr[0] != 0 or indptr[-1] > n_stored:
         return f"row pointers from {indptr[0]} to {indptr[-1]} for {len(X.data)} values"
     if np.any(indptr[1:] < indptr[:-1]):
         return "row pointers that decrease"
     used = X.indices[: indptr[-1]]
-    if len(used) and not (used.min() >= 0 and used.max() < n_columns):
+    if len(used) and (used.min() < 0 or used.max() >= n_columns):
         return f"column indices from {used.min()} to {used.max()}, expected 0 to {n_columns - 1}"
     return ""
 
@@ -212,16 +217,17 @@ def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
 
         return ColumnSums(*column_moments(X, weight))
     n_rows, n_columns = X.shape
-    sums = np.zeros((4, n_columns))
-    count = np.zeros(n_columns, np.int64)
-    sums[2] = np.inf
-    sums[3] = -np.inf
+    moments = np.zeros((4, n_columns))
+    result = ColumnSums(*moments)  # views of its rows
+    result.minimum[:] = np.inf
+    result.maximum[:] = -np.inf
+    n_stored = np.zeros(n_columns, np.int64)
     for row_slice, part in iterate_parts(implicit_rows(X), SUBBLOCK_ROWS):
-        part.add_moments(np.empty(0) if weight is None else weight[row_slice], sums, count)
-    has_zeros = count < n_rows
-    np.minimum(sums[2], 0.0, out=sums[2], where=has_zeros)
-    np.maximum(sums[3], 0.0, out=sums[3], where=has_zeros)
-    return ColumnSums(*sums)
+        part.add_moments(np.empty(0) if weight is None else weight[row_slice], moments, n_stored)
+    has_zeros = n_stored < n_rows
+    np.minimum(result.minimum, 0.0, out=result.minimum, where=has_zeros)
+    np.maximum(result.maximum, 0.0, out=result.maximum, where=has_zeros)
+    return result
 
 
 class ImplicitRows(Protocol):
@@ -287,10 +293,10 @@ class ImplicitRows(Protocol):
         """
 
 
-Rows = TypeVar("Rows", bound=ImplicitRows)
+RowsT = TypeVar("RowsT", bound=ImplicitRows)
 
 
-def implicit_rows(X: Any) -> ImplicitRows:
+def implicit_rows(X: BlockMatrix) -> ImplicitRows:
     """Wrap a sparse or categorical block in the matching implementation of `ImplicitRows`."""
     if isinstance(X, CategoricalBlock):
         from dask_dml._matrix.kernels.codes import CodedRows
@@ -302,7 +308,7 @@ def implicit_rows(X: Any) -> ImplicitRows:
     return CsrRows(rows.data, rows.indices, rows.indptr, rows.shape[1])
 
 
-def iterate_parts(rows: Rows, n_rows: int) -> Iterator[tuple[slice, Rows]]:
+def iterate_parts(rows: RowsT, n_rows: int) -> Iterator[tuple[slice, RowsT]]:
     """Split a matrix into batches of at most `n_rows` rows, and yield (row slice, batch) pairs."""
     for start in range(0, rows.shape[0], n_rows):
         row_slice = slice(start, min(start + n_rows, rows.shape[0]))
@@ -311,7 +317,7 @@ def iterate_parts(rows: Rows, n_rows: int) -> Iterator[tuple[slice, Rows]]:
 
 def subblock_rows(n_outputs: int) -> int:
     """Return how many rows to process at a time when evaluating a loss with this many outputs."""
-    return max(SUBBLOCK_ROWS // n_outputs, 256)
+    return max(SUBBLOCK_ROWS // n_outputs, _MIN_SUBBLOCK_ROWS)
 
 
 def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
@@ -332,12 +338,13 @@ def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
 
 
 def score_parts(
-    rows: Rows, theta: Array, shift: Array, center: Array
-) -> Iterator[tuple[slice, Rows, Array]]:
+    rows: RowsT, theta: Array, shift: Array, center: Array
+) -> Iterator[tuple[slice, RowsT, Array]]:
     """Yield (row slice, rows, raw predictions) for each batch of rows; see `score_blocks`."""
     n_columns = rows.shape[1]
     coef = np.ascontiguousarray(theta[:, :n_columns].T)
-    constant = theta[:, n_columns:].sum(axis=1) - (theta[:, :n_columns] * center).sum(axis=1)
+    intercept = theta[:, n_columns:].sum(axis=1)  # 0 if theta has no column for it
+    constant = intercept - (theta[:, :n_columns] * center).sum(axis=1)
     scores = np.empty((subblock_rows(len(theta)), len(theta)))
     for row_slice, part in iterate_parts(rows, len(scores)):
         part_scores = scores[: row_slice.stop - row_slice.start]
@@ -351,7 +358,8 @@ def scratch_rows(n_terms: int) -> int:
     The result is a power of two.
     """
     rows = _SCRATCH_BYTES // (8 * max(n_terms, 1))
-    return max(_MIN_SCRATCH_ROWS, 1 << max(rows.bit_length() - 1, 0))
+    exponent = max(rows.bit_length() - 1, 0)
+    return max(_MIN_SCRATCH_ROWS, 1 << exponent)
 
 
 def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterator[Array]:
@@ -362,11 +370,11 @@ def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterato
     must not keep it.
     """
     n_rows, n_columns = X.shape
-    rows = scratch_rows(n_terms)
-    scratch = np.empty((min(rows, n_rows), n_terms))
+    batch_rows = scratch_rows(n_terms)
+    scratch = np.empty((min(batch_rows, n_rows), n_terms))
     shift = center if center is not None and np.any(center) else None
-    for start in range(0, n_rows, rows):
-        stop = min(start + rows, n_rows)
+    for start in range(0, n_rows, batch_rows):
+        stop = min(start + batch_rows, n_rows)
         design = scratch[: stop - start]
         values = X[start:stop]
         design[:, :n_columns] = as_dense(values)
@@ -385,7 +393,8 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
     """
     if not isinstance(X, np.ndarray):
         rows = implicit_rows(X)
-        for row_slice, _, scores in score_parts(rows, theta, *split_center(rows, center)):
+        shift, implicit_center = split_center(rows, center)
+        for row_slice, _, scores in score_parts(rows, theta, shift, implicit_center):
             yield row_slice, scores
         return
     models = np.ascontiguousarray(theta.T)

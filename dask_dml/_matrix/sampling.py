@@ -108,12 +108,12 @@ def draw_by_hessian(
     hessian. When most rows are predicted confidently, the few uncertain ones dominate the matrix
     and must not be missed.
     """
-    total = hessian.sum(axis=1)
+    trace = hessian.sum(axis=1)
     if coupling is not None:
-        total -= (coupling * coupling).sum(axis=1)
-    mean = float(total.mean())
-    relative = total / mean if mean > 0.0 else np.ones_like(total)
+        trace -= (coupling * coupling).sum(axis=1)
+    mean = float(trace.mean())
+    relative = trace / mean if mean > 0.0 else np.ones_like(trace)
     probability = fraction * (_MIN_PROBABILITY + (1.0 - _MIN_PROBABILITY) * relative)
     probability = np.minimum(probability, 1.0)
-    drawn = np.flatnonzero(generator.random(len(total)) < probability)
+    drawn = np.flatnonzero(generator.random(len(trace)) < probability)
     return drawn, 1.0 / probability[drawn]

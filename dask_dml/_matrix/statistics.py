@@ -67,14 +67,21 @@ class Moments:
 
     def __add__(self, other: Self) -> Self:
         weight = self.weight + other.weight
-        mine = _divide(self.weight, weight)
-        theirs = _divide(other.weight, weight)
+        self_fraction = _divide(self.weight, weight)
+        other_fraction = _divide(other.weight, weight)
         with np.errstate(over="ignore", invalid="ignore"):
             delta = other.mean - self.mean
             # Adjust the mean of the side that has more weight. Starting from the other mean would
             # lose precision if that one were huge.
-            mean = np.where(mine >= theirs, self.mean + theirs * delta, other.mean - mine * delta)
-            scatter = self.scatter + other.scatter + self._square(delta, self.weight * theirs)
+            mean = np.where(
+                self_fraction >= other_fraction,
+                self.mean + other_fraction * delta,
+                other.mean - self_fraction * delta,
+            )
+            scatter = (
+                self.scatter + other.scatter + self._square(delta, self.weight * other_fraction)
+            )
+        # Indexing with () turns an array without dimensions into a scalar.
         return replace(self, weight=weight, mean=mean[()], scatter=scatter)
 
     @staticmethod
@@ -89,7 +96,10 @@ class Moments:
 
     @property
     def nbytes(self) -> int:
-        return sum(getattr(getattr(self, field.name), "nbytes", 0) for field in fields(self))
+        return sum(getattr(value, "nbytes", 0) for value in self._field_values())
+
+    def _field_values(self) -> list[Any]:
+        return [getattr(self, field.name) for field in fields(self)]
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
@@ -145,7 +155,11 @@ class ColumnStatistics(Moments):
     @classmethod
     def concatenate(cls, parts: Sequence[Self]) -> Self:
         """Concatenate the statistics of different sets of columns."""
-        return cls(*(np.concatenate([getattr(p, f.name) for p in parts]) for f in fields(cls)))
+        joined = {
+            field.name: np.concatenate([getattr(part, field.name) for part in parts])
+            for field in fields(cls)
+        }
+        return cls(**joined)
 
     @property
     def n_finite(self) -> Any:
@@ -174,23 +188,29 @@ class ColumnStatistics(Moments):
 
         If the sum of squares overflows or underflows, half the range is returned instead.
         """
-        if self.n_finite and 0.0 < self.scatter < math.inf:
+        if not self.n_finite:
+            return 0.0
+        if 0.0 < self.scatter < math.inf:
             return math.sqrt(self.variance)
-        return float(0.5 * self.maximum - 0.5 * self.minimum) if self.n_finite else 0.0
+        return float(0.5 * self.maximum - 0.5 * self.minimum)
 
     def take(self, columns: NDArray[np.intp]) -> Self:
         """Select columns by index."""
-        return type(self)(*(getattr(self, f.name)[columns] for f in fields(self)))
+        return type(self)(*(values[columns] for values in self._field_values()))
 
     def split(self) -> list[Self]:
         """Return the statistics of each column, as Python numbers."""
-        return [*map(type(self), *(getattr(self, f.name).tolist() for f in fields(self)))]
+        by_field = [values.tolist() for values in self._field_values()]
+        return [type(self)(*column) for column in zip(*by_field, strict=True)]
 
     def without(self, columns: NDArray[np.bool_]) -> Self:
         """Return a copy in which the columns selected by a boolean mask have empty statistics."""
         empty = ColumnStatistics()
-        pairs = ((getattr(empty, f.name), getattr(self, f.name)) for f in fields(self))
-        return type(self)(*(np.where(columns, *pair) for pair in pairs))
+        masked = {
+            field.name: np.where(columns, getattr(empty, field.name), getattr(self, field.name))
+            for field in fields(self)
+        }
+        return type(self)(**masked)
 
 
 # -- weighted blocks of finite values -------------------------------------------------------------
@@ -202,36 +222,45 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
     ``weight`` has one entry per row. The result's ``scatter`` is not finite for columns that
     contain NaN or infinity, or whose squares overflow.
     """
-    total = float(X.shape[0] if weight is None else weight.sum())
+    total_weight = float(X.shape[0] if weight is None else weight.sum())
     sums, squares, minimum, maximum = sum_columns(X, weight)
     with np.errstate(over="ignore", invalid="ignore"):
-        mean = _divide(sums, total)
+        mean = _divide(sums, total_weight)
         scatter = squares - sums * mean
-    is_valid = np.isfinite(squares) & (total > 0.0)
+    is_valid = np.isfinite(squares) & (total_weight > 0.0)
     is_constant = is_valid & (minimum == maximum)
     mean[is_constant] = minimum[is_constant]
     scatter[is_constant] = 0.0
-    far = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
-    if len(far):
-        sums, squares = _sum_deviations(X, weight, far, mean[far])
-        mean[far] += sums / total
-        corrected = squares - sums * (sums / total)
-        scatter[far] = np.where(corrected > _ROUNDING * squares, corrected, 0.0)
+    imprecise = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
+    if len(imprecise):
+        sums, squares = _sum_deviations(X, weight, imprecise, mean[imprecise])
+        mean[imprecise] += sums / total_weight
+        corrected = squares - sums * (sums / total_weight)
+        scatter[imprecise] = np.where(corrected > _ROUNDING * squares, corrected, 0.0)
     # `minimum` and `maximum` are views of a larger array. Copying them lets that array be freed.
-    return ColumnStatistics(total, mean, scatter, minimum.copy(), maximum.copy())
+    return ColumnStatistics(
+        weight=total_weight,
+        mean=mean,
+        scatter=scatter,
+        minimum=minimum.copy(),
+        maximum=maximum.copy(),
+    )
 
 
 def _sum_deviations(
     X: BlockMatrix, weight: Array | None, columns: NDArray[np.intp], center: Array
-) -> Array:
+) -> tuple[Array, Array]:
     """Return the weighted sums of ``x - center`` and of its square, for the given columns."""
-    sums = np.zeros((2, len(columns)))
-    n_tile = scratch_rows(len(columns))
-    for start in range(0, X.shape[0], n_tile):
-        rows = slice(start, start + n_tile)
+    sums = np.zeros(len(columns))
+    squares = np.zeros(len(columns))
+    tile_rows = scratch_rows(len(columns))
+    for start in range(0, X.shape[0], tile_rows):
+        rows = slice(start, start + tile_rows)
         tile = np.asarray(as_dense(take_columns(X[rows], columns)), np.float64)
-        sums += sum_columns(tile - center, None if weight is None else weight[rows])[:2]
-    return sums
+        tile_sums = sum_columns(tile - center, None if weight is None else weight[rows])
+        sums += tile_sums.sums
+        squares += tile_sums.squares
+    return sums, squares
 
 
 # -- unweighted blocks with missing values --------------------------------------------------------
@@ -245,7 +274,9 @@ def indicator_statistics(ones: Counts, n_rows: Counts) -> ColumnStatistics:
 def _constants(value: float, n_rows: Counts) -> ColumnStatistics:
     """Return the statistics of columns with the same value in all rows."""
     constant = np.full(len(n_rows), value)
-    statistics = ColumnStatistics(n_rows, constant, np.zeros(len(n_rows)), value, value)
+    statistics = ColumnStatistics(
+        weight=n_rows, mean=constant, scatter=np.zeros(len(n_rows)), minimum=value, maximum=value
+    )
     return statistics.without(n_rows == 0)
 
 
@@ -259,17 +290,17 @@ def column_statistics(X: Any) -> ColumnStatistics:
     if isinstance(X, CategoricalBlock):
         parts = [column_statistics(X.numbers)]
         for codes, size in zip(X.codes.T, X.sizes, strict=True):
-            known = codes[codes != NO_CATEGORY]
+            present = codes[codes != NO_CATEGORY]
             one_hot = indicator_statistics(
-                np.bincount(known, minlength=size), np.full(size, len(known))
+                np.bincount(present, minlength=size), np.full(size, len(present))
             )
-            parts.append(replace(one_hot, missing=np.full(size, len(codes) - len(known))))
+            parts.append(replace(one_hot, missing=np.full(size, len(codes) - len(present))))
         return ColumnStatistics.concatenate(parts)
     total = ColumnStatistics()
-    n_tile = max(_TILE_VALUES // max(X.shape[1], 1), _TILE_ROWS)
-    for start in range(0, max(len(X), 1), n_tile):
+    tile_rows = max(_TILE_VALUES // max(X.shape[1], 1), _TILE_ROWS)
+    for start in range(0, max(len(X), 1), tile_rows):
         # We transpose because NumPy sums faster and more accurately along contiguous memory.
-        total += value_statistics(np.ascontiguousarray(X[start : start + n_tile].T, np.float64))
+        total += value_statistics(np.ascontiguousarray(X[start : start + tile_rows].T, np.float64))
     return total
 
 
@@ -290,17 +321,18 @@ def value_statistics(values: Array) -> ColumnStatistics:
     # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):
         mean = terms.sum(axis=-1) / divisor
-        if not (is_valid := np.isfinite(mean)).all():  # The sum overflowed, so divide first.
+        is_valid = np.isfinite(mean)
+        if not is_valid.all():  # The sum overflowed, so divide first.
             mean = np.where(is_valid, mean, (terms / divisor[..., None]).sum(axis=-1))
         # A constant column gets its exact value as the mean, so that its variance is exactly 0.
         mean = np.where(minimum == maximum, minimum, mean)
         deviations = _fill(terms - mean[..., None], gaps, 0.0)
         scatter = np.square(deviations, out=deviations).sum(axis=-1)
     infinite = values.shape[-1] - n_finite - missing
-    statistics = n_finite, mean, scatter, minimum, maximum, missing, infinite
-    return ColumnStatistics(
-        *(statistics if values.ndim > 1 else (each.item() for each in statistics))
-    )
+    statistics = [n_finite, mean, scatter, minimum, maximum, missing, infinite]
+    if values.ndim == 1:
+        statistics = [statistic.item() for statistic in statistics]
+    return ColumnStatistics(*statistics)
 
 
 def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
@@ -315,7 +347,8 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
     is_finite = np.isfinite(X.data)
     columns = X.indices[is_finite]
     values = X.data[is_finite].astype(np.float64)
-    n_stored, n_finite = (np.bincount(each, minlength=n_columns) for each in (X.indices, columns))
+    n_stored = np.bincount(X.indices, minlength=n_columns)
+    n_finite = np.bincount(columns, minlength=n_columns)
     missing = np.bincount(X.indices[np.isnan(X.data)], minlength=n_columns)
     minimum = np.full(n_columns, np.inf)
     maximum = np.full(n_columns, -np.inf)
@@ -332,7 +365,13 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
         scatter = np.maximum(squares - n_finite * correction**2, 0.0)
     infinite = n_stored - n_finite - missing
     stored = ColumnStatistics(
-        n_finite, mean + correction, scatter, minimum, maximum, missing, infinite
+        weight=n_finite,
+        mean=mean + correction,
+        scatter=scatter,
+        minimum=minimum,
+        maximum=maximum,
+        missing=missing,
+        infinite=infinite,
     )
     return stored + _constants(0.0, X.shape[0] - n_stored)
 
@@ -349,7 +388,10 @@ class Quantiles(NamedTuple):
     @classmethod
     def concatenate(cls, parts: Sequence[Self]) -> Self:
         """Join the quantiles of different columns."""
-        return cls(*(np.concatenate(each, axis=-1) for each in zip(*parts, strict=True)))
+        return cls(
+            n_values=np.concatenate([part.n_values for part in parts]),
+            values=np.concatenate([part.values for part in parts], axis=-1),
+        )
 
     def take(self, columns: NDArray[np.intp]) -> Quantiles:
         """Select columns by index."""
@@ -363,26 +405,30 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     columns of that feature.
     """
     n_rows, n_columns = X.shape
-    n_known = np.full(n_columns, n_rows)
+    n_counted_rows = np.full(n_columns, n_rows)
     if isinstance(X, CategoricalBlock):
         n_missing = (X.codes == NO_CATEGORY).sum(axis=0)
-        n_known[X.numbers.shape[1] :] -= np.repeat(n_missing, X.sizes)
+        n_counted_rows[X.numbers.shape[1] :] -= np.repeat(n_missing, X.sizes)
         X = X.to_csr()
     rows = scipy.sparse.csr_array(X)
-    is_known = ~np.isnan(rows.data)
-    values = rows.data[is_known]
-    columns = rows.indices[is_known]
+    is_number = ~np.isnan(rows.data)
+    values = rows.data[is_number]
+    columns = rows.indices[is_number]
     order = np.lexsort((values, columns))
     n_stored = np.bincount(columns, minlength=n_columns)
-    first = np.cumsum(n_stored) - n_stored
+    column_starts = np.cumsum(n_stored) - n_stored
     # In sorted order, the implicit zeros lie between the negative and the positive values.
-    n_zeros = n_known - np.bincount(rows.indices, minlength=n_columns)
+    n_zeros = n_counted_rows - np.bincount(rows.indices, minlength=n_columns)
     n_negative = np.bincount(columns[values < 0.0], minlength=n_columns)
     n_values = n_stored + n_zeros
     # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
     rank = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
     rank = np.maximum(rank, 0)
     is_zero = (rank >= n_negative) & (rank < n_negative + n_zeros)
-    at = first + np.where(rank < n_negative, rank, rank - n_zeros)
-    quantiles = np.append(values[order], 0.0)[np.where(is_zero, -1, np.minimum(at, len(values)))]
+    position = column_starts + np.where(rank < n_negative, rank, rank - n_zeros)
+    # One appended zero stands for all implicit zeros.
+    sorted_values = np.append(values[order], 0.0)
+    zero_position = len(values)
+    position = np.where(is_zero, zero_position, np.minimum(position, zero_position))
+    quantiles = sorted_values[position]
     return Quantiles(n_values, np.where(n_values > 0, quantiles, np.nan))

@@ -20,6 +20,7 @@ Every sum has a fixed order, which depends on the shape of the block but not on 
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
@@ -64,14 +65,21 @@ class _Layout(NamedTuple):
 
 @functools.cache
 def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> _Layout:
-    n_padded = -(-(n_numbers + 1) // LANES) * LANES
-    lengths = np.array(sizes, dtype=np.int64)
-    order = np.argsort(-lengths, kind="stable")
-    sorted_sizes = lengths[order]
-    width = n_padded + np.cumsum(sorted_sizes[::-1])[::-1] - sorted_sizes
+    n_padded = math.ceil((n_numbers + 1) / LANES) * LANES
+    n_categories = np.array(sizes, dtype=np.int64)
+    order = np.argsort(-n_categories, kind="stable")
+    sorted_sizes = n_categories[order]
+    n_in_later_groups = sorted_sizes.sum() - np.cumsum(sorted_sizes)
+    width = n_padded + n_in_later_groups
     edges = n_padded**2 + np.append(0, np.cumsum(sorted_sizes * width))
-    offsets = n_numbers + np.cumsum(lengths) - lengths
-    return _Layout(offsets, order, edges[:-1], width, n_padded, int(edges[-1]))
+    return _Layout(
+        offsets=n_numbers + np.cumsum(n_categories) - n_categories,
+        order=order,
+        start=edges[:-1],
+        width=width,
+        n_padded=n_padded,
+        size=int(edges[-1]),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,19 +100,22 @@ class CodedRows:
     def detect_full_columns(self) -> NDArray[np.bool_]:
         is_full: NDArray[np.bool_] = np.arange(self.shape[1]) < self.numbers.shape[1]
         for offset, codes in zip(self._layout.offsets, self.codes.T, strict=True):
-            if len(codes) and codes[0] >= 0 and np.all(codes[:_PROBE_ROWS] == codes[0]):
+            # Only the category of the first row can be in every row.
+            starts_with_category = len(codes) > 0 and codes[0] >= 0
+            if starts_with_category and np.all(codes[:_PROBE_ROWS] == codes[0]):
                 is_full[offset + codes[0]] = np.all(codes == codes[0])
         return is_full
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
-        m = self.numbers.shape[1]
+        n_numbers = self.numbers.shape[1]
         if len(shift):
-            coef = coef * np.append(np.ones(m), 1.0 - shift[m:])[:, None]
+            # The stored value of a one-hot column is 1, so shifting it scales its coefficient.
+            coef = coef * np.append(np.ones(n_numbers), 1.0 - shift[n_numbers:])[:, None]
         self._run(_put_scores, self._pad(shift), coef, constant, scores)
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
-        value = 1.0 - shift if len(shift) else np.ones(len(gradient) - 1)
-        self._run(_add_gradient, self._pad(shift), value, residuals, gradient)
+        shifted_ones = 1.0 - shift if len(shift) else np.ones(len(gradient) - 1)
+        self._run(_add_gradient, self._pad(shift), shifted_ones, residuals, gradient)
 
     def start_gram(self) -> Array:
         """Return a flat array of zeros in which `add_gram` accumulates the Gram matrix."""
@@ -114,8 +125,8 @@ class CodedRows:
         self._run(_add_gram, self._layout, self._pad(shift), hessians, sums)
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
-        whole = center + shift if len(shift) else center
-        return build_gram(sums, self.numbers.shape[1], self.sizes, whole)
+        total_center = center + shift if len(shift) else center
+        return build_gram(sums, self.numbers.shape[1], self.sizes, total_center)
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
         n_rows, m = self.numbers.shape
@@ -127,6 +138,7 @@ class CodedRows:
             np.maximum(moments[MAXIMUM, :m], numeric[MAXIMUM], out=moments[MAXIMUM, :m])
             count[:m] += n_rows
         self._run(_count_codes, weight, moments[SUM], count)
+        # All stored values of the one-hot columns are 1.
         moments[SUM_SQUARES, m:] = moments[SUM, m:]
         for row in (MINIMUM, MAXIMUM):
             moments[row, m:] = np.where(count[m:] > 0, 1.0, moments[row, m:])
@@ -138,8 +150,9 @@ class CodedRows:
     def _pad(self, shift: Array) -> Array:
         """Return the numeric columns' entries of `shift`, zero-padded to whole SIMD vectors."""
         padded = np.zeros(self._layout.n_padded)
-        m = self.numbers.shape[1]
-        padded[:m] = shift[:m] if len(shift) else 0.0
+        n_numbers = self.numbers.shape[1]
+        if len(shift):
+            padded[:n_numbers] = shift[:n_numbers]
         return padded
 
     def _run(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -154,11 +167,12 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
     are already centered, so only the one-hot columns are centered here.
     """
     upper = _expand_gram(table, n_numbers, sizes)
-    implied = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
-    is_constant = (implied >= _CONSTANT_FRACTION) & (
-        upper[:-1, -1] >= _CONSTANT_FRACTION * upper[-1, -1]
-    )
-    gram = complete_gram(upper, implied)
+    one_hot_center = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
+    column_weights = upper[:-1, -1]
+    total_weight = upper[-1, -1]
+    has_all_weight = column_weights >= _CONSTANT_FRACTION * total_weight
+    is_constant = (one_hot_center >= _CONSTANT_FRACTION) & has_all_weight
+    gram = complete_gram(upper, one_hot_center)
     # A constant column is zero after centering, so its computed products are only rounding errors.
     constant = np.flatnonzero(is_constant)
     gram[constant] = 0.0
@@ -169,25 +183,27 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
 def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
     """Unpack the flat array of sums into the upper triangle of a (p + 1, p + 1) Gram matrix."""
     layout = _lay_out(n_numbers, sizes)
-    ones = n_numbers + sum(sizes)
-    upper = np.zeros((ones + 1, ones + 1))
+    intercept = n_numbers + sum(sizes)
+    upper = np.zeros((intercept + 1, intercept + 1))
     numbers = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
     upper[:n_numbers, :n_numbers] = np.triu(numbers[:n_numbers, :n_numbers])
-    upper[:n_numbers, ones] = numbers[:n_numbers, n_numbers]
-    upper[ones, ones] = numbers[n_numbers, n_numbers]
-    edges = [*layout.offsets, ones]
-    columns = [slice(*edges[group : group + 2]) for group in layout.order]
-    for rank, (span, start, width) in enumerate(
-        zip(columns, layout.start, layout.width, strict=True)
-    ):
+    upper[:n_numbers, intercept] = numbers[:n_numbers, n_numbers]
+    upper[intercept, intercept] = numbers[n_numbers, n_numbers]
+
+    edges = [*layout.offsets, intercept]
+    spans = [slice(edges[group], edges[group + 1]) for group in layout.order]
+    for rank, span in enumerate(spans):
+        start = layout.start[rank]
+        width = layout.width[rank]
         n_categories = span.stop - span.start
         strips = table[start : start + n_categories * width].reshape(n_categories, width)
         upper[:n_numbers, span] = strips[:, :n_numbers].T
-        upper[span, ones] = strips[:, n_numbers]
+        upper[span, intercept] = strips[:, n_numbers]
         diagonal = np.arange(span.start, span.stop)
         upper[diagonal, diagonal] = strips[:, n_numbers]
-        for other, index in zip(columns[rank + 1 :], layout.width[rank + 1 :], strict=True):
-            products = strips[:, index : index + other.stop - other.start]
+        # The rest of each strip holds the products with the smaller groups.
+        for other, offset in zip(spans[rank + 1 :], layout.width[rank + 1 :], strict=True):
+            products = strips[:, offset : offset + other.stop - other.start]
             if span.start < other.start:
                 upper[span, other] = products
             else:
@@ -196,32 +212,45 @@ def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
 
 
 @functools.cache
-def _kernel(function: Callable[..., None], dtype: Any) -> Any:
+def _kernel(function: Callable[..., None], dtype: np.dtype[np.floating]) -> Any:
     rows = read_only(2, dtype), read_only(2, np.int32), read_only(1, np.int64)
     return compiled(function, types.void(*rows, *_ARGUMENTS[function]))
 
 
 def _put_scores(
-    numbers: Any,
-    codes: Any,
-    offsets: Any,
+    numbers: NDArray[np.floating],
+    codes: NDArray[np.int32],
+    offsets: NDArray[np.int64],
     shift: Array,
     coef: Array,
     constant: Array,
     scores: Array,
 ) -> None:
+    """Write ``X @ coef + constant`` into ``scores``.
+
+    The numeric columns are multiplied with SIMD, and each category adds its coefficient. ``shift``
+    has the padded width of the numeric columns.
+    """
     n_rows, n_numbers = numbers.shape
     panels = _make_panels(len(shift), n_numbers)
-    parts = np.zeros(_PANEL_ROWS)
+    numeric_scores = np.zeros(_PANEL_ROWS)
     weights = np.zeros((len(constant), len(shift)))
     weights[:, :n_numbers] = coef[:n_numbers].T
     weights[:, n_numbers] = constant
     for first in range(0, n_rows, _PANEL_ROWS):
-        m = min(_PANEL_ROWS, n_rows - first)
-        _fill(numbers, first, m, shift, panels)
+        n_batch = min(_PANEL_ROWS, n_rows - first)
+        _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
         for k in range(len(constant)):
-            for i in range(0, m, LANES):
-                s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
+            for i in range(0, n_batch, LANES):
+                # Eight rows are scored at once, each with its own accumulator.
+                s0 = splat(0.0)
+                s1 = splat(0.0)
+                s2 = splat(0.0)
+                s3 = splat(0.0)
+                s4 = splat(0.0)
+                s5 = splat(0.0)
+                s6 = splat(0.0)
+                s7 = splat(0.0)
                 for j in range(0, len(shift), LANES):
                     weight = load(weights, k * len(shift) + j)
                     at = j * _PANEL_ROWS + i * LANES
@@ -233,36 +262,45 @@ def _put_scores(
                     s5 += load(panels, at + 5 * LANES) * weight
                     s6 += load(panels, at + 6 * LANES) * weight
                     s7 += load(panels, at + 7 * LANES) * weight
-                store(parts, i, totals(s0, s1, s2, s3, s4, s5, s6, s7))
-            for i in range(m):
-                score = 0.0
+                store(numeric_scores, i, totals(s0, s1, s2, s3, s4, s5, s6, s7))
+            for i in range(n_batch):
+                category_score = 0.0
                 for group in range(len(offsets)):
                     code = codes[first + i, group]
                     if code >= 0:
-                        score += coef[np.uint64(offsets[group] + code), k]
-                scores[first + i, k] = parts[i] + score
+                        category_score += coef[np.uint64(offsets[group] + code), k]
+                scores[first + i, k] = numeric_scores[i] + category_score
 
 
 def _add_gradient(
-    numbers: Any,
-    codes: Any,
-    offsets: Any,
+    numbers: NDArray[np.floating],
+    codes: NDArray[np.int32],
+    offsets: NDArray[np.int64],
     shift: Array,
-    value: Array,
+    shifted_ones: Array,
     residuals: Array,
     gradient: Array,
 ) -> None:
+    """Add ``X.T @ residuals`` to ``gradient``, whose last row belongs to the intercept.
+
+    The numeric columns are multiplied with SIMD. ``shifted_ones`` has the value that each one-hot
+    column stores, which is 1 minus its shift.
+    """
     n_rows, n_numbers = numbers.shape
     n_outputs = residuals.shape[1]
     panels = _make_panels(len(shift), n_numbers)
     sums = np.zeros((n_outputs, len(shift)))
     for first in range(0, n_rows, _PANEL_ROWS):
-        m = min(_PANEL_ROWS, n_rows - first)
-        _fill(numbers, first, m, shift, panels)
+        n_batch = min(_PANEL_ROWS, n_rows - first)
+        _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
         for k in range(n_outputs):
             for j in range(0, len(shift), LANES):
-                s0 = s1 = s2 = s3 = splat(0.0)
-                n_bundled = m // 4 * 4
+                # Four accumulators let the CPU overlap the additions of consecutive rows.
+                s0 = splat(0.0)
+                s1 = splat(0.0)
+                s2 = splat(0.0)
+                s3 = splat(0.0)
+                n_bundled = n_batch // 4 * 4
                 start = j * _PANEL_ROWS
                 for i in range(0, n_bundled, 4):
                     at = start + i * LANES
@@ -270,30 +308,31 @@ def _add_gradient(
                     s1 += splat(residuals[first + i + 1, k]) * load(panels, at + LANES)
                     s2 += splat(residuals[first + i + 2, k]) * load(panels, at + 2 * LANES)
                     s3 += splat(residuals[first + i + 3, k]) * load(panels, at + 3 * LANES)
-                for i in range(n_bundled, m):
+                for i in range(n_bundled, n_batch):
                     s0 += splat(residuals[first + i, k]) * load(panels, start + i * LANES)
                 to = k * len(shift) + j
                 store(sums, to, load(sums, to) + ((s0 + s1) + (s2 + s3)))
-            for i in range(m):
+            for i in range(n_batch):
                 residual = residuals[first + i, k]
                 for group in range(len(offsets)):
                     code = codes[first + i, group]
                     if code >= 0:
                         column = np.uint64(offsets[group] + code)
-                        gradient[column, k] += residual * value[column]
+                        gradient[column, k] += residual * shifted_ones[column]
     gradient[:n_numbers] += sums[:, :n_numbers].T
     gradient[-1] += sums[:, n_numbers]
 
 
 def _add_gram(
-    numbers: Any,
-    codes: Any,
-    offsets: Any,
+    numbers: NDArray[np.floating],
+    codes: NDArray[np.int32],
+    offsets: NDArray[np.int64],
     layout: _Layout,
     shift: Array,
     hessians: Array,
     table: Array,
 ) -> None:
+    """Add the rows' weighted outer products to ``table``; the module's docstring has its layout."""
     order = layout.order
     start = layout.start
     width = layout.width
@@ -306,34 +345,50 @@ def _add_gram(
     one = np.uint64(1)
     strips = np.zeros(len(order), np.uint64)
     slots = np.zeros(len(order), np.uint64)
-    size = _PANEL_ROWS * LANES
+    panel_size = _PANEL_ROWS * LANES
     for first in range(0, n_rows, _PANEL_ROWS):
-        m = min(_PANEL_ROWS, n_rows - first)
-        _fill(numbers, first, m, shift, panels)
-        for panel in range(0, n_panels * size, size):
-            for i in range(m):
+        n_batch = min(_PANEL_ROWS, n_rows - first)
+        _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
+        for panel in range(0, n_panels * panel_size, panel_size):
+            for i in range(n_batch):
                 at = panel + i * LANES
                 store(scaled, at, splat(hessians[first + i]) * load(panels, at))
+
+        # Numeric columns times numeric columns, for the tiles of the upper triangle.
         for g in range(n_panels):
             for a in range(g + 1):
                 to = (a * LANES * n_panels + g) * LANES
-                add_tile(scaled, a * size, 1, LANES, panels, g * size, m, table, to, n_panels)
-        for i in range(m):
-            n_known = zero
+                add_tile(
+                    left=scaled,
+                    left_start=a * panel_size,
+                    row_stride=1,
+                    column_stride=LANES,
+                    right=panels,
+                    right_start=g * panel_size,
+                    m=n_batch,
+                    out=table,
+                    out_start=to,
+                    n_panels=n_panels,
+                )
+        for i in range(n_batch):
+            # Locate the strip of each of the row's categories, and its slot in other strips.
+            n_present = zero
             for rank in range(len(order)):
                 code = codes[first + i, order[rank]]
                 if code >= 0:
-                    strips[n_known] = np.uint64(start[rank] + code * width[rank])
-                    slots[n_known] = np.uint64(width[rank] + code)
-                    n_known += one
+                    strips[n_present] = np.uint64(start[rank] + code * width[rank])
+                    slots[n_present] = np.uint64(width[rank] + code)
+                    n_present += one
+            # Categories times numeric columns.
             for g in range(n_panels):
-                part = load(scaled, g * size + i * LANES)
-                for k in range(n_known):
+                part = load(scaled, g * panel_size + i * LANES)
+                for k in range(n_present):
                     index = np.int64(strips[k]) + g * LANES
                     store(table, index, load(table, index) + part)
+            # Categories times categories.
             hessian = hessians[first + i]
-            for k in range(n_known):
-                for other in range(k + one, n_known):
+            for k in range(n_present):
+                for other in range(k + one, n_present):
                     table[strips[k] + slots[other]] += hessian
 
 
@@ -349,28 +404,30 @@ def _make_panels(n_padded: int, n_numbers: int) -> Array:
 
 
 @inlined
-def _fill(numbers: Any, first: int, m: int, shift: Array, panels: Array) -> None:
-    """Copy `m` rows, starting at row `first`, into the buffer `panels`, and subtract `shift`."""
+def _fill_panels(
+    numbers: NDArray[np.floating], first: int, n_batch: int, shift: Array, panels: Array
+) -> None:
+    """Copy `n_batch` rows, starting at row `first`, into `panels`, and subtract `shift`."""
     n_numbers = numbers.shape[1]
     for j in range(0, n_numbers, LANES):
-        off = load(shift, j)
+        panel_shift = load(shift, j)
         start = j * _PANEL_ROWS
         # A SIMD load reads eight values, so it may run past the end of a row. `n_safe` counts the
         # rows for which it stays inside the array. The other rows are copied value by value.
-        n_safe = min(m, (numbers.size - LANES - j) // n_numbers + 1 - first)
+        n_safe = min(n_batch, (numbers.size - LANES - j) // n_numbers + 1 - first)
         for i in range(n_safe):
-            row = load(numbers, (first + i) * n_numbers + j) - off
+            row = load(numbers, (first + i) * n_numbers + j) - panel_shift
             at = start + i * LANES
             store(panels, at, blend(row, load(panels, at), n_numbers - j))
-        for i in range(max(n_safe, 0), m):
+        for i in range(max(n_safe, 0), n_batch):
             for k in range(j, min(j + LANES, n_numbers)):
                 panels[j // LANES, i, k - j] = np.float64(numbers[first + i, k]) - shift[k]
 
 
 def _count_codes(
-    numbers: Any,
-    codes: Any,
-    offsets: Any,
+    numbers: NDArray[np.floating],
+    codes: NDArray[np.int32],
+    offsets: NDArray[np.int64],
     weight: Array,
     total: Array,
     count: NDArray[np.int64],

@@ -19,7 +19,11 @@ _ROUNDER = 6755399441055744.0
 _BITS_OF_ROUNDER = 0x4338000000000000
 _BITS_OF_ONE = 0x3FF0000000000000
 _BITS_OF_SQRT_HALF = 0x3FE6A09E667F3BCD
+_MANTISSA_BITS = 52
 _MIN_NORMAL = 2.2250738585072014e-308
+# Multiplying by 2 to this power turns every subnormal number into a normal one.
+_SUBNORMAL_EXPONENT = 54.0
+_SUBNORMAL_SCALE = 2.0**_SUBNORMAL_EXPONENT
 
 
 @inlined
@@ -48,12 +52,15 @@ def positive(x: float) -> float:
 
 @inlined
 def exp(x: float) -> Any:
-    """Compute exp(x) to about one unit in the last place, with x clipped to [-708, 709]."""
+    """Compute exp(x) to about one unit in the last place, with x clipped to [-708, 709].
+
+    We write ``x = k log(2) + r`` with an integer k and a small r, so ``exp(x) = 2**k exp(r)``.
+    """
     x = clip(x, -708.0, 709.0)
     shifted = x * _LOG2_E + _ROUNDER
-    power = _from_bits((_to_bits(shifted) << 52) + _BITS_OF_ONE)
-    whole = shifted - _ROUNDER
-    r = (x - whole * _LN2_HIGH) - whole * _LN2_LOW
+    two_to_the_k = _from_bits((_to_bits(shifted) << _MANTISSA_BITS) + _BITS_OF_ONE)
+    k = shifted - _ROUNDER
+    r = (x - k * _LN2_HIGH) - k * _LN2_LOW
     # The Taylor series is split into independent parts that the CPU can evaluate in parallel.
     r2 = r * r
     r4 = r2 * r2
@@ -62,12 +69,15 @@ def exp(x: float) -> Any:
     c = (1.0 / 3628800.0 + r * (1.0 / 39916800.0)) + r2 * (
         1.0 / 479001600.0 + r * (1.0 / 6227020800.0)
     )
-    return (1.0 + (r + r2 * ((a + r4 * b) + (r4 * r4) * c))) * power
+    return (1.0 + (r + r2 * ((a + r4 * b) + (r4 * r4) * c))) * two_to_the_k
 
 
 @inlined
-def twice_artanh(s: float) -> Any:
-    """Compute ``log((1 + s) / (1 - s))`` for s up to 1/3."""
+def twice_artanh(s: float) -> float:
+    """Compute ``log((1 + s) / (1 - s))`` for s up to 1/3.
+
+    This sums the series ``2 (s + s**3 / 3 + s**5 / 5 + ...)`` in independent parts, like `exp`.
+    """
     u = s * s
     u2 = u * u
     u4 = u2 * u2
@@ -81,19 +91,24 @@ def twice_artanh(s: float) -> Any:
 
 @inlined
 def log(x: float) -> Any:
-    """Compute the logarithm of a positive number to about one unit in the last place."""
-    is_tiny = x < _MIN_NORMAL
-    bits = _to_bits(x * 18014398509481984.0 if is_tiny else x)
-    exponent = (bits - _BITS_OF_SQRT_HALF) >> 52
-    m = _from_bits(bits - (exponent << 52))
-    power = _from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
-    power = power - 54.0 if is_tiny else power
-    series = twice_artanh((m - 1.0) / (m + 1.0))
-    return power * _LN2_HIGH + (series + power * _LN2_LOW)
+    """Compute the logarithm of a positive number to about one unit in the last place.
+
+    We write ``x = 2**k m`` with m between sqrt(1/2) and sqrt(2), so ``log(x) = k log(2) + log(m)``.
+    """
+    is_subnormal = x < _MIN_NORMAL
+    bits = _to_bits(x * _SUBNORMAL_SCALE if is_subnormal else x)
+    exponent = (bits - _BITS_OF_SQRT_HALF) >> _MANTISSA_BITS
+    m = _from_bits(bits - (exponent << _MANTISSA_BITS))
+    # This is ``float(exponent)``, for which most CPUs have no SIMD instruction.
+    k = _from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
+    k = k - _SUBNORMAL_EXPONENT if is_subnormal else k
+    log_m = twice_artanh((m - 1.0) / (m + 1.0))
+    return k * _LN2_HIGH + (log_m + k * _LN2_LOW)
 
 
 @inlined
 def log1p(x: float) -> Any:
     """Compute ``log(1 + x)`` for x >= 0, without losing precision when x is small."""
     sum_ = 1.0 + x
-    return log(sum_) + (x - (sum_ - 1.0)) / sum_
+    rounding_error = x - (sum_ - 1.0)
+    return log(sum_) + rounding_error / sum_

@@ -25,6 +25,7 @@ import numba.extending
 import numpy as np
 from numba import types
 from numba.core.typeconv import Conversion
+from numpy.typing import DTypeLike
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -47,7 +48,7 @@ _QUIET_S = 2.0
 _IMPORT = re.compile(r"^(?:from (\S+) )?import (\([^)]*\)|.*)", re.MULTILINE)
 
 
-def read_only(ndim: int, dtype: Any = np.float64) -> Any:
+def read_only(ndim: int, dtype: DTypeLike = np.float64) -> types.Array:
     """Return the numba type of a read-only array argument.
 
     The type is unaligned, because blocks received over the network may be unaligned.
@@ -55,13 +56,13 @@ def read_only(ndim: int, dtype: Any = np.float64) -> Any:
     return types.Array(numba.from_dtype(np.dtype(dtype)), ndim, "C", readonly=True, aligned=False)
 
 
-def writable(ndim: int, item: Any = types.float64) -> Any:
+def writable(ndim: int, item: Any = types.float64) -> types.Array:
     """Return the numba type of an array argument that the kernel modifies in place."""
     item = numba.from_dtype(item) if isinstance(item, np.dtype) else item
     return types.Array(item, ndim, "C")
 
 
-class _Record(types.NamedTuple):
+class _ConvertibleNamedTuple(types.NamedTuple):
     """A numba type for named tuples that allows the usual implicit conversions for each field.
 
     Numba's own named tuple type needs an exact match. For example, it would reject a writable array
@@ -72,24 +73,29 @@ class _Record(types.NamedTuple):
         if getattr(other, "instance_class", None) is not self.instance_class:
             return None
         conversions = set(map(context.can_convert, other.types, self.types))
-        return None if conversions & {None, Conversion.unsafe} else Conversion.safe
+        if None in conversions or Conversion.unsafe in conversions:
+            return None
+        return Conversion.safe
 
 
-extending.register_model(_Record)(extending.models.TupleModel)
+extending.register_model(_ConvertibleNamedTuple)(extending.models.TupleModel)
 
 
-def record(kind: Any, **arrays: Any) -> Any:
+def record(kind: type, **arrays: Any) -> Any:
     """Return the numba type of an argument of the `NamedTuple` class ``kind``.
 
     ``arrays`` gives the numba type of each array field. The types of scalar fields are taken from
     the class's annotations.
     """
     scalars = {int: types.int64, float: types.float64, bool: types.boolean}
-    hints = get_type_hints(kind).items()
-    return _Record([arrays[name] if name in arrays else scalars[h] for name, h in hints], kind)
+    field_types = [
+        arrays[name] if name in arrays else scalars[hint]
+        for name, hint in get_type_hints(kind).items()
+    ]
+    return _ConvertibleNamedTuple(field_types, kind)
 
 
-def record_dtype(kind: Any) -> np.dtype[Any]:
+def record_dtype(kind: type) -> np.dtype[Any]:
     """Return the structured dtype of an array whose items have the fields of a `NamedTuple`."""
     return np.dtype(list(get_type_hints(kind).items()), align=True)
 
@@ -208,13 +214,15 @@ def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
     Only top-level imports count.
     """
     source = Path(inspect.getfile(sys.modules[name])).read_bytes()
-    imported = set[str]()
-    for module, names in _IMPORT.findall(source.decode()):
+    candidates = set[str]()
+    for module, imported in _IMPORT.findall(source.decode()):
+        # In ``from a import b``, both ``a`` and ``a.b`` may be modules.
+        candidates.add(module)
         prefix = f"{module}." if module else ""
-        imported.update([module], (prefix + each for each in re.findall(r"[\w.]+", names)))
+        candidates.update(prefix + word for word in re.findall(r"[\w.]+", imported))
     package = name.partition(".")[0]
-    own = (each for each in imported if each.partition(".")[0] == package and each in sys.modules)
-    return source, frozenset(own)
+    modules = [candidate for candidate in candidates if candidate in sys.modules]
+    return source, frozenset(module for module in modules if module.partition(".")[0] == package)
 
 
 @functools.cache

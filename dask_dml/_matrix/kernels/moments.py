@@ -6,6 +6,7 @@ Rows are summed in order within small batches, and the batch totals are then add
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -50,10 +51,10 @@ def dense_pieces(
         yield slice(0, n_rows), X
         return
     dtype = np.float32 if X.dtype.kind == "f" and X.dtype.itemsize == 4 else np.float64
-    n_taken: int = _PIECE_BYTES // (8 * max(X.shape[1], 1))
-    n_taken = max(n_taken // multiple * multiple, multiple)
-    for start in range(0, n_rows, n_taken):
-        rows = slice(start, start + n_taken)
+    piece_rows: int = _PIECE_BYTES // (8 * max(X.shape[1], 1))
+    piece_rows = max(piece_rows // multiple * multiple, multiple)
+    for start in range(0, n_rows, piece_rows):
+        rows = slice(start, start + piece_rows)
         yield rows, np.ascontiguousarray(X[rows], dtype=dtype)
 
 
@@ -63,12 +64,12 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     NaN and infinite values always propagate to the sums, but not always to the minima and maxima.
     """
     n_columns = X.shape[1]
-    padded = -(-n_columns // LANES) * LANES
-    sums = np.zeros((4, padded))
+    n_padded = math.ceil(n_columns / LANES) * LANES
+    sums = np.zeros((4, n_padded))
     sums[MINIMUM] = np.inf
     sums[MAXIMUM] = -np.inf
-    fitting = _SUBBLOCK_VALUES // max(padded, 1) // LANES * LANES
-    batch_rows = min(max(fitting, LANES), _MAX_SUBBLOCK_ROWS)
+    n_rows_in_cache = _SUBBLOCK_VALUES // max(n_padded, 1) // LANES * LANES
+    batch_rows = min(max(n_rows_in_cache, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         _kernel(piece.dtype)(piece, piece_weight, batch_rows, sums)
@@ -81,21 +82,23 @@ def _kernel(dtype: Any) -> Any:
     return compiled(_add_columns, types.void(*arguments))
 
 
-def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
+def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
+    """Update the column statistics in ``sums`` with the rows of X, eight columns at a time."""
     n_rows, n_columns = X.shape
-    padded = sums.shape[1]
+    n_padded = sums.shape[1]
     is_weighted = len(weight) > 0
-    line = LINE_BYTES // X.itemsize
+    values_per_line = LINE_BYTES // X.itemsize
     tail = np.zeros(LANES)
     for start in range(0, n_rows, batch_rows):
         stop = min(start + batch_rows, n_rows)
-        for index in range(stop * n_columns, (2 * stop - start) * n_columns, line):
+        next_stop = stop + (stop - start)
+        for index in range(stop * n_columns, next_stop * n_columns, values_per_line):
             prefetch(X, index)
         for j in range(0, n_columns, LANES):
-            sum1 = splat(0.0)
-            sum2 = splat(0.0)
-            lower = load(sums, MINIMUM * padded + j)
-            upper = load(sums, MAXIMUM * padded + j)
+            total = splat(0.0)
+            squares = splat(0.0)
+            lower = load(sums, MINIMUM * n_padded + j)
+            upper = load(sums, MAXIMUM * n_padded + j)
             # Each SIMD load reads eight values. Any values past the last column belong to the next
             # row, and their results are ignored. Near the end of X, such a load would be out of
             # bounds, so the last rows are first copied to `tail`.
@@ -103,21 +106,21 @@ def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
             for i in range(start, n_safe):
                 x = load(X, i * n_columns + j)
                 w = splat(weight[i] if is_weighted else 1.0)
-                sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
+                total, squares, lower, upper = _accumulate(x, w, total, squares, lower, upper)
             for i in range(max(start, n_safe), stop):
                 for k in range(n_columns - j):
                     tail[k] = X[i, j + k]
                 x = load(tail, 0)
                 w = splat(weight[i] if is_weighted else 1.0)
-                sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
-            at1 = SUM * padded + j
-            at2 = SUM_SQUARES * padded + j
-            store(sums, at1, load(sums, at1) + sum1)
-            store(sums, at2, load(sums, at2) + sum2)
-            store(sums, MINIMUM * padded + j, lower)
-            store(sums, MAXIMUM * padded + j, upper)
+                total, squares, lower, upper = _accumulate(x, w, total, squares, lower, upper)
+            total_at = SUM * n_padded + j
+            squares_at = SUM_SQUARES * n_padded + j
+            store(sums, total_at, load(sums, total_at) + total)
+            store(sums, squares_at, load(sums, squares_at) + squares)
+            store(sums, MINIMUM * n_padded + j, lower)
+            store(sums, MAXIMUM * n_padded + j, upper)
 
 
 @inlined
-def _accumulate(x: Any, w: Any, sum1: Any, sum2: Any, lower: Any, upper: Any) -> Any:
-    return sum1 + w * x, sum2 + w * (x * x), minimum(x, lower), maximum(x, upper)
+def _accumulate(x: Any, w: Any, total: Any, squares: Any, lower: Any, upper: Any) -> Any:
+    return total + w * x, squares + w * (x * x), minimum(x, lower), maximum(x, upper)

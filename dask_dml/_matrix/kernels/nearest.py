@@ -18,9 +18,8 @@ extending: Any = numba.extending  # Numba's decorators have no type annotations.
 loops: Any = cgutils
 
 TILE_ROWS = 32
-PANEL_CENTERS = (
-    4  # With two or more registers per vector, this many sums keep a CPU's multipliers busy.
-)
+# With two or more registers per vector, this many sums keep a CPU's multipliers busy.
+PANEL_CENTERS = 4
 
 _INDEX = ir.IntType(64)
 _INT = ir.IntType(32)
@@ -30,43 +29,108 @@ _INTS = ir.VectorType(_INT, TILE_ROWS)
 _FUSED = ("contract",)
 
 
+def _as_index(number: ir.Value | int) -> ir.Value:
+    return _INDEX(number) if isinstance(number, int) else number
+
+
 class _Emitter:
     """Emits loads and stores for arrays, which are given as pointers to their first element."""
 
-    def __init__(self, builder: Any) -> None:
+    def __init__(self, builder: ir.IRBuilder) -> None:
         self.builder = builder
 
-    def at(self, pointer: Any, index: Any, stride: Any = 1, offset: Any = 0) -> Any:
+    def at(
+        self,
+        pointer: ir.Value,
+        index: ir.Value | int,
+        stride: ir.Value | int = 1,
+        offset: ir.Value | int = 0,
+    ) -> ir.Value:
         """Return the address of element ``index * stride + offset``."""
         builder = self.builder
-        index, stride, offset = (
-            _INDEX(n) if isinstance(n, int) else n for n in (index, stride, offset)
-        )
-        return builder.gep(pointer, [builder.add(builder.mul(index, stride), offset)])
+        start = builder.mul(_as_index(index), _as_index(stride))
+        return builder.gep(pointer, [builder.add(start, _as_index(offset))])
 
-    def load(self, address: Any) -> Any:
+    def load(self, address: ir.Value) -> ir.Value:
         return self.builder.load(self.builder.bitcast(address, _FLOATS.as_pointer()), align=4)
 
-    def store(self, vector: Any, address: Any) -> None:
+    def store(self, vector: ir.Value, address: ir.Value) -> None:
         self.builder.store(vector, self.builder.bitcast(address, vector.type.as_pointer()), align=4)
 
-    def splat(self, value: Any) -> Any:
+    def splat(self, value: ir.Value) -> ir.Value:
         empty = ir.VectorType(value.type, TILE_ROWS)(ir.Undefined)
         first = self.builder.insert_element(empty, value, _INT(0))
         return self.builder.shuffle_vector(first, first, _INTS([0] * TILE_ROWS))
 
-    def variable(self, vector: Any) -> Any:
+    def variable(self, vector: ir.Value) -> ir.Value:
         return loops.alloca_once_value(self.builder, vector)
 
-    def add_product(self, variable: Any, left: Any, right: Any) -> None:
+    def add_product(self, variable: ir.Value, left: ir.Value, right: ir.Value) -> None:
         builder = self.builder
         product = builder.fmul(left, right, flags=_FUSED)
         builder.store(builder.fadd(builder.load(variable), product, flags=_FUSED), variable)
 
 
+def _emit_transpose(emit: _Emitter, rows: Any, tile: ir.Value, n_features: ir.Value) -> ir.Value:
+    """Transpose the array ``rows`` into ``tile``, and return a variable with each ``|x|**2``."""
+    builder = emit.builder
+    data = rows.data
+    _, row_length = loops.unpack_tuple(builder, rows.shape)
+    squares = emit.variable(_FLOATS([0.0] * TILE_ROWS))
+    with loops.for_range(builder, n_features) as feature:
+        column = ir.VectorType(ir.DoubleType(), TILE_ROWS)(ir.Undefined)
+        for row in range(TILE_ROWS):
+            value = builder.load(emit.at(data, row, row_length, feature.index))
+            column = builder.insert_element(column, value, _INT(row))
+        column = builder.fptrunc(column, _FLOATS)
+        emit.store(column, emit.at(tile, feature.index, TILE_ROWS))
+        emit.add_product(squares, column, column)
+    return squares
+
+
+def _emit_scores(
+    emit: _Emitter, tile: ir.Value, *, panel: ir.Value, half_squares: ir.Value, n_features: ir.Value
+) -> list[ir.Value]:
+    """Return a variable for each center of one panel, with the scores of the tile's rows."""
+    builder = emit.builder
+    scores = []
+    for center in range(PANEL_CENTERS):
+        half_square = builder.load(emit.at(half_squares, center))
+        scores.append(emit.variable(emit.splat(half_square)))
+    with loops.for_range(builder, n_features) as feature:
+        column = emit.load(emit.at(tile, feature.index, TILE_ROWS))
+        for center, score in enumerate(scores):
+            value = builder.load(emit.at(panel, feature.index, PANEL_CENTERS, center))
+            emit.add_product(score, emit.splat(value), column)
+    return scores
+
+
+class _TwoLowest:
+    """Variables with each row's two lowest scores so far, and the label of the lowest."""
+
+    def __init__(self, emit: _Emitter) -> None:
+        self._emit = emit
+        self.lowest = emit.variable(_FLOATS([float("inf")] * TILE_ROWS))
+        self.second = emit.variable(_FLOATS([float("inf")] * TILE_ROWS))
+        self.labels = emit.variable(_INTS([0] * TILE_ROWS))
+
+    def update(self, scores: ir.Value, label: ir.Value) -> None:
+        """Emit the comparison with the scores for one more center."""
+        builder = self._emit.builder
+        lowest = builder.load(self.lowest)
+        second = builder.load(self.second)
+        labels = builder.load(self.labels)
+        is_lowest = builder.fcmp_ordered("<", scores, lowest)
+        loser = builder.select(is_lowest, lowest, scores)
+        is_second = builder.fcmp_ordered("<", loser, second)
+        builder.store(builder.select(is_second, loser, second), self.second)
+        builder.store(builder.select(is_lowest, scores, lowest), self.lowest)
+        builder.store(builder.select(is_lowest, self._emit.splat(label), labels), self.labels)
+
+
 @extending.intrinsic
 def find_two_lowest_scores(
-    typing: Any, rows: Any, tile: Any, panels: Any, half_squares: Any, found: Any, best: Any
+    typing: Any, rows: Any, tile: Any, panels: Any, half_squares: Any, out: Any, best: Any
 ) -> Any:
     """For each of 32 rows x, find the two lowest scores ``|c|**2 / 2 - x @ c`` among centers c.
 
@@ -74,53 +138,35 @@ def find_two_lowest_scores(
     - ``tile``: float32 scratch space of shape (p, 32).
     - ``panels``: the negated centers in groups of four, each transposed: (groups, p, 4).
     - ``half_squares``: ``|c|**2 / 2``, which is infinite for the centers that pad the last group.
-    - ``found`` (3, 32): receives the lowest scores, the second lowest, and ``|x|**2``.
+    - ``out`` (3, 32): receives the lowest scores, the second lowest, and ``|x|**2``.
     - ``best`` (32,): receives the indices of the centers with the lowest scores, as int32.
     """
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         pairs = zip(signature.args, arguments, strict=True)
         arrays = [context.make_array(kind)(context, builder, array) for kind, array in pairs]
-        rows, tile, panels, half_squares, found, best = (array.data for array in arrays)
-        _, row_length = loops.unpack_tuple(builder, arrays[0].shape)
-        n_panels, p, _ = loops.unpack_tuple(builder, arrays[2].shape)
+        rows, tile, panels, half_squares, out, best = arrays
+        n_panels, n_features, _ = loops.unpack_tuple(builder, panels.shape)
         emit = _Emitter(builder)
-        squares = emit.variable(_FLOATS([0.0] * TILE_ROWS))
-        with loops.for_range(builder, p) as feature:
-            column = ir.VectorType(ir.DoubleType(), TILE_ROWS)(ir.Undefined)
-            for r in range(TILE_ROWS):
-                value = builder.load(emit.at(rows, r, row_length, feature.index))
-                column = builder.insert_element(column, value, _INT(r))
-            column = builder.fptrunc(column, _FLOATS)
-            emit.store(column, emit.at(tile, feature.index, TILE_ROWS))
-            emit.add_product(squares, column, column)
-        lowest, second = (emit.variable(_FLOATS([float("inf")] * TILE_ROWS)) for _ in range(2))
-        labels = emit.variable(_INTS([0] * TILE_ROWS))
+        squares = _emit_transpose(emit, rows, tile.data, n_features)
+
+        ranking = _TwoLowest(emit)
         with loops.for_range(builder, n_panels) as panel:
-            centers = range(PANEL_CENTERS)
-            addresses = (emit.at(half_squares, panel.index, PANEL_CENTERS, c) for c in centers)
-            scores = [emit.variable(emit.splat(builder.load(each))) for each in addresses]
-            own = emit.at(panels, builder.mul(panel.index, p), PANEL_CENTERS)
-            with loops.for_range(builder, p) as feature:
-                column = emit.load(emit.at(tile, feature.index, TILE_ROWS))
-                for c, score in enumerate(scores):
-                    value = builder.load(emit.at(own, feature.index, PANEL_CENTERS, c))
-                    emit.add_product(score, emit.splat(value), column)
-            first = builder.trunc(builder.mul(panel.index, _INDEX(PANEL_CENTERS)), _INT)
-            for c, score in enumerate(scores):
-                new, old, other = map(builder.load, (score, lowest, second))
-                is_lowest = builder.fcmp_ordered("<", new, old)
-                label = builder.add(first, _INT(c))
-                loser = builder.select(is_lowest, old, new)
-                is_second = builder.fcmp_ordered("<", loser, other)
-                builder.store(builder.select(is_second, loser, other), second)
-                builder.store(builder.select(is_lowest, new, old), lowest)
-                builder.store(
-                    builder.select(is_lowest, emit.splat(label), builder.load(labels)), labels
-                )
-        for row, variable in enumerate((lowest, second, squares)):
-            emit.store(builder.load(variable), emit.at(found, row, TILE_ROWS))
-        emit.store(builder.load(labels), best)
+            first_center = builder.mul(panel.index, _INDEX(PANEL_CENTERS))
+            scores = _emit_scores(
+                emit,
+                tile.data,
+                panel=emit.at(panels.data, first_center, n_features),
+                half_squares=emit.at(half_squares.data, first_center),
+                n_features=n_features,
+            )
+            first_label = builder.trunc(first_center, _INT)
+            for center, score in enumerate(scores):
+                ranking.update(builder.load(score), label=builder.add(first_label, _INT(center)))
+
+        for row, variable in enumerate((ranking.lowest, ranking.second, squares)):
+            emit.store(builder.load(variable), emit.at(out.data, row, TILE_ROWS))
+        emit.store(builder.load(ranking.labels), best.data)
         return context.get_dummy_value()
 
-    return types.void(rows, tile, panels, half_squares, found, best), lower
+    return types.void(rows, tile, panels, half_squares, out, best), lower

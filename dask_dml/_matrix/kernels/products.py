@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -23,18 +24,18 @@ _force_inlined: Any = numba.njit(error_model="numpy", forceinline=True)
 GRAM_COLUMNS = 256
 # The upper triangle of a matrix is copied to the lower one in square tiles of this size, which fit
 # in the CPU cache.
-_BAND = 32
+_MIRROR_TILE = 32
 
 
 def product(left: Array, right: Array) -> Array:
     """Compute ``left @ right`` for shapes (n, q) and (q, m), summing the q terms in index order."""
     n, q = left.shape
     m = right.shape[1]
-    n_panels = -(-m // LANES)
+    n_panels = math.ceil(m / LANES)
     padded = np.zeros((q, n_panels * LANES))
     padded[:, :m] = right
     panels = np.ascontiguousarray(padded.reshape(q, n_panels, LANES).transpose(1, 0, 2))
-    out = np.zeros((-(-n // LANES) * LANES, n_panels * LANES))
+    out = np.zeros((math.ceil(n / LANES) * LANES, n_panels * LANES))
     _kernel()(np.require(left, np.float64, ["C", "A"]), panels, out)
     return np.ascontiguousarray(out[:n, :m])
 
@@ -45,20 +46,44 @@ def _kernel() -> Any:
 
 
 def _add_product(left: Array, panels: Array, out: Array) -> None:
+    """Add ``left @ right`` to ``out``; each of ``panels`` holds eight columns of ``right``."""
     n, q = left.shape
     n_panels = len(panels)
-    size = q * LANES
+    panel_size = q * LANES
     n_tiled = n // LANES * LANES
     for i in range(0, n_tiled, LANES):
-        for g in range(n_panels):
-            to = (i * n_panels + g) * LANES
-            add_tile(left, i * q, q, 1, panels, g * size, q, out, to, n_panels)
+        for panel in range(n_panels):
+            out_start = (i * n_panels + panel) * LANES
+            add_tile(
+                left=left,
+                left_start=i * q,
+                row_stride=q,
+                column_stride=1,
+                right=panels,
+                right_start=panel * panel_size,
+                m=q,
+                out=out,
+                out_start=out_start,
+                n_panels=n_panels,
+            )
     if n_tiled < n:
+        # The last rows are padded with zeros to a whole tile.
         tail = np.zeros((LANES, q))
         tail[: n - n_tiled] = left[n_tiled:]
-        for g in range(n_panels):
-            to = (n_tiled * n_panels + g) * LANES
-            add_tile(tail, 0, q, 1, panels, g * size, q, out, to, n_panels)
+        for panel in range(n_panels):
+            out_start = (n_tiled * n_panels + panel) * LANES
+            add_tile(
+                left=tail,
+                left_start=0,
+                row_stride=q,
+                column_stride=1,
+                right=panels,
+                right_start=panel * panel_size,
+                m=q,
+                out=out,
+                out_start=out_start,
+                n_panels=n_panels,
+            )
 
 
 def complete_gram(upper: Array, center: Array) -> Array:
@@ -85,12 +110,13 @@ def _completing_kernel() -> Any:
 
 
 def _complete(upper: Array, half: Array, center: Array) -> None:
+    """Center the upper triangle as `complete_gram` describes, and mirror it, tile by tile."""
     n_terms = len(upper)
     n_columns = len(center)
-    for first in range(0, n_terms, _BAND):
-        for start in range(first, n_terms, _BAND):
-            for i in range(first, min(first + _BAND, n_terms)):
-                for j in range(max(start, i), min(start + _BAND, n_terms)):
+    for first_row in range(0, n_terms, _MIRROR_TILE):
+        for first_column in range(first_row, n_terms, _MIRROR_TILE):
+            for i in range(first_row, min(first_row + _MIRROR_TILE, n_terms)):
+                for j in range(max(first_column, i), min(first_column + _MIRROR_TILE, n_terms)):
                     if j < n_columns:
                         upper[i, j] -= half[i] * center[j] + center[i] * half[j]
                     upper[j, i] = upper[i, j]
@@ -98,43 +124,46 @@ def _complete(upper: Array, half: Array, center: Array) -> None:
 
 @_force_inlined
 def add_tile(
-    scalars: Array,
-    at: int,
-    output_step: int,
-    row_step: int,
-    panels: Array,
-    panel: int,
+    left: Array,
+    left_start: int,
+    row_stride: int,
+    column_stride: int,
+    right: Array,
+    right_start: int,
     m: int,
-    sums: Array,
-    to: int,
+    out: Array,
+    out_start: int,
     n_panels: int,
 ) -> None:
-    """Multiply an (8, m) matrix A by an (m, 8) matrix B, and add the result to a tile of `sums`.
+    """Multiply an (8, m) matrix A by an (m, 8) matrix B, and add the result to a tile of `out`.
 
     The m terms of each entry are summed in index order. All indices are into flattened arrays:
 
-    - ``A[r, i]`` is ``scalars[at + r * output_step + i * row_step]``.
-    - B is contiguous, and starts at ``panels[panel]``.
-    - The 8 x 8 tile starts at ``sums[to]``, and its rows are ``8 * n_panels`` values apart.
+    - ``A[r, i]`` is ``left[left_start + r * row_stride + i * column_stride]``.
+    - B is contiguous, and starts at ``right[right_start]``.
+    - The 8 x 8 tile starts at ``out[out_start]``, and its rows are ``8 * n_panels`` values apart.
     """
-    step = n_panels * LANES
+    out_stride = n_panels * LANES
     # We compute four of the tile's rows at a time, as four accumulators fit in any CPU's registers.
     for _ in range(2):
-        s0 = s1 = s2 = s3 = splat(0.0)
-        index = at
+        s0 = splat(0.0)
+        s1 = splat(0.0)
+        s2 = splat(0.0)
+        s3 = splat(0.0)
+        index = left_start
         for i in range(m):
-            row = load(panels, panel + i * LANES)
-            s0 += splat_from(scalars, index) * row
-            s1 += splat_from(scalars, index + output_step) * row
-            s2 += splat_from(scalars, index + 2 * output_step) * row
-            s3 += splat_from(scalars, index + 3 * output_step) * row
-            index += row_step
-        store(sums, to, load(sums, to) + s0)
-        store(sums, to + step, load(sums, to + step) + s1)
-        store(sums, to + 2 * step, load(sums, to + 2 * step) + s2)
-        store(sums, to + 3 * step, load(sums, to + 3 * step) + s3)
-        at += 4 * output_step
-        to += 4 * step
+            row = load(right, right_start + i * LANES)
+            s0 += splat_from(left, index) * row
+            s1 += splat_from(left, index + row_stride) * row
+            s2 += splat_from(left, index + 2 * row_stride) * row
+            s3 += splat_from(left, index + 3 * row_stride) * row
+            index += column_stride
+        store(out, out_start, load(out, out_start) + s0)
+        store(out, out_start + out_stride, load(out, out_start + out_stride) + s1)
+        store(out, out_start + 2 * out_stride, load(out, out_start + 2 * out_stride) + s2)
+        store(out, out_start + 3 * out_stride, load(out, out_start + 3 * out_stride) + s3)
+        left_start += 4 * row_stride
+        out_start += 4 * out_stride
 
 
 def add_outer_products(
@@ -154,28 +183,31 @@ def add_outer_products(
     assert triangle.flags.carray
     assert rows.flags.carray
     assert (triangle.dtype, triangle.shape) == (rows.dtype, (d, d))
-    function, number = _routine(triangle.dtype.itemsize)
+    syrk, number_type = _load_syrk(triangle.dtype.itemsize)
     n = ctypes.c_int(d)
     k = ctypes.c_int(n_rows)
-    one = number(1.0)
+    one = number_type(1.0)
     # Fortran sees a C-ordered array as its transpose, so its upper triangle is our lower one.
     a = rows.ctypes.data
     c = triangle.ctypes.data
-    function(b"U", b"N", n, k, one, a, n, one, c, n)
+    # syrk(uplo, trans, n, k, alpha, a, lda, beta, c, ldc) sets c to alpha * a @ a.T + beta * c.
+    syrk(b"U", b"N", n, k, one, a, n, one, c, n)
 
 
 @functools.cache
-def _routine(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
-    name, number_type = ("ssyrk", ctypes.c_float) if itemsize == 4 else ("dsyrk", ctypes.c_double)
+def _load_syrk(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
+    """Return BLAS's symmetric rank-k update for floats of this size, and their C type."""
+    name = "ssyrk" if itemsize == 4 else "dsyrk"
+    number_type = ctypes.c_float if itemsize == 4 else ctypes.c_double
     count = ctypes.POINTER(ctypes.c_int)
     number = ctypes.POINTER(number_type)
     text = ctypes.c_char_p
     matrix = ctypes.c_void_p
     # ctypes releases the GIL while it calls a CFUNCTYPE function.
-    kind: Any = ctypes.CFUNCTYPE(
+    prototype: Any = ctypes.CFUNCTYPE(
         None, text, text, count, count, number, matrix, count, number, matrix, count
     )
-    function: Callable[..., None] = kind(
+    function: Callable[..., None] = prototype(
         get_cython_function_address("scipy.linalg.cython_blas", name)
     )
     return function, number_type

@@ -3,11 +3,15 @@
 LLVM maps a vector to one, two or four registers, depending on the CPU. Because the number of lanes
 is always eight, the summation order is set by our code and not by the CPU. Multiplications and
 additions are never contracted into fused multiply-adds.
+
+Most functions here are numba intrinsics. Numba calls one with the types of the arguments, and it
+returns its signature and a function ``lower``, which emits the LLVM instructions for a call.
 """
 
 from __future__ import annotations
 
 import operator
+from collections.abc import Iterable
 from typing import Any
 
 import numba.extending
@@ -38,7 +42,9 @@ class _SimdVectorModel(extending.models.PrimitiveModel):
         super().__init__(dmm, fe_type, _VECTOR)
 
 
-def _define(operation: Any, instruction: str) -> None:
+def _define_operator(operation: Any, instruction: str) -> None:
+    """Compile a Python operator on two vectors to the LLVM instruction of this name."""
+
     @extending.type_callable(operation)
     def type_of(context: Any) -> Any:
         def typer(a: Any, b: Any) -> Any:
@@ -47,16 +53,21 @@ def _define(operation: Any, instruction: str) -> None:
         return typer
 
     @extending.lower_builtin(operation, _SimdVector, _SimdVector)
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return getattr(builder, instruction)(*arguments)
 
 
-for _name in ("add", "sub", "mul"):
-    _define(getattr(operator, _name), f"f{_name}")
-    _define(getattr(operator, f"i{_name}"), f"f{_name}")
+_define_operator(operator.add, "fadd")
+_define_operator(operator.iadd, "fadd")
+_define_operator(operator.sub, "fsub")
+_define_operator(operator.isub, "fsub")
+_define_operator(operator.mul, "fmul")
+_define_operator(operator.imul, "fmul")
 
 
-def _pointer(context: Any, builder: Any, array_type: Any, array: Any, offset: Any) -> Any:
+def _pointer(
+    context: Any, builder: ir.IRBuilder, array_type: Any, array: ir.Value, offset: ir.Value
+) -> ir.Value:
     """Return a pointer to eight consecutive elements of a C-ordered array."""
     data = context.make_array(array_type)(context, builder, array).data
     vector = ir.VectorType(context.get_data_type(array_type.dtype), LANES)
@@ -67,11 +78,11 @@ def _pointer(context: Any, builder: Any, array_type: Any, array: Any, offset: An
 def load(typing: Any, array: Any, offset: Any) -> Any:
     """Load eight consecutive elements of a C-ordered array, starting at a flat index."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         pointer = _pointer(context, builder, signature.args[0], *arguments)
         values = builder.load(pointer, align=1)
-        is_wide = signature.args[0].dtype == types.float64
-        return values if is_wide else builder.fpext(values, _VECTOR)
+        is_float64 = signature.args[0].dtype == types.float64
+        return values if is_float64 else builder.fpext(values, _VECTOR)
 
     return _vector_type(array, types.int64), lower
 
@@ -80,7 +91,7 @@ def load(typing: Any, array: Any, offset: Any) -> Any:
 def store(typing: Any, array: Any, offset: Any, values: Any) -> Any:
     """Store a vector in a C-ordered float64 array, starting at a flat index."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array, offset, values = arguments
         pointer = _pointer(context, builder, signature.args[0], array, offset)
         builder.store(values, pointer, align=1)
@@ -93,18 +104,21 @@ def store(typing: Any, array: Any, offset: Any, values: Any) -> Any:
 def prefetch(typing: Any, array: Any, offset: Any) -> Any:
     """Prefetch the cache line at a flat index, which may safely be out of bounds."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array_type = signature.args[0]
         data = context.make_array(array_type)(context, builder, arguments[0]).data
-        number = ir.IntType(32)
-        byte = ir.IntType(8).as_pointer()
+        int32 = ir.IntType(32)
+        byte_pointer = ir.IntType(8).as_pointer()
         function = builder.module.declare_intrinsic(
-            "llvm.prefetch", [byte], ir.FunctionType(ir.VoidType(), (byte, number, number, number))
+            "llvm.prefetch",
+            [byte_pointer],
+            ir.FunctionType(ir.VoidType(), (byte_pointer, int32, int32, int32)),
         )
-        pointer = builder.bitcast(builder.gep(data, [arguments[1]]), byte)
-        # The three constants mean: read access (0), L2 cache (2), data rather than code (1). We
-        # avoid the L1 cache because it holds the data that is currently being processed.
-        builder.call(function, [pointer, *(ir.Constant(number, k) for k in (0, 2, 1))])
+        pointer = builder.bitcast(builder.gep(data, [arguments[1]]), byte_pointer)
+        for_reading = ir.Constant(int32, 0)
+        into_l2_cache = ir.Constant(int32, 2)  # L1 holds the data that is being processed.
+        as_data = ir.Constant(int32, 1)
+        builder.call(function, [pointer, for_reading, into_l2_cache, as_data])
         return context.get_dummy_value()
 
     return types.void(array, types.int64), lower
@@ -114,7 +128,7 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
 def lowest_set_bit(typing: Any, word: Any) -> Any:
     """Return the index of the lowest bit that is set in a nonzero 64-bit word."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return builder.cttz(arguments[0], ir.Constant(ir.IntType(1), 0))
 
     return types.int64(types.uint64), lower
@@ -124,7 +138,7 @@ def lowest_set_bit(typing: Any, word: Any) -> Any:
 def splat(typing: Any, value: Any) -> Any:
     """Broadcast a scalar to all eight lanes."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return _splat(builder, arguments[0])
 
     return _vector_type(types.float64), lower
@@ -134,7 +148,7 @@ def splat(typing: Any, value: Any) -> Any:
 def splat_from(typing: Any, array: Any, offset: Any) -> Any:
     """Broadcast the element at a flat index of a C-ordered float64 array to all eight lanes."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         data = context.make_array(signature.args[0])(context, builder, arguments[0]).data
         value = builder.load(builder.gep(data, [arguments[1]]))
         return _splat(builder, value)
@@ -146,7 +160,7 @@ def splat_from(typing: Any, array: Any, offset: Any) -> Any:
 def blend(typing: Any, values: Any, others: Any, count: Any) -> Any:
     """Combine the first `count` lanes of `values` with the remaining lanes of `others`."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         values, others, count = arguments
         int_vector = ir.VectorType(ir.IntType(64), LANES)
         indices = ir.Constant(int_vector, list(range(LANES)))
@@ -169,7 +183,7 @@ def maximum(typing: Any, a: Any, b: Any) -> Any:
 
 
 def _lower_select(comparison: str) -> Any:
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return builder.select(builder.fcmp_ordered(comparison, *arguments), *arguments)
 
     return lower
@@ -179,12 +193,12 @@ def _lower_select(comparison: str) -> Any:
 def total(typing: Any, values: Any) -> Any:
     """Sum the eight lanes pairwise: first adjacent lanes, then adjacent partial sums."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         values = arguments[0]
         while values.type.count > 1:
             half = values.type.count // 2
-            even = builder.shuffle_vector(values, values, _mask(range(0, 2 * half, 2)))
-            odd = builder.shuffle_vector(values, values, _mask(range(1, 2 * half, 2)))
+            even = builder.shuffle_vector(values, values, _shuffle_mask(range(0, 2 * half, 2)))
+            odd = builder.shuffle_vector(values, values, _shuffle_mask(range(1, 2 * half, 2)))
             values = builder.fadd(even, odd)
         return builder.extract_element(values, ir.Constant(ir.IntType(32), 0))
 
@@ -195,7 +209,7 @@ def total(typing: Any, values: Any) -> Any:
 def totals(typing: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, h: Any) -> Any:
     """Sum the lanes of each of eight vectors, and return the eight sums as one vector."""
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         values = list(arguments)
         width = 1
         # Each step adds adjacent lanes within two vectors and interleaves the partial sums.
@@ -207,25 +221,33 @@ def totals(typing: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, 
             width *= 2
         return values[0]
 
-    return _vector_type(*[_vector_type] * LANES), lower
+    argument_types = [_vector_type] * LANES
+    return _vector_type(*argument_types), lower
 
 
-def _add_adjacent(builder: Any, a: Any, b: Any, width: int) -> Any:
+def _add_adjacent(builder: ir.IRBuilder, a: ir.Value, b: ir.Value, width: int) -> ir.Value:
+    """Add adjacent runs of ``width`` lanes within a and within b, and interleave the sums.
+
+    For a width of 1, the result is ``[a0 + a1, b0 + b1, a2 + a3, b2 + b3, ...]``. In a shuffle
+    mask, the lanes of b are numbered after those of a.
+    """
     left: list[int] = []
     for start in range(0, LANES, 2 * width):
-        left += [*range(start, start + width), *range(LANES + start, LANES + start + width)]
+        left.extend(range(start, start + width))
+        left.extend(range(LANES + start, LANES + start + width))
     right = [index + width for index in left]
     return builder.fadd(
-        builder.shuffle_vector(a, b, _mask(left)), builder.shuffle_vector(a, b, _mask(right))
+        builder.shuffle_vector(a, b, _shuffle_mask(left)),
+        builder.shuffle_vector(a, b, _shuffle_mask(right)),
     )
 
 
-def _splat(builder: Any, value: Any) -> Any:
+def _splat(builder: ir.IRBuilder, value: ir.Value) -> ir.Value:
     undefined = ir.Constant(ir.VectorType(value.type, LANES), ir.Undefined)
-    one = builder.insert_element(undefined, value, ir.Constant(ir.IntType(32), 0))
-    return builder.shuffle_vector(one, one, _mask([0] * LANES))
+    first_lane = builder.insert_element(undefined, value, ir.Constant(ir.IntType(32), 0))
+    return builder.shuffle_vector(first_lane, first_lane, _shuffle_mask([0] * LANES))
 
 
-def _mask(indices: Any) -> Any:
+def _shuffle_mask(indices: Iterable[int]) -> ir.Value:
     chosen = list(indices)
     return ir.Constant(ir.VectorType(ir.IntType(32), len(chosen)), chosen)

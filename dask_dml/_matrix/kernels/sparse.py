@@ -1,4 +1,7 @@
-"""Kernels for sums over the stored values of a CSR matrix."""
+"""Kernels for sums over the stored values of a CSR matrix.
+
+Column indices are cast to unsigned integers, which spares numba's check for negative indices.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class CsrRows:
 
     def start_gram(self) -> Array:
         """Return a (p + 1, p + 1) array of zeros for `add_gram` to accumulate into."""
-        return np.zeros((self.n_columns + 1,) * 2)
+        return np.zeros((self.n_columns + 1, self.n_columns + 1))
 
     def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
         self._run(_add_gram, shift, hessians, sums)
@@ -63,15 +66,19 @@ class CsrRows:
 
 
 @functools.cache
-def _kernel(function: Callable[..., None], value: Any, index: Any) -> Any:
-    rows = read_only(1, value), read_only(1, index), read_only(1, index)
+def _kernel(
+    function: Callable[..., None],
+    value_dtype: np.dtype[np.floating],
+    index_dtype: np.dtype[np.integer],
+) -> Any:
+    rows = read_only(1, value_dtype), read_only(1, index_dtype), read_only(1, index_dtype)
     return compiled(function, types.void(*rows, *_ARGUMENTS[function]))
 
 
 def _put_scores(
-    data: Any,
-    indices: Any,
-    indptr: Any,
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
     shift: Array,
     coef: Array,
     constant: Array,
@@ -83,6 +90,7 @@ def _put_scores(
         first = indptr[i]
         last = indptr[i + 1]
         if n_outputs == 1:
+            # A single sum can stay in a register.
             score = 0.0
             for at in range(first, last):
                 j = np.uint64(indices[at])
@@ -105,15 +113,15 @@ def _put_scores(
 
 
 def _add_gradient(
-    data: Any,
-    indices: Any,
-    indptr: Any,
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
     shift: Array,
     residuals: Array,
     gradient: Array,
 ) -> None:
     n_rows, n_outputs = residuals.shape
-    ones = len(gradient) - 1
+    intercept = len(gradient) - 1
     is_shifted = len(shift) > 0
     for i in range(n_rows):
         residual = residuals[i]
@@ -125,13 +133,13 @@ def _add_gradient(
             for k in range(n_outputs):
                 gradient[j, k] += residual[k] * x
         for k in range(n_outputs):
-            gradient[ones, k] += residual[k]
+            gradient[intercept, k] += residual[k]
 
 
 def _add_gram(
-    data: Any,
-    indices: Any,
-    indptr: Any,
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
     shift: Array,
     hessians: Array,
     gram: Array,
@@ -140,7 +148,7 @@ def _add_gram(
 
     Column indices are sorted and the column of ones is last, so no write falls below the diagonal.
     """
-    ones = len(gram) - 1
+    intercept = len(gram) - 1
     is_shifted = len(shift) > 0
     for i in range(len(hessians)):
         hessian = hessians[i]
@@ -159,31 +167,36 @@ def _add_gram(
                 if is_shifted:
                     y -= shift[b]
                 row[b] += scaled * y
-            row[ones] += scaled
-        gram[ones, ones] += hessian
+            row[intercept] += scaled
+        gram[intercept, intercept] += hessian
 
 
-def _count_rows(data: Any, indices: Any, indptr: Any, count: NDArray[np.int64]) -> None:
+def _count_rows(
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
+    count: NDArray[np.int64],
+) -> None:
     """For each column, count the rows that come before the first row with no stored value in it.
 
     The count equals the number of rows only if the column has a value in every row. The loop stops
     early once every column has been missing from some row.
     """
     for i in range(len(indptr) - 1):
-        n_left = 0
+        n_full_columns = 0
         for at in range(indptr[i], indptr[i + 1]):
             j = np.uint64(indices[at])
             if count[j] == i:
                 count[j] = i + 1
-                n_left += 1
-        if n_left == 0:
+                n_full_columns += 1
+        if n_full_columns == 0:
             return
 
 
 def _add_moments(
-    data: Any,
-    indices: Any,
-    indptr: Any,
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
     weight: Array,
     moments: Array,
     count: NDArray[np.int64],
