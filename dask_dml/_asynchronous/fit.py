@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from dask_dml._asynchronous.membership import Trainer
-from dask_dml._asynchronous.progress import Sweep, TrainingStatus
+from dask_dml._asynchronous.progress import MIN_DURATION_S, Sweep, TrainingStatus
 from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.runner import LocalNetwork, NetworkHandle, TrainingQuery
 from dask_dml._asynchronous.transport.message import Message
@@ -39,7 +39,7 @@ class TrainingResult:
 
     # These fields belong to SGD.
     reason: str = ""
-    clock: float = 0.0
+    clock: float = 0.0  # the global step count, which sets the learning rate
     n_changes: Mapping[str, int] = field(default_factory=dict)  # updates from each worker
     n_late: Mapping[str, int] = field(default_factory=dict)  # those discarded as stale
 
@@ -52,22 +52,22 @@ def fit_asynchronously(
     The callbacks run in this thread, and the peers do not wait for them. An exception in a callback
     stops the peers, and is raised unchanged.
     """
-    with executor.open_network(transport) as opened:
-        handle = opened or LocalNetwork().open()
+    with executor.open_network(transport) as cluster_handle:
+        handle = cluster_handle or LocalNetwork().open()
         reporter = _SweepReporter(handle, rounds, trainer.what)
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.
-            whole = executor.follow(TrainingQuery(trainer, handle.network), reporter.poll)
+            training_round = executor.follow(TrainingQuery(trainer, handle.network), reporter.poll)
             reporter.fetch()
         except _CallbackError as wrapper:
             raise wrapper.error from wrapper.error.__cause__
         finally:
             # Neither Dask nor a thread pool can cancel a running task, so the peers must be told.
             handle.ask_rendezvous(Message("stop"), _REQUEST_S)
-    message = whole.total.message
+    message = training_round.total.message
     result = TrainingResult(**{**message.values, **message.arrays})
-    faults = _list_step_faults(result, whole.seconds, rounds.run.run_id)
-    reporter.finish(result, replace(whole, faults=(*whole.faults, *faults)))
+    faults = _list_step_faults(result, training_round.seconds, rounds.run.run_id)
+    reporter.finish(result, replace(training_round, faults=(*training_round.faults, *faults)))
     return result
 
 
@@ -133,24 +133,29 @@ class _SweepReporter:
             except Exception as error:  # noqa: BLE001 - `fit_asynchronously` raises it
                 raise _CallbackError(error) from None
 
-    def finish(self, result: TrainingResult, whole: RoundResult[object]) -> None:
+    def finish(self, result: TrainingResult, training_round: RoundResult[object]) -> None:
         """Report the remaining sweeps. The last one carries the fault events of the training."""
-        total_s = max(whole.seconds, 1e-9)
-        self._busy_fractions = {worker: each / total_s for worker, each in whole.busy_s.items()}
-        self._bytes_per_s = whole.nbytes / total_s
+        total_s = max(training_round.seconds, MIN_DURATION_S)
+        self._busy_fractions = {
+            worker: busy_s / total_s for worker, busy_s in training_round.busy_s.items()
+        }
+        self._bytes_per_s = training_round.nbytes / total_s
         n_sweeps = len(result.objectives)
-        last = max(n_sweeps - 1, 0)
+        last_number = max(n_sweeps - 1, 0)
 
         def report(sweep: Sweep) -> None:
-            faults = whole.faults if sweep.number == last else ()
-            cost = replace(self._take_cost(sweep), faults=faults, placement=whole.placement)
+            faults = training_round.faults if sweep.number == last_number else ()
+            cost = replace(
+                self._take_cost(sweep), faults=faults, placement=training_round.placement
+            )
             self._rounds.add_sweep(self._what, sweep, cost)
 
         for sweep in self._pending:
-            if sweep.number < last:
+            if sweep.number < last_number:
                 report(sweep)
-        # The history ends with the result, even if a lost peer had got further.
-        for number in range(min(self._next_number, last), n_sweeps):
+        # The history ends with the result, even if a lost peer had got further. Sweeps that no
+        # heartbeat has told of share the remaining time and passes equally.
+        for number in range(min(self._next_number, last_number), n_sweeps):
             n_left = n_sweeps - number
             sweep = Sweep(
                 number=number,
@@ -174,7 +179,7 @@ class _SweepReporter:
         self._elapsed_s += seconds
         self._passes += passes
         self._nbytes += nbytes
-        return RoundResult(None, seconds, busy_s, nbytes, passes=passes)
+        return RoundResult(total=None, seconds=seconds, busy_s=busy_s, nbytes=nbytes, passes=passes)
 
 
 def _list_step_faults(result: TrainingResult, total_s: float, run_id: str) -> list[FaultEvent]:
@@ -182,17 +187,29 @@ def _list_step_faults(result: TrainingResult, total_s: float, run_id: str) -> li
     events = []
     if result.n_back:
         n_sweeps = len(result.objectives)
-        evidence = f"the objective rose in {result.n_back} of {n_sweeps} sweeps over the data"
-        action = "returned to the previous point and reduced the step size"
         # Each overshoot wastes two sweeps over the data: the one that failed, and one to
         # re-evaluate the previous point.
-        cost_s = min(2.0 * result.n_back / n_sweeps, 1.0) * total_s
-        events.append(FaultEvent(time.time(), TOO_FAR, "", evidence, action, cost_s, run=run_id))
+        wasted_fraction = min(2.0 * result.n_back / n_sweeps, 1.0)
+        overshoot = FaultEvent(
+            time_s=time.time(),
+            kind=TOO_FAR,
+            worker="",
+            evidence=f"the objective rose in {result.n_back} of {n_sweeps} sweeps over the data",
+            action="returned to the previous point and reduced the step size",
+            cost_s=wasted_fraction * total_s,
+            run=run_id,
+        )
+        events.append(overshoot)
     for worker, n_late in result.n_late.items():
         n_changes = result.n_changes[worker]
-        evidence = f"{n_late} of its {n_changes} updates were too stale to be applied"
-        cost_s = total_s * n_late / n_changes
-        events.append(
-            FaultEvent(time.time(), TOO_LATE, worker, evidence, "discarded", cost_s, run=run_id)
+        stale_updates = FaultEvent(
+            time_s=time.time(),
+            kind=TOO_LATE,
+            worker=worker,
+            evidence=f"{n_late} of its {n_changes} updates were too stale to be applied",
+            action="discarded",
+            cost_s=total_s * n_late / n_changes,
+            run=run_id,
         )
+        events.append(stale_updates)
     return events

@@ -9,6 +9,8 @@ import numpy as np
 
 from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Until
 from dask_dml._asynchronous.topology import (
+    Grouping,
+    Mixing,
     arrange_groups,
     check_n_peers,
     list_neighbors,
@@ -39,19 +41,23 @@ class Exchange:
         self.objectives: list[float] = []
         self.registration = registration
         self._generation = -1
+        # The arrays that other peers may fetch, by generation, kind and sequence number.
         self._published: dict[tuple[int, str, int], Message] = {}
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle another peer's request for the current parameters or for a published array."""
         values = message.values
-        if values["generation"] > self.registration.view.generation:
+        generation = values["generation"]
+        if generation > self.registration.view.generation:
             yield from self.registration.renew()
         if message.kind == "describe":
-            return Message("array", {}, {"array": self.point})
-        key = values["generation"], values["kind"], values["number"]
-        yield Until(lambda: key in self._published or key[0] < self._generation, HOLD_S)
-        is_over = key[0] < self.registration.view.generation
-        return self._published.get(key, Message("moved" if is_over else "wait"))
+            return Message("array", arrays={"array": self.point})
+        key = generation, values["kind"], values["number"]
+        yield Until(lambda: key in self._published or generation < self._generation, HOLD_S)
+        if key in self._published:
+            return self._published[key]
+        has_generation_ended = generation < self.registration.view.generation
+        return Message("moved" if has_generation_ended else "wait")
 
     def join(self) -> Program[None]:
         """Join the group, starting from a peer's current parameters."""
@@ -73,7 +79,7 @@ class Exchange:
 
     def publish(self, kind: str, number: int, array: Array) -> None:
         """Make an array available to other peers. Only the last two of each kind are retained."""
-        self._published[self._generation, kind, number] = Message("array", {}, {"array": array})
+        self._published[self._generation, kind, number] = Message("array", arrays={"array": array})
         self._published.pop((self._generation, kind, number - 2), None)
 
     def fetch(self, kind: str, number: int, peer: Peer) -> Program[Array]:
@@ -98,23 +104,29 @@ class Gossip:
     """
 
     def __init__(
-        self, exchange: Exchange, groups: Sequence[Sequence[Peer]], mixing: str | Array | None
+        self, exchange: Exchange, groups: Sequence[Sequence[Peer]], mixing: Mixing
     ) -> None:
+        # The rank of a peer is the index of its group, and so its row in the mixing matrix.
         ranks = {peer: rank for rank, group in enumerate(groups) for peer in group}
         leaders = [group[0] for group in groups]
         self.exchange = exchange
-        self.own = next(peer for peer in ranks if peer.number == exchange.registration.number)
+        self.this_peer = next(peer for peer in ranks if peer.number == exchange.registration.number)
         self.oldest = min(ranks, key=lambda peer: peer.number)  # the peer that joined first
-        rank = ranks[self.own]
+
+        rank = ranks[self.this_peer]
         self.leader, *self._followers = groups[rank]
-        self.is_leader = self.own == self.leader
+        self.is_leader = self.this_peer == self.leader
+
         self.matrix = mixing_weights(mixing, len(groups))
-        linked = list_neighbors(self.matrix, rank)
-        self.neighbors = [leaders[other] for other in linked]  # including this group's leader
-        self.weights = self.matrix[rank, linked]  # one for each neighbor
+        neighbor_ranks = list_neighbors(self.matrix, rank)
+        self.neighbors = [
+            leaders[other] for other in neighbor_ranks
+        ]  # including this group's leader
+        self.weights = self.matrix[rank, neighbor_ranks]  # one for each neighbor
+
         self.n_swaps = 0
         self._n_sums = 0
-        self._is_reporter = self.own.number == min(leader.number for leader in leaders)
+        self._is_reporter = self.this_peer.number == min(leader.number for leader in leaders)
 
     def send_to_leader(self, array: Array) -> None:
         """As a follower, contribute an array to the leader's next `sum_group`."""
@@ -154,8 +166,8 @@ def run_gossip(
     exchange: Exchange,
     *,
     n_blocks: int,
-    mixing: str | Array | None,
-    groups: str | Sequence[Sequence[str]] | None,
+    mixing: Mixing,
+    groups: Grouping,
 ) -> Program[Message]:
     """Run ``train`` on a peer that has joined, and start it again whenever the membership changes.
 
@@ -166,9 +178,9 @@ def run_gossip(
         yield from registration.wait_for_peers(n_blocks)
         if registration.result is not None:
             return registration.result
-        members = exchange.begin_generation()
-        arranged = arrange_groups(members, groups)
-        check_n_peers(mixing, members, len(arranged), n_blocks)
+        peers = exchange.begin_generation()
+        arranged = arrange_groups(peers, groups)
+        check_n_peers(mixing, peers, len(arranged), n_blocks)
         with suppress(GenerationEndedError):
             result = yield from train(Gossip(exchange, arranged, mixing))
             yield from registration.finish(result)

@@ -44,6 +44,7 @@ _BLOCKED_RESET_S = 10.0
 # Maximum time for which a peer delays its reply, in seconds. If the answer is still not ready, the
 # peer replies with a "wait" message.
 HOLD_S = 0.2
+_HOSTS_PER_SHARD = 2  # a primary and a replica
 
 
 # -- programs: generators that yield instructions -------------------------------------------------
@@ -70,7 +71,7 @@ class OnBlock:
     """
 
     block: int
-    function: Callable[[Block], Any]
+    function: Callable[[Block], object]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -88,7 +89,7 @@ class Until:
 class Spawn:
     """Instruction to run another `Program` (a generator) in the background in this process."""
 
-    program: Generator[Any, Any, object]
+    program: Program[object]
 
 
 Instruction: TypeAlias = SendMessage | OnBlock | Until | Spawn
@@ -142,12 +143,12 @@ class Rendezvous:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._generation = 0
-        self._view = dict[str, Any]()
+        self._view: dict[str, object] = {}  # the peers and hosts of this generation
         self._reply_s = _REPLY_S
         self._peers: dict[int, Peer] = {}
         # For each parameter-server shard, the peer numbers of its primary and its replica.
         self._hosts: dict[int, list[int]] = {0: []}
-        self._silent: set[int] = set()
+        self._silent: set[int] = set()  # peers that were reported as unresponsive
         self._unreachable: set[int] = set()  # peers to which another peer failed to connect
         self._blocked_s = 0.0
         self._last_error_s = -math.inf
@@ -181,64 +182,77 @@ class Rendezvous:
             self._exclude(number, values["accused"], values.get("obstacle", ""))
         if self._result is not None:
             return self._result
+
         if message.kind == "join":
             number = self._join(values["worker"], values["address"], values["blocks"])
         else:
             self._hosts.setdefault(values.get("key_range", 0), [])
-        if number in self._silent - self._unreachable:
+        was_merely_slow = number in self._silent and number not in self._unreachable
+        if was_merely_slow:
             self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
         self._silent.discard(number)
         self._choose_hosts()
-        present = [m for m in self._peers.values() if m.number not in self._silent]
-        hosts = {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()}
-        view = {"members": list(map(astuple, present)), "hosts": hosts}
+        return self._publish_view(number)
+
+    def _publish_view(self, number: int) -> Message:
+        """Return the `View` for the peer ``number``. Any change to it begins a new generation."""
+        active = [peer for peer in self._peers.values() if peer.number not in self._silent]
+        view: dict[str, object] = {
+            "members": [astuple(peer) for peer in active],
+            "hosts": {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()},
+        }
         if view != self._view:
-            self._generation = self._generation + 1
+            self._generation += 1
             self._view = view
         header = {"member": number, "generation": self._generation, "reply_s": self._reply_s}
         return Message("view", view | header)
 
     def remove_worker(self, worker: str) -> None:
         """Remove the peers that ran on a worker that has left."""
-        self._peers = {n: m for n, m in self._peers.items() if m.worker != worker}
+        self._peers = {
+            number: peer for number, peer in self._peers.items() if peer.worker != worker
+        }
         self._board.remove_worker(worker)
 
     def _join(self, worker: str, address: str, blocks: tuple[int, ...]) -> int:
+        """Add a peer, take its blocks away from earlier peers, and return its number."""
         for peer in list(self._peers.values()):
-            left = tuple(block for block in peer.blocks if block not in blocks)
-            self._peers[peer.number] = replace(peer, blocks=left)
-            if not left:
+            remaining = tuple(block for block in peer.blocks if block not in blocks)
+            self._peers[peer.number] = replace(peer, blocks=remaining)
+            if not remaining:
                 del self._peers[peer.number]
         number = self._n_joined
         self._n_joined += 1
         self._peers[number] = Peer(number, address, blocks, worker)
         return number
 
-    def _exclude(self, number: int, accused: int, connection_error: str) -> None:
-        """Mark the peer ``accused`` as inactive, after peer ``number`` got no reply from it.
+    def _exclude(self, accuser: int, accused: int, connection_error: str) -> None:
+        """Mark the peer ``accused`` as inactive, after ``accuser`` got no reply from it.
 
         The fit fails if connection errors persist, for example because of a firewall.
         """
         if accused not in self._peers:
             return
-        is_back = accused in self._unreachable - self._silent
+        # A peer that has contacted us since it was last unreachable is alive, but cut off.
+        is_blocked = accused in self._unreachable and accused not in self._silent
         self._silent.add(accused)
         # Replace the peer as a parameter-server host now, since its state will be out of date.
         self._choose_hosts()
         if not connection_error:
             self._unreachable.discard(accused)
             return
+
         now_s = self._now()
-        pause_s = now_s - self._last_error_s
+        since_last_error_s = now_s - self._last_error_s
         self._last_error_s = now_s
-        if pause_s > _BLOCKED_RESET_S:
+        if since_last_error_s > _BLOCKED_RESET_S:
             self._blocked_s = 0.0
-        elif is_back:
-            self._blocked_s += pause_s
+        elif is_blocked:
+            self._blocked_s += since_last_error_s
         self._unreachable.add(accused)
-        if self._blocked_s > _BLOCKED_S and number in self._peers:
+        if self._blocked_s > _BLOCKED_S and accuser in self._peers:
             reason = (
-                f"the worker {self._peers[number].worker} reaches the scheduler, but not "
+                f"the worker {self._peers[accuser].worker} reaches the scheduler, but not "
                 f"{connection_error}. Open this port to all workers, or route their messages "
                 "through a broker that all of them can reach: use Runtime(transport='mq') and set "
                 "`dml.mq.url` in Dask's configuration to the broker's address"
@@ -250,14 +264,15 @@ class Rendezvous:
 
         If a primary is lost, its replica becomes the primary and another peer becomes the replica.
         """
-        present = [number for number in self._peers if number not in self._silent]
+        active = [number for number in self._peers if number not in self._silent]
         for hosts in self._hosts.values():
-            hosts[:] = [number for number in hosts if number in present]
-            n_first = Counter(others[0] for others in self._hosts.values() if others)
-            n_all = Counter(number for others in self._hosts.values() for number in others)
-            free = [number for number in present if number not in hosts]
-            free.sort(key=lambda number: (n_first[number], n_all[number]))
-            hosts += free[: 2 - len(hosts)]
+            hosts[:] = [number for number in hosts if number in active]
+            # Vacancies go to the peers that host the fewest shards.
+            n_as_primary = Counter(others[0] for others in self._hosts.values() if others)
+            n_as_host = Counter(number for others in self._hosts.values() for number in others)
+            candidates = [number for number in active if number not in hosts]
+            candidates.sort(key=lambda number: (n_as_primary[number], n_as_host[number]))
+            hosts += candidates[: _HOSTS_PER_SHARD - len(hosts)]
 
 
 class Registration:
@@ -278,7 +293,7 @@ class Registration:
     def join(self) -> Program[None]:
         """Register this process as a new peer with `Rendezvous`, the registry of peers."""
         values = {"worker": self.worker, "address": self._address, "blocks": self.blocks}
-        yield from self._ask(Message("join", values))
+        yield from self._call_rendezvous(Message("join", values))
 
     def wait_for_peers(self, n_blocks: int = 0) -> Program[None]:
         """Wait until this peer is active and all peers together hold at least ``n_blocks`` blocks.
@@ -290,12 +305,13 @@ class Registration:
         while self.result is None:
             peers = self.view.peers
             held = {block for peer in peers for block in peer.blocks}
+            is_active = any(peer.number == self.number for peer in peers)
             if held.isdisjoint(self.blocks):
                 yield from self.join()
-            elif len(held) >= n_blocks and self.number in [peer.number for peer in peers]:
+            elif len(held) >= n_blocks and is_active:
                 return
             else:
-                yield Until(lambda: False, _JOIN_S)
+                yield Until(lambda: False, _JOIN_S)  # sleeps
                 yield from self.renew()
 
     def renew(self, key_range: int = 0) -> Program[None]:
@@ -303,7 +319,9 @@ class Registration:
 
         This also has hosts assigned to the parameter-server shard ``key_range``, if it has none.
         """
-        yield from self._ask(Message("view", {"member": self.number, "key_range": key_range}))
+        yield from self._call_rendezvous(
+            Message("view", {"member": self.number, "key_range": key_range})
+        )
 
     def call(
         self, peer: Peer, message: Message, hold_s: float = 0.0, n_tries: int = 1
@@ -315,12 +333,13 @@ class Registration:
         refreshed. A peer that does not reply is also reported, so that it is marked as inactive.
         """
         reply: Message | None = None
-        while reply is None and n_tries:
+        for _ in range(n_tries):
             reply = yield SendMessage(peer.address, message, self.view.reply_s + hold_s)
-            n_tries -= 1
+            if reply is not None:
+                break
         if reply is None:
             values = {"member": self.number, "accused": peer.number, "address": peer.address}
-            yield from self._ask(Message("accuse", values))
+            yield from self._call_rendezvous(Message("accuse", values))
         elif reply.kind == "moved":
             yield from self.renew()
             return None
@@ -329,9 +348,10 @@ class Registration:
     def finish(self, result: Message) -> Program[None]:
         """End the fit. Every peer receives ``result`` the next time it contacts `Rendezvous`."""
         values = {"member": self.number, "result": result.values}
-        yield from self._ask(Message("finish", values, result.arrays))
+        yield from self._call_rendezvous(Message("finish", values, result.arrays))
 
-    def _ask(self, message: Message) -> Program[None]:
+    def _call_rendezvous(self, message: Message) -> Program[None]:
+        """Send a message until the rendezvous replies, and keep the view or result that it sends."""
         reply: Message | None = None
         while reply is None:
             reply = yield SendMessage(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)

@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Spawn, Until
 from dask_dml._asynchronous.progress import SweepLog
@@ -29,6 +29,10 @@ from dask_dml._utils import serialization
 
 # Maximum number of updates by which a primary may be ahead of its replica.
 _MAX_REPLICA_LAG = 256
+
+_NO_PEER = -1
+# In a "copy" message, this stands for the number of preceding updates if it holds a snapshot.
+_SNAPSHOT = -1
 
 _MOVED = Message("moved")
 _WAIT = Message("wait")
@@ -48,44 +52,45 @@ class ServerState(ABC):
 
     def __init__(self, n_blocks: int, staleness: int | None = None) -> None:
         self._staleness = staleness
-        self._owners = np.full(n_blocks, -1)  # for each block, the ID of the peer that holds it
-        self._numbers = np.zeros(n_blocks, int)  # how many times each block has been evaluated
+        self._holders = np.full(n_blocks, _NO_PEER)  # for each block, the peer that holds it
+        self._n_reports = np.zeros(n_blocks, int)  # how many times each block has been evaluated
 
     def update(self, message: Message) -> bool:
         """Apply an update. Return False if it is a duplicate or its sender has been replaced."""
         values = message.values
-        peer = message.values["member"]
-        if "blocks" in values:  # a new peer is announcing its blocks
-            blocks = [block for block in values["blocks"] if self._owners[block] < peer]
-            self._owners[blocks] = peer
+        peer = values["member"]
+        if "blocks" in values:
+            # A peer announces its blocks, and takes them over from those that joined before it.
+            blocks = [block for block in values["blocks"] if self._holders[block] < peer]
+            self._holders[blocks] = peer
             return bool(blocks)
-        is_from_owner = self._owners[values["block"]] == peer
-        return self.result is None and is_from_owner and self._take_report(message)
+        is_from_holder = self._holders[values["block"]] == peer
+        if self.result is not None or not is_from_holder:
+            return False
+        return self._take_report(message)
 
     def is_ready(self, peer: int) -> bool:
         """Whether a peer can proceed without waiting for slower peers."""
-        return self.result is not None or peer not in self._owners or self._choose(peer)[1]
+        if self.result is not None or peer not in self._holders or self._staleness is None:
+            return True
+        lead = self._n_reports[self._choose_block(peer)] - self._n_reports.min()
+        return bool(lead < self._staleness)
 
     def answer(self, message: Message) -> Message:
         """Return the reply to a peer: its next task, or the result if the run has finished."""
         peer = message.values["member"]
         if self.result is not None:
             return self.result
-        return self._next_task(peer) if peer in self._owners else Message("unknown")
+        return self._next_task(peer) if peer in self._holders else Message("unknown")
 
     @abstractmethod
     def log_sweeps(self, log: SweepLog) -> None:
         """Bring the log up to date, unless training has ended."""
 
-    def _choose(self, peer: int) -> tuple[int, bool]:
-        """Return the block that a peer should evaluate next, and whether it may start now.
-
-        The peer must wait if that block is too far ahead of the least-evaluated block.
-        """
-        own = np.flatnonzero(self._owners == peer)
-        block = int(own[np.argmin(self._numbers[own])])
-        ahead = self._numbers[block] - self._numbers.min()
-        return block, self._staleness is None or bool(ahead < self._staleness)
+    def _choose_block(self, peer: int) -> int:
+        """Return the one among a peer's blocks that has been evaluated least often."""
+        blocks = np.flatnonzero(self._holders == peer)
+        return int(blocks[np.argmin(self._n_reports[blocks])])
 
     @abstractmethod
     def _take_report(self, message: Message) -> bool:
@@ -104,8 +109,11 @@ class ServerState(ABC):
 
         Other attributes are identical in all processes, so they need not be copied.
         """
-        kinds = (np.ndarray, np.generic, int, float, str, dict)
-        parts = [{k: v for k, v in vars(p).items() if isinstance(v, kinds)} for p in self._parts()]
+        saved_types = (np.ndarray, np.generic, int, float, str, dict)
+        parts = [
+            {name: value for name, value in vars(part).items() if isinstance(value, saved_types)}
+            for part in self._parts()
+        ]
         data, arrays = serialization.encode(parts)
         return Message("state", {"data": data}, arrays)
 
@@ -142,18 +150,28 @@ class ServerHost:
         if not self._is_primary:
             return _MOVED
         if message.kind == "update" and self.state.update(message):
-            self._n_updates += 1
-            self._unconfirmed.append(message)
-            self.state.log_sweeps(registration.sweep_log)
-            if self._n_updates % _MAX_REPLICA_LAG == 0:
-                # Refresh the membership now and then, because another host may have finished the
-                # fit and died before notifying this one.
-                yield from registration.renew()
-        if not (yield from self._replicate()):
+            yield from self._record_update(message)
+        is_still_primary = yield from self._replicate()
+        if not is_still_primary:
             return _MOVED
         if self.state.result is not None:
             yield from registration.finish(self.state.result)
             return self.state.result
+        return (yield from self._answer_when_ready(message))
+
+    def _record_update(self, message: Message) -> Program[None]:
+        """Count an update that the state has accepted, and queue it for the replica."""
+        self._n_updates += 1
+        self._unconfirmed.append(message)
+        self.state.log_sweeps(self._registration.sweep_log)
+        if self._n_updates % _MAX_REPLICA_LAG == 0:
+            # Refresh the membership now and then, because another host may have finished the fit
+            # and died before notifying this one.
+            yield from self._registration.renew()
+
+    def _answer_when_ready(self, message: Message) -> Program[Message]:
+        """Reply with the sender's next task, or with "wait" if it stays too far ahead of others."""
+        registration = self._registration
         peer = message.values["member"]
         is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
         if not is_ready or self.state.result is not None:
@@ -168,9 +186,11 @@ class ServerHost:
 
     @property
     def _is_primary(self) -> bool:
-        first = [host.number for host in self._hosts[:1]]
-        # The list of hosts is not updated after the fit ends, so it may name peers that exited.
-        return self._registration.result is None and first == [self._registration.number]
+        if self._registration.result is not None:
+            # The list of hosts is not updated after the fit ends, so it may name peers that exited.
+            return False
+        hosts = self._hosts
+        return bool(hosts) and hosts[0].number == self._registration.number
 
     @property
     def _hosts(self) -> list[Peer]:
@@ -184,7 +204,8 @@ class ServerHost:
         """
         registration = self._registration
         while self._is_primary:
-            replica = next(iter(self._hosts[1:]), None)
+            hosts = self._hosts
+            replica = hosts[1] if len(hosts) > 1 else None
             if replica is None or replica != self._replica:
                 self._replica = replica
                 self._needs_snapshot = True
@@ -196,12 +217,14 @@ class ServerHost:
                 if generation == registration.view.generation:
                     return True
                 continue
-            is_copied = not (self._needs_snapshot or self._unconfirmed)
-            if not (is_copied or self._is_copying):
+
+            is_up_to_date = not self._needs_snapshot and not self._unconfirmed
+            if is_up_to_date:
+                return True
+            if not self._is_copying:
                 self._is_copying = True
                 yield Spawn(self._send_copy(replica))
-            is_near = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
-            if is_copied or is_near:
+            if len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False
@@ -213,12 +236,13 @@ class ServerHost:
         values = {
             "key_range": self._key_range,
             "generation": self._registration.view.generation,
-            "after": -1 if self._needs_snapshot else self._n_updates - n_sent,
+            "after": _SNAPSHOT if self._needs_snapshot else self._n_updates - n_sent,
             "n_updates": self._n_updates,
         }
         missing = [self.state.save()] if self._needs_snapshot else unconfirmed
         arrays = {
-            str(n): np.frombuffer(encode_message(each), np.uint8) for n, each in enumerate(missing)
+            str(index): np.frombuffer(encode_message(message), np.uint8)
+            for index, message in enumerate(missing)
         }
         try:
             reply = yield from self._registration.call(replica, Message("copy", values, arrays))
@@ -235,7 +259,7 @@ class ServerHost:
             return _MOVED
         self._replica = None
         received = [decode_message(array.tobytes()) for array in message.arrays.values()]
-        if values["after"] < 0:
+        if values["after"] == _SNAPSHOT:
             self.state.load(received[0])
         elif values["after"] == self._n_updates:
             for update in received:
@@ -254,7 +278,7 @@ class ServerClient:
         self._key_range = key_range
 
     def call(
-        self, kind: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
+        self, kind: str, values: Mapping[str, object], arrays: Mapping[str, NDArray[np.generic]]
     ) -> Program[Message]:
         """Send a message to the server, retrying until it replies.
 
@@ -277,13 +301,14 @@ class ServerClient:
             reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
             if reply is None:
                 continue
-            if reply.kind not in ("unknown", "wait"):
-                return reply
-            kind = "next"
-            values = {}
-            arrays = {}
-            if reply.kind == "unknown":
+            if reply.kind == "wait":  # The message has arrived, so only its answer is still needed.
+                kind = "next"
+                values = {}
+            elif reply.kind == "unknown":
                 yield from registration.renew()
                 kind = "update"
                 values = {"blocks": registration.blocks}
+            else:
+                return reply
+            arrays = {}
         return registration.result

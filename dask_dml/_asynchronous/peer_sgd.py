@@ -11,7 +11,6 @@ updates".
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -21,9 +20,9 @@ import numpy as np
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
 from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
 from dask_dml._asynchronous.sgd_steps import take_steps
-from dask_dml._asynchronous.topology import count_mixings
+from dask_dml._asynchronous.topology import Grouping, Mixing, count_mixings
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, StepSums
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, LocalSteps, StepSums
 from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
 from dask_dml._utils.typing import Array
 
@@ -36,8 +35,8 @@ class PeerDescent:
     """Configures SGD among peers; see `Trainer`, `mixing_weights` and `arrange_groups`."""
 
     descent: LocalSGD[Any]
-    mixing: str | Array | None = None
-    groups: str | Sequence[Sequence[str]] | None = None
+    mixing: Mixing = None
+    groups: Grouping = None
 
     what = "SGD steps of peers"
 
@@ -68,49 +67,56 @@ class _DescendingPeer:
         return (yield from program)
 
     def _descend(self, gossip: Gossip) -> Program[Message]:
+        """Train for one generation of the membership, and return the result if the fit ends."""
         exchange = self.exchange
         n_mixings = count_mixings(gossip.matrix, _DISAGREEMENT)
         # Peers may be in different rounds, or new. All continue from the one that joined first.
         exchange.publish("state", 0, _pack(self._state))
-        self._state = self._unpack((yield from exchange.fetch("state", 0, gossip.oldest)))
-        for number in count():
+        packed = yield from exchange.fetch("state", 0, gossip.oldest)
+        self._state = self._unpack(packed)
+
+        for round_number in count():
             if self._state.reason:
                 break
             gossip.log_sweeps(self._state.progress.objectives)
             query = self._descent.ask(self._state)
-            sums = yield from self._sum_blocks(query, gossip.own)
+            sums = yield from self._sum_blocks(query, gossip.this_peer)
             if gossip.is_leader:
                 sums = yield from gossip.sum_group(sums)
                 mean = yield from gossip.mix(sums, n_mixings)
-                exchange.publish("mean", number, mean)
+                exchange.publish("mean", round_number, mean)
             else:
                 gossip.send_to_leader(sums)
-                mean = yield from exchange.fetch("mean", number, gossip.leader)
-            self._tell(query, mean)
+                mean = yield from exchange.fetch("mean", round_number, gossip.leader)
+            self._advance(query, mean)
         state = self._state
         values = {"passes": float(state.n_iter), "clock": state.step, "reason": state.reason}
         arrays = {"point": state.parameters, "objectives": state.progress.objectives}
         return Message("finished", values, arrays)
 
-    def _sum_blocks(self, query: Any, own: Peer) -> Program[Array]:
+    def _sum_blocks(self, query: LocalSteps, peer: Peer) -> Program[Array]:
         """Run SGD on this peer's blocks, and return the fields of their `StepSums` as a vector."""
-        total: Any = 0.0
-        for block in sorted(own.blocks):
-            sums = yield from take_steps(query, block, own.worker)
+        total: Array | float = 0.0
+        for block in sorted(peer.blocks):
+            sums = yield from take_steps(query, block, peer.worker)
             total = total + np.concatenate([[sums.n_rows], sums.losses, sums.state.ravel()])
         return np.asarray(total)
 
-    def _tell(self, query: Any, sums: Array) -> None:
+    def _advance(self, query: LocalSteps, sums: Array) -> None:
+        """Update the state, given the mean over all peers of the vectors from `_sum_blocks`."""
         # The numbers of rows were averaged too, so the ratios are means over the rows.
-        losses, parameters = np.split(sums[1:] / sums[0], [len(self._state.losses)])
-        mean = StepSums(1, parameters.reshape(self._state.parameters.shape), losses)
+        n_rows = sums[0]
+        losses, parameters = np.split(sums[1:] / n_rows, [len(self._state.losses)])
+        parameters = parameters.reshape(self._state.parameters.shape)
+        mean = StepSums(n_rows=1, state=parameters, losses=losses)
         self._state = self._descent.advance(self._state, query, mean)
 
-    def _unpack(self, packed: Any) -> DescentState:
+    def _unpack(self, packed: Array) -> DescentState:
         data, arrays = from_bytes(packed.tobytes())
         return self._descent.restore(Encoded(json.loads(data), arrays))
 
 
 def _pack(state: DescentState) -> Any:
+    """Serialize a state as an array of bytes, since peers can exchange only arrays."""
     data, arrays = encode(state)
     return np.frombuffer(to_bytes([json.dumps(data), arrays]), np.uint8)

@@ -19,6 +19,8 @@ from dask_dml._utils.typing import Array
 _MIN_HEARTBEAT_S = 0.1
 _MAX_HEARTBEAT_S = 2.0
 _HEARTBEAT_PER_PEER_S = 0.01
+# Rates are computed over at least this time, which avoids a division by zero.
+MIN_DURATION_S = 1e-9
 
 
 class Sweep(NamedTuple):
@@ -37,7 +39,7 @@ class SweepLog:
         self.sweeps: list[Sweep] = []
 
     def update(self, objectives: Sequence[float] | Array, passes: float) -> None:
-        """Note the new entries in the objectives of all sweeps so far.
+        """Add a sweep for each new entry of ``objectives``, which covers all sweeps so far.
 
         Call this only if training continues. The last sweep reaches the driver with the result.
         """
@@ -95,9 +97,10 @@ class ProgressBoard:
         elapsed_s = self._now() - self._started_s
         offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
         self._latest[heartbeat.address] = heartbeat
-        sweeps = [*map(Sweep._make, heartbeat.sweeps)]
-        if sweeps and self._reporter not in self._latest:
-            # Training may have fallen back with the lost peer, even to its start.
+        sweeps = [Sweep._make(fields) for fields in heartbeat.sweeps]
+        has_reporter = self._reporter in self._latest
+        if sweeps and not has_reporter:
+            # If the previous reporter was lost, training may have resumed from an earlier sweep.
             self._next_number = min(self._next_number, sweeps[-1].number + 1)
             self._reporter = heartbeat.address
         for sweep in sweeps:
@@ -108,21 +111,27 @@ class ProgressBoard:
 
     def remove_worker(self, worker: str) -> None:
         """Forget the peers that ran on a worker that has left."""
-        self._latest = {at: each for at, each in self._latest.items() if each.worker != worker}
+        self._latest = {
+            address: heartbeat
+            for address, heartbeat in self._latest.items()
+            if heartbeat.worker != worker
+        }
 
     def get_status(self, first_sweep: int, n_blocks: int) -> TrainingStatus:
         """Return the status of the fit, without the first ``first_sweep`` recorded sweeps."""
         fractions = defaultdict(list)
         bytes_per_s = 0.0
         for address, heartbeat in self._latest.items():
-            elapsed_s = max(heartbeat.sent_s + self._offsets_s[address], 1e-9)
+            elapsed_s = max(heartbeat.sent_s + self._offsets_s[address], MIN_DURATION_S)
             fractions[heartbeat.worker].append(heartbeat.busy_s / elapsed_s)
             bytes_per_s += heartbeat.nbytes / elapsed_s
         return TrainingStatus(
             sweeps=self._sweeps[first_sweep:],
-            busy_fractions={worker: statistics.fmean(own) for worker, own in fractions.items()},
+            busy_fractions={
+                worker: statistics.fmean(of_peers) for worker, of_peers in fractions.items()
+            },
             bytes_per_s=bytes_per_s,
             n_blocks=n_blocks,
-            steps=sum(each.steps for each in self._latest.values()),
-            is_computing=any(each.is_computing for each in self._latest.values()),
+            steps=sum(heartbeat.steps for heartbeat in self._latest.values()),
+            is_computing=any(heartbeat.is_computing for heartbeat in self._latest.values()),
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy as np
 
@@ -22,7 +21,7 @@ class Rounds:
     passes: float  # passes over the full data so far
     n_rounds: int = 0
     # Results of the set-up queries. Their time and traffic count towards the next sweep.
-    spent: list[RoundResult[Any]] = field(default_factory=list)
+    setup_results: list[RoundResult[object]] = field(default_factory=list)
 
     def forward(self, event: Event) -> None:
         """Forward a stage's `RoundEnded` event with a new round number; drop all other events."""
@@ -34,13 +33,13 @@ class Rounds:
     def run_query(self, executor: Executor, query: Query[A]) -> A:
         """Run a set-up query, and save its time and traffic for `add_sweep` to report later."""
         result = executor.run_round(query, self.n_rounds)
-        self.spent.append(result)
+        self.setup_results.append(result)
         return result.total
 
     def add_sweep(self, what: str, sweep: Sweep, cost: RoundResult[None]) -> None:
         """Report an asynchronous sweep over the data to the callbacks as one round."""
-        result = join_results([*self.spent, cost])
-        self.spent.clear()
+        result = join_results([*self.setup_results, cost])
+        self.setup_results.clear()
         event = RoundEnded(
             run=self.run,
             round=self.n_rounds,

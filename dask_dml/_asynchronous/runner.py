@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import CancelledError
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import numpy as np
 from distributed import Status, Worker, get_worker, secede
@@ -253,13 +253,11 @@ class PeerRunner:
 
     def handle_message(self, message: Message) -> Message:
         """Handle a message from another peer and return the reply."""
-        return (
-            Message("moved")
-            if self._request_handler is None
-            else self._run_secondary(self._request_handler(message))
-        )
+        if self._request_handler is None:
+            return Message("moved")
+        return self._run_secondary(self._request_handler(message))
 
-    def _run_secondary(self, program: Program[Any]) -> Any:
+    def _run_secondary(self, program: Program[T]) -> T | Message:
         """Run a request handler or background generator, and return its result.
 
         After an error, this returns a "moved" message, and the training loop raises the error.
@@ -272,12 +270,16 @@ class PeerRunner:
             return Message("moved")
 
     def _run(self, program: Program[T]) -> T:
-        result: Any = None
+        """Carry out a program's instructions until it returns, and return its result.
+
+        The lock is held while the program's own code runs, and released during each instruction.
+        """
+        result: object = None
         with self._turn:
             while True:
                 watch = Stopwatch()
                 try:
-                    step = program.send(result)
+                    instruction = program.send(result)
                 except StopIteration as end:
                     value: T = end.value
                     return value
@@ -286,42 +288,53 @@ class PeerRunner:
                     self._turn.notify_all()
                 if self._has_ended.is_set():
                     raise self._error or StaleRunError("the fit of this task was interrupted")
-                if isinstance(step, Until):
-                    result = self._turn.wait_for(step.condition, step.timeout_s)
+                if isinstance(instruction, Until):
+                    result = self._turn.wait_for(instruction.condition, instruction.timeout_s)
                     continue
                 self._turn.release()
                 try:
-                    result = self._perform(step)
+                    result = self._perform(instruction)
                 finally:
                     self._turn.acquire()
 
-    def _perform(self, step: SendMessage | OnBlock | Spawn) -> Any:
-        if isinstance(step, OnBlock):
-            watch = Stopwatch()
-            self._is_computing = True
-            result = step.function(self._blocks[step.block])
-            self._is_computing = False
-            self.busy_s += watch.seconds
-            self._n_steps += 1
-            return result
-        if isinstance(step, Spawn):
-            threading.Thread(
-                target=self._run_secondary, args=(step.program,), name="dml-peer", daemon=True
-            ).start()
-            return None
-        message = step.message
-        if step.to == RENDEZVOUS:
+    def _perform(self, instruction: SendMessage | OnBlock | Spawn) -> object:
+        if isinstance(instruction, OnBlock):
+            return self._evaluate_block(instruction)
+        if isinstance(instruction, SendMessage):
+            return self._send(instruction.to, instruction.message, instruction.timeout_s)
+        threading.Thread(
+            target=self._run_secondary, args=(instruction.program,), name="dml-peer", daemon=True
+        ).start()
+        return None
+
+    def _evaluate_block(self, instruction: OnBlock) -> object:
+        watch = Stopwatch()
+        self._is_computing = True
+        result = instruction.function(self._blocks[instruction.block])
+        self._is_computing = False
+        self.busy_s += watch.seconds
+        self._n_steps += 1
+        return result
+
+    def _send(self, to: str, message: Message, timeout_s: float) -> Message | None:
+        """Deliver a message to the rendezvous or to a peer, and return the reply."""
+        if to == RENDEZVOUS:
             if message.kind == "accuse":
+                # Only the transport knows why the accused peer did not reply.
                 connection_error = self._transport.get_connection_error(message.values["address"])
                 message = replace(message, values={**message.values, "obstacle": connection_error})
-            return self._ask_rendezvous(message, step.timeout_s)
-        if step.to == self._transport.address:
+            return self._ask_rendezvous(message, timeout_s)
+        if to == self._transport.address:
             return self.handle_message(message)
-        reply = self._transport.call(step.to, message, step.timeout_s)
+        reply = self._transport.call(to, message, timeout_s)
         if not isinstance(self._transport, LocalTransport):
-            for sent in filter(None, (message, reply)):
-                self.nbytes += sum(array.nbytes for array in sent.arrays.values())
+            self._count_traffic(message)
+            if reply is not None:
+                self._count_traffic(reply)
         return reply
+
+    def _count_traffic(self, message: Message) -> None:
+        self.nbytes += sum(array.nbytes for array in message.arrays.values())
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -349,12 +362,13 @@ class TrainingQuery(Query[PeerResult]):
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[PeerResult]:
         """Train on ``blocks`` as one of the peers, and return the result of the training."""
-        own = index_blocks(blocks)
-        process = PeerRunner(own, self.network, worker)
+        blocks_by_number = index_blocks(blocks)
+        runner = PeerRunner(blocks_by_number, self.network, worker)
         # A step that is too large may overflow before it is rolled back, which is harmless.
         with single_threaded_blas(), np.errstate(over="ignore", invalid="ignore"):
-            result = process.train(self.trainer)
-        first, *others = own
-        nodes = [((0, first), PeerResult(result, process.nbytes))]
+            result = runner.train(self.trainer)
+        # `TreeSum` needs a leaf, at level 0, for each block. Only the first counts the traffic.
+        first, *others = blocks_by_number
+        nodes = [((0, first), PeerResult(result, runner.nbytes))]
         nodes += [((0, number), PeerResult(result)) for number in others]
-        return ShardResult(nodes, process.busy_s, worker)
+        return ShardResult(nodes, runner.busy_s, worker)

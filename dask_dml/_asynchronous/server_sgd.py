@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -77,7 +77,7 @@ class AsynchronousDescent:
 
     @cached_property
     def _parts(self) -> tuple[list[Part], list[Part]]:
-        """The parts of the first epoch and of later ones. A block sends an update for each."""
+        """How the first epoch is divided, and how later ones are. Each part gives one update."""
         schedule = self.descent.schedule
         step = self.descent.query.stop
         return schedule.divide_epoch(0, step), schedule.divide_epoch(1, step + schedule.n_steps)
@@ -87,8 +87,8 @@ class AsynchronousDescent:
         first, later = self._parts
         if number < len(first):
             return first[number]
-        n_epochs, number = divmod(number - len(first), len(later))
-        return later[number]._replace(epoch=1 + n_epochs)
+        n_epochs, index = divmod(number - len(first), len(later))
+        return later[index]._replace(epoch=1 + n_epochs)
 
     def count_steps(self, number: int) -> float:
         """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
@@ -96,99 +96,144 @@ class AsynchronousDescent:
 
     def is_stale(self, report: Mapping[str, Any], clock: float) -> bool:
         """Whether a report's update is too stale to apply at the global step count `clock`."""
-        return clock > _STALE_FACTOR * float(report["clock"] + self.count_steps(report["number"]))
+        last_step = float(report["clock"] + self.count_steps(report["number"]))
+        return clock > _STALE_FACTOR * last_step
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
-        first, *others = self.key_ranges
-        states = [LeadingRangeState(self, first), *(KeyRangeState(self, each) for each in others)]
-        hosts = [ServerHost(registration, state, n) for n, state in enumerate(states)]
-        datagrams: dict[int, Message] = {}  # the latest datagram from each block
+        return _RangeHosts(self, registration).handle, _DescendingWorker(self, registration).train()
 
-        def handle(message: Message) -> Program[Message]:
-            values = message.values
-            arrays = message.arrays
-            if message.kind == "change":
-                datagrams[values["block"]] = message
-                return message
-            sent = datagrams.pop(values["block"], None) if "losses" in arrays else None
-            if sent is not None and sent.values["number"] == values["number"]:
-                message = replace(message, arrays={**arrays, **sent.arrays})
-            answer: Message = yield from hosts[values["key_range"]].handle(message)
-            return answer
 
-        return handle, self._train(registration)
+class _RangeHosts:
+    """Passes the messages that a worker receives to its host of the right key range."""
 
-    def _train(self, registration: Registration) -> Program[Message]:
+    def __init__(self, fit: AsynchronousDescent, registration: Registration) -> None:
+        states: list[ServerState] = [LeadingRangeState(fit, fit.key_ranges[0])]
+        states += [KeyRangeState(fit, columns) for columns in fit.key_ranges[1:]]
+        self._hosts = [
+            ServerHost(registration, state, key_range) for key_range, state in enumerate(states)
+        ]
+        self._datagrams: dict[int, Message] = {}  # the latest one from each block
+
+    def handle(self, message: Message) -> Program[Message]:
+        """Reply to a message. An update in a datagram is kept until its report arrives."""
+        values = message.values
+        if message.kind == "change":
+            self._datagrams[values["block"]] = message
+            return message
+        is_report = "losses" in message.arrays
+        if is_report:
+            datagram = self._datagrams.pop(values["block"], None)
+            if datagram is not None and datagram.values["number"] == values["number"]:
+                message = replace(message, arrays={**message.arrays, **datagram.arrays})
+        return (yield from self._hosts[values["key_range"]].handle(message))
+
+
+class _BlockChange(NamedTuple):
+    """A block's update. The two arrays differ only if updates are quantized."""
+
+    exact: Array
+    sent: Array
+
+
+class _DescendingWorker:
+    """One worker's training loop, which takes its tasks from the server of the first key range."""
+
+    def __init__(self, fit: AsynchronousDescent, registration: Registration) -> None:
+        self._fit = fit
+        self._registration = registration
+        self._leading_server, *self._other_servers = [
+            ServerClient(registration, key_range) for key_range in range(len(fit.key_ranges))
+        ]
+        zeros: Array = np.zeros(fit.descent.query.state.shape)
+        self._last_changes = dict.fromkeys(registration.blocks, _BlockChange(zeros, zeros))
+
+        # These describe the latest update, as it is sent. The leading server gets it at once, and
+        # the others with the next request for their parameters.
+        self._report: dict[str, object] = {}
+        self._payload: Array | NDArray[np.int8] = zeros
+        self._scales: Array = np.ones(len(zeros))
+        self._is_update_accepted = False
+
+    def train(self) -> Program[Message]:
         """Run SGD on this worker's blocks until the server ends the fit."""
-        yield from registration.join()
-        if len(self.key_ranges) > 1:
+        yield from self._registration.join()
+        if self._other_servers:
             # Wait for the other workers, or the first one to join would host all parameter servers.
-            yield from registration.wait_for_peers(len(self.fractions))
-        link, *others = (ServerClient(registration, n) for n in range(len(self.key_ranges)))
-        # `last` maps each block to its latest update, as the pair (exact values, values as sent).
-        # The two differ only if updates are quantized.
-        zeros: Array = np.zeros(self.descent.query.state.shape)
-        last = dict.fromkeys(registration.blocks, (zeros, zeros))
-        kind = "next"
-        report = dict[str, Any]()
-        payload: NDArray[Any] = zeros
-        scales: Array = np.ones(len(zeros))
-        answer = yield from link.call("next", {}, {})
-        while answer.kind != "finished":
-            values = answer.values
-            block = answer.values["block"]
-            parts = [answer.arrays["state"]]
-            for other, columns in zip(others, self.key_ranges[1:], strict=True):
-                arrays = {"change": payload[:, :, columns], "scales": scales}
-                reply = yield from other.call(kind, report, arrays)
-                if reply.kind == "finished":
-                    return reply
-                parts.append(reply.arrays["state"])
-            state = np.concatenate(parts, axis=2)
-            if answer.kind == "complete":
-                answer = yield from link.call("update", {"block": block}, {"point": state})
-                continue
-            part = self.get_part(values["number"])
-            query = self.descent.make_query(state, values["clock"], values["eta"], part)
-            sums = yield from take_steps(query, block, registration.worker)
-            n_rows = max(sums.n_rows, 1)
-            change, sent = last[block]
-            # Error feedback: carry over whatever was lost to quantization or in transit.
-            carried = change - sent if values["has_arrived"] else change
-            change = carried + (sums.state / n_rows - state)
-            payload, scales = (
-                _quantize(change) if self.is_quantized else (change, np.ones(len(change)))
-            )
-            last[block] = change, payload * scales[:, None, None]
-            report = {name: values[name] for name in ("block", "number", "clock", "weight")}
-            arrays = {
-                "losses": sums.losses / n_rows,
-                "penalties": query.penalty(state[0]),
-                "change": payload[:, :, self.key_ranges[0]],
-                "scales": scales,
-            }
-            # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
-            # - in the first epoch, when updates are large and harmful if delayed;
-            # - after a lost datagram, because a firewall may be blocking UDP.
-            if self.has_datagrams and part.epoch > 0 and values["has_arrived"]:
-                server = registration.view.hosts_of(0)[0].address
-                yield SendMessage(
-                    server, Message("change", report, {"change": arrays.pop("change")}), 0.0
-                )
-            sender = {"worker": registration.worker}
-            answer = yield from link.call("update", report | sender, arrays)
-            if answer.kind != "finished":
-                # So far, only the first server has received the update. The other servers get it
-                # at the top of the loop, unless the first one discarded it as stale.
-                kind = "next" if self.is_stale(report, answer.values["clock"]) else "update"
-        return answer
+            yield from self._registration.wait_for_peers(n_blocks=len(self._fit.fractions))
+        task = yield from self._leading_server.call("next", values={}, arrays={})
+        while task.kind != "finished":
+            task = yield from self._perform(task)
+        return task
+
+    def _perform(self, task: Message) -> Program[Message]:
+        """Gather the parameters and do a task. Return the next task, or the result of the fit."""
+        slices = [task.arrays["state"]]
+        kind = "update" if self._is_update_accepted else "next"
+        for server, columns in zip(self._other_servers, self._fit.key_ranges[1:], strict=True):
+            reply = yield from server.call(kind, self._report, self._slice_update(columns))
+            if reply.kind == "finished":
+                return reply
+            slices.append(reply.arrays["state"])
+        state = np.concatenate(slices, axis=2)
+
+        if task.kind == "complete":  # Training is over, and the server needs the whole result.
+            values = {"block": task.values["block"]}
+            return (yield from self._leading_server.call("update", values, {"point": state}))
+        return (yield from self._train_block(task.values, state))
+
+    def _train_block(self, task: Mapping[str, Any], state: Array) -> Program[Message]:
+        """Take SGD steps from ``state``, report to the leading server, and return its reply."""
+        worker = self._registration.worker
+        part = self._fit.get_part(task["number"])
+        query = self._fit.descent.make_query(state, task["clock"], task["eta"], part)
+        sums = yield from take_steps(query, task["block"], worker)
+        n_rows = max(sums.n_rows, 1)
+
+        self._prepare_update(task, change=sums.state / n_rows - state)
+        arrays = {
+            "losses": sums.losses / n_rows,
+            "penalties": query.penalty(state[0]),
+            **self._slice_update(self._fit.key_ranges[0]),
+        }
+        # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
+        # - in the first epoch, when updates are large and harmful if delayed;
+        # - after a lost datagram, because a firewall may be blocking UDP.
+        if self._fit.has_datagrams and part.epoch > 0 and task["has_arrived"]:
+            primary = self._registration.view.hosts_of(key_range=0)[0]
+            datagram = Message("change", self._report, {"change": arrays.pop("change")})
+            yield SendMessage(primary.address, datagram, timeout_s=0.0)
+
+        values = self._report | {"worker": worker}
+        reply = yield from self._leading_server.call("update", values, arrays)
+        if reply.kind != "finished":
+            self._is_update_accepted = not self._fit.is_stale(self._report, reply.values["clock"])
+        return reply
+
+    def _prepare_update(self, task: Mapping[str, Any], change: Array) -> None:
+        """Make the change of the parameters in a task the update to send next."""
+        block = task["block"]
+        last = self._last_changes[block]
+        # Error feedback: carry over whatever was lost to quantization or in transit.
+        carried = last.exact - last.sent if task["has_arrived"] else last.exact
+        exact = carried + change
+        if self._fit.is_quantized:
+            self._payload, self._scales = _quantize(exact)
+        else:
+            self._payload = exact
+        sent = self._payload * self._scales[:, None, None]
+        self._last_changes[block] = _BlockChange(exact, sent)
+        self._report = {name: task[name] for name in ("block", "number", "clock", "weight")}
+
+    def _slice_update(self, columns: slice) -> dict[str, NDArray[np.generic]]:
+        """Return the arrays of the latest update for the server of one key range."""
+        return {"change": self._payload[:, :, columns], "scales": self._scales}
 
 
 def _quantize(change: Array) -> tuple[NDArray[np.int8], Array]:
     """Quantize an update to int8; return the integers and one scale for each ``change[i]``."""
     scales = np.abs(change).max(axis=(1, 2)) / np.iinfo(np.int8).max
-    sizes = np.where(scales > 0.0, scales, 1.0)[:, None, None]
-    return np.rint(change / sizes).astype(np.int8), scales
+    divisors = np.where(scales > 0.0, scales, 1.0)[:, None, None]
+    return np.rint(change / divisors).astype(np.int8), scales
 
 
 class KeyRangeState(ServerState):
@@ -206,9 +251,9 @@ class KeyRangeState(ServerState):
     def _take_report(self, message: Message) -> bool:
         block = message.values["block"]
         number = message.values["number"]
-        if number < self._numbers[block]:
+        if number < self._n_reports[block]:
             return False
-        self._numbers[block] = number + 1
+        self._n_reports[block] = number + 1
         self._add_change(message)
         return True
 
@@ -216,8 +261,8 @@ class KeyRangeState(ServerState):
         scales = message.values["weight"] * message.arrays["scales"]
         self.state = self.state + message.arrays["change"] * scales[:, None, None]
 
-    def _next_task(self, member: int) -> Message:
-        return Message("parameters", {}, {"state": self.state})
+    def _next_task(self, peer: int) -> Message:
+        return Message("parameters", arrays={"state": self.state})
 
 
 class LeadingRangeState(KeyRangeState):
@@ -228,11 +273,11 @@ class LeadingRangeState(KeyRangeState):
         n_blocks = len(fit.fractions)
         n_outputs = self.state.shape[1]
         self._fit = fit
-        self._clock = fit.descent.query.stop
+        self._clock = fit.descent.query.stop  # the global step count
         self._epoch_end = self._clock + fit.descent.schedule.n_steps
         self._progress = replace(fit.descent.progress)
         # Exponentially decayed count of the updates from each block, which measures its speed.
-        self._recent = np.full(n_blocks, _RATE_WINDOW)
+        self._rates = np.full(n_blocks, _RATE_WINDOW)
         self._losses = np.zeros((n_blocks, n_outputs))
         # Each output's penalty, evaluated at the parameters that the latest update started from.
         self._penalties = np.zeros(n_outputs)
@@ -250,38 +295,51 @@ class LeadingRangeState(KeyRangeState):
         return self, self._progress
 
     def _take_report(self, message: Message) -> bool:
-        values = message.values
-        arrays = message.arrays
-        block = values["block"]
-        fit = self._fit
         if self._progress.reason:
-            if "point" in arrays:
-                self._finish(arrays["point"])
-            return "point" in arrays
-        if values.get("number") != self._numbers[block]:
+            # Training is over. Only the assembled parameters are missing; see `_next_task`.
+            has_result = "point" in message.arrays
+            if has_result:
+                self._finish(message.arrays["point"])
+            return has_result
+
+        values = message.values
+        block = values["block"]
+        if values.get("number") != self._n_reports[block]:
             return False
         worker = values["worker"]
         self._n_changes[worker] = self._n_changes.get(worker, 0) + 1
-        if fit.is_stale(values, self._clock):
+        if self._fit.is_stale(values, self._clock):
             self._n_late[worker] = self._n_late.get(worker, 0) + 1
-            self._has_arrived[block] = True
+            self._has_arrived[block] = True  # Otherwise the worker would send it again.
             return True
-        self._numbers[block] += 1
-        self._recent *= 1.0 - 1.0 / (_RATE_WINDOW * len(self._recent))
-        self._recent[block] += 1.0
+
+        self._apply_report(block, message)
+        if self._clock >= self._epoch_end and self._n_reports.all():
+            self._end_epoch()
+        return True
+
+    def _apply_report(self, block: int, message: Message) -> None:
+        values = message.values
+        arrays = message.arrays
+        self._n_reports[block] += 1
+        decay = 1.0 - 1.0 / (_RATE_WINDOW * len(self._rates))
+        self._rates *= decay
+        self._rates[block] += 1.0
         self._losses[block] = arrays["losses"]
         self._penalties = arrays["penalties"]
-        self._has_arrived[block] = "change" in arrays
-        if "change" in arrays:
+        self._has_arrived[block] = "change" in arrays  # Its datagram may have been lost.
+        if self._has_arrived[block]:
             self._add_change(message)
-        self._clock += values["weight"] * fit.count_steps(values["number"])
-        if self._clock >= self._epoch_end and self._numbers.all():
-            self._epoch_end = self._clock + fit.descent.schedule.n_steps
-            has_validation = fit.descent.query.has_validation
-            self._progress.end_epoch(fit.fractions @ self._losses, self._penalties, has_validation)
-            if self._progress.reason and len(fit.key_ranges) == 1:
-                self._finish(self.state)
-        return True
+        self._clock += values["weight"] * self._fit.count_steps(values["number"])
+
+    def _end_epoch(self) -> None:
+        descent = self._fit.descent
+        self._epoch_end = self._clock + descent.schedule.n_steps
+        mean_losses = self._fit.fractions @ self._losses
+        self._progress.end_epoch(mean_losses, self._penalties, descent.query.has_validation)
+        has_all_parameters = len(self._fit.key_ranges) == 1
+        if self._progress.reason and has_all_parameters:
+            self._finish(self.state)
 
     def _finish(self, point: Array) -> None:
         objectives = self._progress.objectives
@@ -294,8 +352,8 @@ class LeadingRangeState(KeyRangeState):
         }
         self.result = Message("finished", values, {"point": point, "objectives": objectives})
 
-    def _next_task(self, member: int) -> Message:
-        block, _ = self._choose(member)
+    def _next_task(self, peer: int) -> Message:
+        block = self._choose_block(peer)
         if self._progress.reason:
             # Training is over, but this server holds only some of the parameters. Ask the worker to
             # fetch the rest from the other servers and assemble the result.
@@ -303,10 +361,10 @@ class LeadingRangeState(KeyRangeState):
             return Message("complete", values, {"state": self.state})
         # Blocks that send updates less often get a larger weight. The weight is capped at 1, so
         # that the update of a very slow block is never amplified.
-        weight = min(self._fit.fractions[block] * self._recent.mean() / self._recent[block], 1.0)
+        weight = min(self._fit.fractions[block] * self._rates.mean() / self._rates[block], 1.0)
         values = {
             "block": block,
-            "number": int(self._numbers[block]),
+            "number": int(self._n_reports[block]),
             "clock": self._clock,
             "eta": self._progress.eta,
             "weight": float(weight),  # weight with which the update will be applied

@@ -38,17 +38,21 @@ def run_sgd_on_workers(
     emit(FitStarted(run, summary))
     for step in descent.steps(start):
         executor.derive(step)
+
     trainer: Trainer
     if plan.has_server:
-        fractions = np.array(executor.source.row_chunks) / run.n_rows
-        has_datagrams = plan.transport == "udp" and start.parameters.size <= _MAX_DATAGRAM_VALUES
-        is_quantized = plan.compression == "int8"
+        fits_in_datagram = start.parameters.size <= _MAX_DATAGRAM_VALUES
         trainer = AsynchronousDescent(
-            descent, fractions, plan.staleness, has_datagrams, is_quantized
+            descent,
+            fractions=np.array(executor.source.row_chunks) / run.n_rows,
+            staleness=plan.staleness,
+            has_datagrams=plan.transport == "udp" and fits_in_datagram,
+            is_quantized=plan.compression == "int8",
         )
     else:
         trainer = PeerDescent(descent, plan.mixing, plan.grouping)
     result = fit_asynchronously(trainer, executor, plan.transport, Rounds(run, emit, passes=1.0))
+
     progress = replace(start.progress, objectives=result.objectives, reason=result.reason)
     progress.check_finite()
     emit(FitEnded(run, result.reason, np.nan))

@@ -12,9 +12,9 @@ Xiao & Boyd 2004; Ying et al. 2021 (exponential graphs).
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 from scipy.sparse import csgraph
@@ -23,6 +23,11 @@ from dask_dml._asynchronous.membership import Peer
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
+
+# The weights with which N peers average: "metropolis", an (N, N) matrix, or None for the default.
+Mixing: TypeAlias = str | Array | None
+# The worker addresses in each group; "hosts" for a group per host; None for a group per worker.
+Grouping: TypeAlias = str | Sequence[Sequence[str]] | None
 
 _ALL_TRANSPORTS = ("tcp", "udp", "mq")
 # The supported combinations, as {topology: {consistency model: transports}}.
@@ -47,11 +52,19 @@ class TrainingPlan:
     compression: str | None = None
 
     def __post_init__(self) -> None:
-        consistencies = _check_option("topology", self.topology, _ALLOWED)
-        name = f"topology={self.topology!r}"
-        transports = _check_option("consistency", self.consistency, consistencies, name)
-        name += f" and consistency={self.consistency!r}"
-        _check_option("transport", self.transport, transports, name)
+        _check_option("topology", self.topology, _ALLOWED)
+        consistencies = _ALLOWED[self.topology]
+        context = f"topology={self.topology!r}"
+        _check_option("consistency", self.consistency, consistencies, context)
+        context += f" and consistency={self.consistency!r}"
+        _check_option("transport", self.transport, consistencies[self.consistency], context)
+        self._check_staleness()
+        _check_option("rule", self.rule, ("tracking", "plain"))
+        _check_option("compression", self.compression, (None, "int8"))
+        self._refuse_ignored_options(context)
+        object.__setattr__(self, "mixing", check_mixing(self.mixing, self.rule))
+
+    def _check_staleness(self) -> None:
         staleness = self.staleness
         is_bounded = self.consistency == "bounded"
         if is_bounded != (staleness is not None):
@@ -61,21 +74,22 @@ class TrainingPlan:
             )
         if staleness is not None and not (isinstance(staleness, int) and staleness >= 1):
             raise ValueError(f"Runtime(staleness=...) must be an integer >= 1, got {staleness!r}")
-        _check_option("rule", self.rule, ("tracking", "plain"))
-        _check_option("compression", self.compression, (None, "int8"))
+
+    def _refuse_ignored_options(self, context: str) -> None:
+        def no_effect(argument: str, needs: str) -> IncompatibleError:
+            return IncompatibleError(
+                f"Runtime({argument}=...) has no effect with {context}: remove it, or use {needs}"
+            )
+
         has_peers = self.topology != "master-worker"
-        with_server = "consistency='bounded' or 'async'"
-        for argument, is_given, has_effect, where in (
-            ("rule", self.rule != "tracking", has_peers, "topology='peer-to-peer' or 'hybrid'"),
-            ("mixing", self.mixing is not None, has_peers, "topology='peer-to-peer' or 'hybrid'"),
-            ("groups", self.groups is not None, self.topology == "hybrid", "topology='hybrid'"),
-            ("compression", self.compression is not None, self.has_server, with_server),
-        ):
-            if is_given and not has_effect:
-                raise IncompatibleError(
-                    f"Runtime({argument}=...) has no effect with {name}: remove it, or use {where}"
-                )
-        object.__setattr__(self, "mixing", check_mixing(self.mixing, self.rule))
+        if self.rule != "tracking" and not has_peers:
+            raise no_effect("rule", needs="topology='peer-to-peer' or 'hybrid'")
+        if self.mixing is not None and not has_peers:
+            raise no_effect("mixing", needs="topology='peer-to-peer' or 'hybrid'")
+        if self.groups is not None and self.topology != "hybrid":
+            raise no_effect("groups", needs="topology='hybrid'")
+        if self.compression is not None and not self.has_server:
+            raise no_effect("compression", needs="consistency='bounded' or 'async'")
 
     @property
     def name(self) -> str:
@@ -88,21 +102,21 @@ class TrainingPlan:
         return self.topology == "master-worker" and not self.is_synchronous
 
     @property
-    def grouping(self) -> str | Sequence[Sequence[str]] | None:
+    def grouping(self) -> Grouping:
         """How workers form the groups that act as peers; see `arrange_groups`."""
-        return (self.groups or "hosts") if self.topology == "hybrid" else None
+        if self.topology != "hybrid":
+            return None
+        return self.groups or "hosts"
 
     def check_sgd(self, estimator: str, has_checkpoint: bool) -> None:
         """Raise an `IncompatibleError` unless SGD can follow this plan."""
-        for is_given, option in (
-            (self.rule != "tracking", f"use rule={self.rule!r}"),
-            (
-                has_checkpoint and not self.is_synchronous,
-                f"write a checkpoint in a {self.name} fit",
-            ),
-        ):
-            if is_given:
-                raise IncompatibleError(f"{estimator} cannot {option} with SGD: remove that option")
+        if self.rule != "tracking":
+            option = f"use rule={self.rule!r}"
+        elif has_checkpoint and not self.is_synchronous:
+            option = f"write a checkpoint in a {self.name} fit"
+        else:
+            return
+        raise IncompatibleError(f"{estimator} cannot {option} with SGD: remove that option")
 
     @property
     def is_synchronous(self) -> bool:
@@ -110,16 +124,15 @@ class TrainingPlan:
         return self.topology == "master-worker" and self.consistency == "sync"
 
 
-def _check_option(name: str, value: str | None, allowed: Any, given: str = "") -> Any:
-    """Check that ``value`` is in ``allowed``.
-
-    Returns ``allowed[value]`` if ``allowed`` is a dict, and ``value`` otherwise.
-    """
-    if not isinstance(value, str | None) or value not in allowed:
-        known = ", ".join(map(repr, allowed))
-        where = f" with {given}" if given else ""
-        raise IncompatibleError(f"Runtime({name}={value!r}) does not exist{where}: use {known}")
-    return allowed[value] if isinstance(allowed, dict) else value
+def _check_option(
+    name: str, value: object, allowed: Collection[str | None], context: str = ""
+) -> None:
+    """Check that ``value`` is allowed. ``context`` names the options that limit the choice."""
+    if isinstance(value, str | None) and value in allowed:
+        return
+    choices = ", ".join(map(repr, allowed))
+    where = f" with {context}" if context else ""
+    raise IncompatibleError(f"Runtime({name}={value!r}) does not exist{where}: use {choices}")
 
 
 # -- peers --------------------------------------------------------------------------------------
@@ -130,13 +143,13 @@ _SLOW_CONTRACTION = 0.9
 # Tolerance on row sums, column sums and the contraction factor, to allow for float32 rounding.
 _TOLERANCE = 1e-6
 # Number of Sinkhorn iterations, which normalize rows and columns in turn so that both sum to 1.
-_SWEEPS = 50
+_SINKHORN_ITERATIONS = 50
 # Gradient tracking requires that averaging leaves at most this fraction of the difference between
 # the peers' values at each step.
 _REQUIRED_CONTRACTION = 0.55
 
 
-def check_mixing(mixing: Any, rule: str) -> str | Array | None:
+def check_mixing(mixing: object, rule: str) -> Mixing:
     """Validate the `mixing` argument of `Runtime` and return it, converting a matrix to float64.
 
     Issues a `UserWarning` if the peers would need very many rounds to reach consensus.
@@ -144,29 +157,10 @@ def check_mixing(mixing: Any, rule: str) -> str | Array | None:
     if mixing is None or (isinstance(mixing, str) and mixing == "metropolis"):
         return mixing
     name = "Runtime(mixing=...)"
-    try:
-        weights = np.array(mixing, np.float64)
-    except (TypeError, ValueError):
-        raise ValueError(
-            f"{name} must be None, 'metropolis' or a matrix of numbers, got {mixing!r}"
-        ) from None
-    if weights.ndim != 2 or len(weights) != weights.shape[1] or not len(weights):
-        raise ValueError(f"{name} must have shape (N, N) for N peers, got {weights.shape}")
-    if not np.all(weights >= 0.0):
-        i, j = np.argwhere(~(weights >= 0.0))[0]
-        raise ValueError(f"{name} must have no weight below 0, got w[{i}, {j}] = {weights[i, j]}")
-    # Columns must sum to 1 to preserve the mean over all peers. The "plain" rule does not preserve
-    # that mean anyway, so only its rows are checked.
-    for axis, line in ((1, "row"), (0, "column"))[: 1 if rule == "plain" else 2]:
-        sums = weights.sum(axis=axis)
-        worst = int(abs(sums - 1.0).argmax())
-        if not abs(sums[worst] - 1.0) <= _TOLERANCE:
-            raise ValueError(
-                f"{name} must have {line}s that sum to 1 for rule={rule!r}, but {line} {worst} "
-                f"sums to {sums[worst]:.6g}"
-            )
+    weights = _as_weight_matrix(mixing, name)
+    _check_sums(weights, rule, name)
     # The matrix is renormalized, since small errors in its sums would accumulate over the rounds.
-    for _ in range(_SWEEPS):
+    for _ in range(_SINKHORN_ITERATIONS):
         weights /= weights.sum(axis=1, keepdims=True)
         if rule != "plain":
             weights /= weights.sum(axis=0)
@@ -186,6 +180,38 @@ def check_mixing(mixing: Any, rule: str) -> str | Array | None:
     return weights
 
 
+def _as_weight_matrix(mixing: object, name: str) -> Array:
+    """Return a float64 copy of a matrix, which must be square and non-negative."""
+    try:
+        weights = np.array(mixing, np.float64)
+    except (TypeError, ValueError):
+        raise ValueError(
+            f"{name} must be None, 'metropolis' or a matrix of numbers, got {mixing!r}"
+        ) from None
+    if weights.ndim != 2 or len(weights) != weights.shape[1] or not len(weights):
+        raise ValueError(f"{name} must have shape (N, N) for N peers, got {weights.shape}")
+    if not np.all(weights >= 0.0):
+        i, j = np.argwhere(~(weights >= 0.0))[0]
+        raise ValueError(f"{name} must have no weight below 0, got w[{i}, {j}] = {weights[i, j]}")
+    return weights
+
+
+def _check_sums(weights: Array, rule: str, name: str) -> None:
+    """Check that the rows of a mixing matrix sum to 1, and its columns if the rule needs that."""
+    sums_by_line = {"row": weights.sum(axis=1)}
+    # Columns must sum to 1 to preserve the mean over all peers. The "plain" rule does not preserve
+    # that mean anyway.
+    if rule != "plain":
+        sums_by_line["column"] = weights.sum(axis=0)
+    for line, sums in sums_by_line.items():
+        worst = int(abs(sums - 1.0).argmax())
+        if not abs(sums[worst] - 1.0) <= _TOLERANCE:
+            raise ValueError(
+                f"{name} must have {line}s that sum to 1 for rule={rule!r}, but {line} {worst} "
+                f"sums to {sums[worst]:.6g}"
+            )
+
+
 def contraction(weights: Array) -> float:
     """Return the fraction of the peers' disagreement that remains after one round of averaging.
 
@@ -194,7 +220,7 @@ def contraction(weights: Array) -> float:
     return float(abs(np.linalg.eigvals(weights - 1.0 / len(weights))).max())
 
 
-def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
+def mixing_weights(mixing: Mixing, n_peers: int) -> Array:
     """Return the mixing matrix for ``n_peers`` peers, of shape (N, N).
 
     The default is an exponential graph, which links each peer to those at distance 1, 2, 4, 8, ...
@@ -206,8 +232,11 @@ def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
         return mixing
     distance = np.subtract.outer(np.arange(n_peers), np.arange(n_peers)) % n_peers
     distance = np.minimum(distance, n_peers - distance)
-    # `d & (d - 1) == 0` holds if d is a power of two or zero. Distance zero is the peer itself.
-    is_linked = distance <= 1 if isinstance(mixing, str) else distance & (distance - 1) == 0
+    if isinstance(mixing, str):  # "metropolis"
+        is_linked = distance <= 1
+    else:
+        # This holds for powers of two, and for zero, which is the peer itself.
+        is_linked = (distance & (distance - 1)) == 0
     # Every peer has the same number of neighbors, so the Metropolis-Hastings weights are uniform.
     weights: Array = is_linked / is_linked.sum(axis=1, keepdims=True)
     return weights
@@ -215,8 +244,8 @@ def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
 
 def diameter(weights: Array) -> int:
     """Return how many rounds (at least 1) a value needs to reach all peers: the graph diameter."""
-    links = csgraph.shortest_path(weights > 0.0, directed=False, unweighted=True)
-    return max(int(links.max()), 1)
+    n_hops = csgraph.shortest_path(weights > 0.0, directed=False, unweighted=True)
+    return max(int(n_hops.max()), 1)
 
 
 def list_neighbors(weights: Array, rank: int) -> list[int]:
@@ -231,17 +260,20 @@ def list_neighbors(weights: Array, rank: int) -> list[int]:
 def count_mixings(weights: Array, remaining: float = _REQUIRED_CONTRACTION) -> int:
     """Return how many averaging rounds cut the peers' disagreement to the fraction `remaining`."""
     factor = contraction(weights)
-    return 1 if factor <= remaining else math.ceil(math.log(remaining) / math.log(factor))
+    if factor <= remaining:
+        return 1
+    return math.ceil(math.log(remaining) / math.log(factor))
 
 
-def check_n_peers(mixing: Any, members: Sequence[Peer], n_groups: int, n_blocks: int) -> None:
+def check_n_peers(mixing: Mixing, peers: Sequence[Peer], n_groups: int, n_blocks: int) -> None:
     """Raise an `IncompatibleError` unless a mixing matrix has one row for each group of workers.
 
     A mismatch is an error only with the original workers. If losing a worker changes the number of
     groups, the default weights are used instead.
     """
-    is_first = all(member.number < len(members) for member in members)
-    if isinstance(mixing, np.ndarray) and is_first and len(mixing) != n_groups:
+    # Peers are numbered as they join, so a replacement has a number beyond their count.
+    are_original = all(peer.number < len(peers) for peer in peers)
+    if isinstance(mixing, np.ndarray) and are_original and len(mixing) != n_groups:
         raise IncompatibleError(
             f"Runtime(mixing=...) has shape {mixing.shape}, but {n_groups} peers train together: "
             "give a weight for each pair of them. Workers without blocks are not peers, and X has "
@@ -253,17 +285,19 @@ def check_groups(groups: Sequence[Sequence[str]], workers: Sequence[str]) -> Non
     """Validate the `groups` argument of `Runtime` against the addresses of all workers."""
     listed = [worker for group in groups for worker in group]
     for worker in listed:
-        if worker not in workers or listed.count(worker) > 1:
-            problem = f"is in {listed.count(worker)}" if worker in workers else "does not exist"
-            raise ValueError(
-                f"Runtime(groups=...) must have workers in one group each, but {worker!r} "
-                f"{problem}; the workers are {', '.join(workers) or 'threads of this process'}"
-            )
+        if worker not in workers:
+            problem = "does not exist"
+        elif listed.count(worker) > 1:
+            problem = f"is in {listed.count(worker)}"
+        else:
+            continue
+        raise ValueError(
+            f"Runtime(groups=...) must have workers in one group each, but {worker!r} "
+            f"{problem}; the workers are {', '.join(workers) or 'threads of this process'}"
+        )
 
 
-def arrange_groups(
-    peers: Sequence[Peer], groups: str | Sequence[Sequence[str]] | None
-) -> list[list[Peer]]:
+def arrange_groups(peers: Sequence[Peer], groups: Grouping) -> list[list[Peer]]:
     """Split peers into the groups of the hybrid topology; the first peer of a group is its leader.
 
     ``groups`` lists the worker addresses in each group. None puts each peer in its own group, and
@@ -272,12 +306,19 @@ def arrange_groups(
 
     Peers are sorted by their lowest block number, so replacing a peer does not change the order.
     """
-    arranged: dict[object, list[Peer]] = {}
+    arranged: dict[int | str, list[Peer]] = {}
     for peer in sorted(peers, key=lambda peer: min(peer.blocks)):
-        group: object = peer.number
-        if groups is not None:
-            lists = () if isinstance(groups, str) else groups
-            host = peer.worker.rpartition(":")[0]
-            group = next((i for i, workers in enumerate(lists) if peer.worker in workers), host)
-        arranged.setdefault(group, []).append(peer)
+        arranged.setdefault(_group_key(peer, groups), []).append(peer)
     return list(arranged.values())
+
+
+def _group_key(peer: Peer, groups: Grouping) -> int | str:
+    """Return a value that is the same for all peers of a group."""
+    if groups is None:
+        return peer.number
+    if not isinstance(groups, str):
+        for index, workers in enumerate(groups):
+            if peer.worker in workers:
+                return index
+    host, _, _ = peer.worker.rpartition(":")
+    return host

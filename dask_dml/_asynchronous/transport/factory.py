@@ -30,12 +30,13 @@ def open_transport(
     Raises `TransportError` if no port can be opened or the broker is unusable, and
     `IncompatibleError` if the cluster uses TLS but the transport does not support it.
     """
-    server_tls = client_tls = None
+    server_tls = None
+    client_tls = None
     if security is not None:
         server_tls = security.get_listen_args("worker").get("ssl_context")
         client_tls = security.get_connection_args("worker").get("ssl_context")
     if transport == "tcp":
-        return TCPTransport(host, handler, key, server_tls, client_tls)
+        return TCPTransport(host, handler, key, server_tls=server_tls, client_tls=client_tls)
     if transport == "mq":
         if client_tls is not None and not url.startswith("tls://"):
             raise IncompatibleError(

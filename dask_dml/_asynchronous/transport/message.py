@@ -132,13 +132,21 @@ class MessageAuthenticator:
             return "damaged, or of another run"
         sender, number = _SEQUENCE_HEADER.unpack_from(data)
         with self._lock:
-            last, bits = self._seen.get(sender, (-1, 0))
-            ahead = number - last
-            if ahead > 0:
-                bits = (bits << min(ahead, _WINDOW)) % 2**_WINDOW | 1
-                self._seen[sender] = number, bits
-            elif ahead <= -_WINDOW or bits >> -ahead & 1:
-                return "replayed"
-            else:
-                self._seen[sender] = last, bits | 1 << -ahead
-        return ""
+            is_new = self._mark_as_seen(sender, number)
+        return "" if is_new else "replayed"
+
+    def _mark_as_seen(self, sender: bytes, number: int) -> bool:
+        """Record a sequence number. Return False if it was seen before, or is too old to tell.
+
+        Bit i of a sender's mask is set if the number ``newest - i`` has been received.
+        """
+        newest, mask = self._seen.get(sender, (-1, 0))
+        if number > newest:
+            shift = min(number - newest, _WINDOW)
+            mask = (mask << shift) % 2**_WINDOW
+            newest = number
+        age = newest - number
+        if age >= _WINDOW or mask & (1 << age):
+            return False
+        self._seen[sender] = newest, mask | (1 << age)
+        return True

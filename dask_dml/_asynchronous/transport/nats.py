@@ -85,9 +85,10 @@ class MQTransport(Transport):
             ) from error
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
-        reply = f"{self.address}.{next(self._calls)}"
-        future = self._pending_replies[reply] = Future()
-        self._publish(to, message, reply)
+        reply_subject = f"{self.address}.{next(self._calls)}"
+        future: Future[Message | None] = Future()
+        self._pending_replies[reply_subject] = future
+        self._publish(to, message, reply_subject)
         if not self._client.is_connected:
             timeout_s = min(timeout_s, _LOST_S)
         try:
@@ -95,7 +96,7 @@ class MQTransport(Transport):
         except TimeoutError:
             return None
         finally:
-            del self._pending_replies[reply]
+            del self._pending_replies[reply_subject]
 
     def get_connection_error(self, to: str) -> str:
         if self._client.is_connected:
@@ -138,26 +139,29 @@ class MQTransport(Transport):
         self._last_error = error
         logger.debug("message broker: %r", error)
 
-    def _publish(self, to: str, message: Message, reply: str = "") -> None:
-        publishing = self._publish_fragments(to, encode_message(message), reply)
+    def _publish(self, to: str, message: Message, reply_subject: str = "") -> None:
+        publishing = self._publish_fragments(to, encode_message(message), reply_subject)
         try:
             asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
         except RuntimeError:  # the transport was closed
             publishing.close()
 
-    async def _publish_fragments(self, to: str, frame: bytes, reply: str) -> None:
+    async def _publish_fragments(self, to: str, frame: bytes, reply_subject: str) -> None:
         """Publish a message in fragments, each prefixed with the length of the whole message."""
-        size = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
-        for at in range(0, len(frame), size):
-            fragment = LENGTH.pack(len(frame)) + frame[at : at + size]
-            await self._client.publish(to, self._authenticator.sign(to + reply, fragment), reply)
+        fragment_bytes = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
+        for start in range(0, len(frame), fragment_bytes):
+            fragment = LENGTH.pack(len(frame)) + frame[start : start + fragment_bytes]
+            signed = self._authenticator.sign(to + reply_subject, fragment)
+            await self._client.publish(to, signed, reply_subject)
 
     async def _receive(self, fragment: Msg) -> None:
         """Process a fragment, and pass a complete message to the waiting caller or the handler."""
-        # An empty message is the broker's own notice that the request's subject has no subscriber.
-        message = self._reassemble(fragment) if fragment.data else None
-        if fragment.data and message is None:
-            return
+        if fragment.data:
+            message = self._reassemble(fragment)
+            if message is None:
+                return
+        else:
+            message = None  # This is the broker's notice that the request has no subscriber.
         future = self._pending_replies.get(fragment.subject)
         if future is not None and not future.done():
             future.set_result(message)
@@ -172,13 +176,14 @@ class MQTransport(Transport):
             return None
         frame = self._incomplete.pop(call, bytearray())
         frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
-        if (len(frame),) == LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES):
+        (message_bytes,) = LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES)
+        if len(frame) == message_bytes:
             return decode_message(frame)
         self._incomplete[call] = frame
         return None
 
-    def _reply(self, message: Message, reply: str) -> None:
+    def _reply(self, message: Message, reply_subject: str) -> None:
         try:
-            self._publish(reply, self._handler(message))
+            self._publish(reply_subject, self._handler(message))
         except Exception:
             logger.exception("the handler of %s failed at %r", self.address, message.kind)

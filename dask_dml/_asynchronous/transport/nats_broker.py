@@ -22,6 +22,7 @@ from dask_dml.errors import TransportError
 
 _START_TIMEOUT_S = 20.0
 _STOP_TIMEOUT_S = 10.0
+_POLL_S = 0.02
 # This program restarts the server if it dies. It kills the server when its own standard input
 # closes, so the server cannot outlive this process. The server's configuration contains a secret
 # token, so it goes into a private folder; other users could read a command-line argument.
@@ -94,7 +95,7 @@ class LocalBroker:
         deadline_s = time.monotonic() + _START_TIMEOUT_S
         while True:
             try:
-                socket.create_connection(self._address, 1.0).close()
+                socket.create_connection(self._address, timeout=1.0).close()
                 return
             except OSError as error:
                 if time.monotonic() > deadline_s:
@@ -103,7 +104,7 @@ class LocalBroker:
                         f"{self._program} did not listen on {self._address} within "
                         f"{_START_TIMEOUT_S:g} s: {error}"
                     ) from error
-                time.sleep(0.02)
+                time.sleep(_POLL_S)
 
     def stop(self) -> None:
         """Stop the server. A later call to `start` restarts it at the same URL."""

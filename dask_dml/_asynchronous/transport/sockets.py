@@ -76,7 +76,8 @@ class TCPClient:
             if self._idle[to]:
                 connection = self._idle[to].pop()
         try:
-            connection = connection or self._connect(to, timeout_s)
+            if connection is None:
+                connection = self._connect(to, timeout_s)
             connection.settimeout(timeout_s)
             _send(connection, pieces)
             reply = _receive(connection)
@@ -97,11 +98,12 @@ class TCPClient:
         """Close all connections."""
         with self._lock:
             self._is_closed = True
-            connections = [*self._open]
+            connections = list(self._open)
         for connection in connections:
             self._close_connection(connection)
 
     def _connect(self, to: str, timeout_s: float) -> socket.socket:
+        """Open and authenticate a connection. A failure is kept for `get_connection_error`."""
         host, port, *_ = to.split("|")
         opened = None
         try:
@@ -111,13 +113,15 @@ class TCPClient:
                 opened = self._client_tls.wrap_socket(opened, server_hostname=host)
             hello = self._authenticator.sign(to, b"")
             opened.sendall(hello)
-            if self._authenticator.verify(hello.hex(), opened.recv(MAC_HEADER_BYTES)):
+            rejection = self._authenticator.verify(hello.hex(), opened.recv(MAC_HEADER_BYTES))
+            if rejection:
                 raise MessageError("the remote process does not belong to this run")
         except (OSError, MessageError) as error:
             # The OS accepts connections even for a slow or stopped process, so a timeout during the
             # handshake does not indicate a network problem.
             is_slow = opened is not None and isinstance(error, TimeoutError)
-            if not is_slow and getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
+            is_out_of_files = getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE)
+            if not is_slow and not is_out_of_files:
                 self._connection_errors[to] = f"port {port} of {host}: {error}"
             if opened is not None:
                 opened.close()
@@ -186,13 +190,7 @@ class TCPTransport(TCPClient, Transport):
                 accepted = self._server_tls.wrap_socket(
                     accepted, server_side=True, do_handshake_on_connect=False
                 )
-            accepted.settimeout(_HANDSHAKE_S)
-            hello = accepted.recv(_READ_BYTES)
-            if hello and (rejection := self._authenticator.verify(self.address, hello)):
-                raise MessageError(
-                    f"it begins with {hello[:MAC_HEADER_BYTES]!r}, which is {rejection}"
-                )
-            accepted.sendall(self._authenticator.sign(hello.hex(), b""))
+            self._answer_handshake(accepted)
             self._track(accepted)
             while True:
                 _send(accepted, encode_in_pieces(self._handler(_receive(accepted))))
@@ -206,12 +204,25 @@ class TCPTransport(TCPClient, Transport):
         finally:
             self._close_connection(accepted)
 
+    def _answer_handshake(self, accepted: socket.socket) -> None:
+        """Check that the client knows the key, and prove that this process does too."""
+        accepted.settimeout(_HANDSHAKE_S)
+        hello = accepted.recv(_READ_BYTES)
+        # An empty read only means that the client has closed the connection.
+        rejection = self._authenticator.verify(self.address, hello) if hello else ""
+        if rejection:
+            raise MessageError(f"it begins with {hello[:MAC_HEADER_BYTES]!r}, which is {rejection}")
+        accepted.sendall(self._authenticator.sign(hello.hex(), b""))
+
 
 def _send(connection: socket.socket, pieces: Sequence[Any]) -> None:
+    """Send the length of a message, and then its buffers."""
     size = sum(map(len, pieces))
-    pieces = LENGTH.pack(size), *pieces
-    for piece in pieces if size > _READ_BYTES else [b"".join(pieces)]:
-        connection.sendall(piece)
+    buffers = [LENGTH.pack(size), *pieces]
+    if size <= _READ_BYTES:  # Copying a short message costs less than several system calls.
+        buffers = [b"".join(buffers)]
+    for buffer in buffers:
+        connection.sendall(buffer)
 
 
 def _receive(connection: socket.socket) -> Message:
@@ -221,11 +232,12 @@ def _receive(connection: socket.socket) -> Message:
 
 def _receive_bytes(connection: socket.socket, size: int) -> bytearray:
     received = bytearray(size)
-    left = memoryview(received)
-    while left:
-        if not (n_new := connection.recv_into(left)):
+    unfilled = memoryview(received)
+    while unfilled:
+        n_new = connection.recv_into(unfilled)
+        if n_new == 0:
             raise EOFError("the connection was closed")
-        left = left[n_new:]
+        unfilled = unfilled[n_new:]
     return received
 
 
@@ -261,9 +273,8 @@ class UDPTransport(TCPTransport):
             return super().call(to, message, timeout_s)
         host, _, port = to.split("|")
         try:
-            self._socket.sendto(
-                self._authenticator.sign(to, encode_message(message)), (host, int(port))
-            )
+            datagram = self._authenticator.sign(to, encode_message(message))
+            self._socket.sendto(datagram, (host, int(port)))
         except OSError as error:
             self.dropped["not sent"] += 1
             logger.info("a datagram to %s was not sent: %s", to, error)

@@ -41,10 +41,10 @@ def evaluate_block(
     finite at `start` either, no step is to blame, and a `FitError` names the worker.
     """
     evaluation: Evaluation = yield OnBlock(
-        block, BlockEvaluation(problem, EvaluationSpec(point, 1))
+        block, BlockEvaluation(problem, EvaluationSpec(point, order=1))
     )
     if not _is_finite(evaluation.value, evaluation.gradient):
-        at_start = yield OnBlock(block, BlockEvaluation(problem, EvaluationSpec(start, 1)))
+        at_start = yield OnBlock(block, BlockEvaluation(problem, EvaluationSpec(start, order=1)))
         _check_start(at_start.value, at_start.gradient, worker)
     return evaluation
 

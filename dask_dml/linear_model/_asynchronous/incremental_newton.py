@@ -14,12 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 from zlib import crc32
 
 import numpy as np
 import scipy.linalg
-from numpy.typing import NDArray
 
 from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Responder
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
@@ -44,6 +42,11 @@ _DIVERGENCE_FACTOR = 100.0
 #   estimate, and can grow near the optimum even if all is well.
 _OVERSHOOT_GROWTH = 100.0
 _OVERSHOOT_FRACTION = 0.01
+# The step size is multiplied by the first factor after an overshoot, and by the second otherwise.
+_STEP_DECREASE = 0.25
+_STEP_INCREASE = 2.0
+# A BFGS update needs at least this cosine between the step and the change of the gradient.
+_MIN_COSINE = 1e-12
 _MIN_STEP_SIZE = 1e-4  # backtracking gives up below this step size
 # The inverse Hessian is recomputed after this many BFGS updates, to clear their rounding errors.
 _REINVERT_EVERY = 200
@@ -73,48 +76,61 @@ class AsynchronousFit:
     def _train(self, registration: Registration) -> Program[Message]:
         """Report the gradients of this worker's blocks to the server until the fit ends."""
         yield from registration.join()
-        link = ServerClient(registration)
+        server = ServerClient(registration)
         models: dict[int, BlockModel] = {}
-        # A block's loss counts as diverged above `max_loss`. The initial objective may happen to be
-        # 0, so the limit also has a term proportional to the total sample weight.
-        max_loss = _DIVERGENCE_FACTOR * (
-            abs(self.value) + self.problem.multiplier * self.problem.summary.weight
-        )
         joined_as = registration.number
-        answer = yield from link.call("next", {}, {})
-        while answer.kind != "finished":
-            values = answer.values
-            point = np.array(answer.arrays["point"])
-            block = values["block"]
+        task = yield from server.call("next", values={}, arrays={})
+        while task.kind != "finished":
             # If this worker has left and rejoined the fit, it has a new registration number. Its
             # cached quadratic models are then out of date.
             if joined_as != registration.number:
                 models = {}
                 joined_as = registration.number
-            if block not in models or models[block].number != values["number"]:
+
+            block = task.values["block"]
+            n_reports = task.values["number"]
+            if block not in models or models[block].n_reports != n_reports:
                 models[block] = yield from self._new_model(block)
-            if models[block].number != values["number"]:
-                # Our quadratic model of this block is out of sync with the server. Either another
-                # worker had the block before, or the server fell back to an older state. Fetch the
-                # model from the server.
-                known = yield from link.call("describe", {"block": block}, {})
-                if known.kind != "model":
-                    answer = known
-                    continue
-                models[block].restore(known.values["number"], **known.arrays)
-            evaluation = yield from evaluate_block(
-                self.problem, point, start=self.point, block=block, worker=registration.worker
-            )
+                if n_reports > 0:
+                    # Either another worker had the block before, or the server fell back to an
+                    # older state. The server knows what the model has learned since the start.
+                    reply = yield from server.call("describe", {"block": block}, arrays={})
+                    if reply.kind != "model":
+                        task = reply
+                        continue
+                    models[block].restore(reply.values["number"], **reply.arrays)
+            task = yield from self._report(task, models[block], server, registration.worker)
+        return task
+
+    def _report(
+        self, task: Message, model: BlockModel, server: ServerClient, worker: str
+    ) -> Program[Message]:
+        """Send the server the gradient that a task asks for, and return the next task."""
+        point = np.array(task.arrays["point"])
+        evaluation = yield from evaluate_block(
+            self.problem, point, start=self.point, block=task.values["block"], worker=worker
+        )
+        if np.all(np.isfinite(evaluation.gradient)) and evaluation.value <= self._max_loss:
             loss = evaluation.value
-            gradient = evaluation.gradient
-            if not (np.all(np.isfinite(gradient)) and loss <= max_loss):
-                loss = np.inf
-                gradient = np.empty(0)
-            arrays = models[block].update(point, gradient)
-            report = {**values, "number": models[block].number, "loss": loss}
-            report["checksum"] = crc32(point.data)
-            answer = yield from link.call("update", report, arrays)
-        return answer
+            arrays = model.update(point, evaluation.gradient)
+        else:  # The step has diverged, so the model stays as it is.
+            loss = np.inf
+            arrays = {}
+        model.n_reports += 1
+        report = {
+            **task.values,
+            "number": model.n_reports,
+            "loss": loss,
+            "checksum": crc32(point.data),
+        }
+        return (yield from server.call("update", report, arrays))
+
+    @property
+    def _max_loss(self) -> float:
+        """The loss above which a block counts as diverged."""
+        # The initial objective may happen to be 0, so the total sample weight counts too.
+        weight = self.problem.multiplier * self.problem.summary.weight
+        return _DIVERGENCE_FACTOR * (abs(self.value) + weight)
 
     def _new_model(self, block: int) -> Program[BlockModel]:
         """Build the initial quadratic model of a block's loss.
@@ -136,30 +152,33 @@ class AsynchronousState(ServerState):
         super().__init__(n_blocks, fit.staleness)
         self._fit = fit
         hessian = fit.hessian + choose_ridge(fit.hessian) * np.eye(d)
-        self._model = ObjectiveModel(hessian, fit.problem.convexity * fit.point, -fit.gradients)
+        self._model = ObjectiveModel(
+            hessian, penalty=fit.problem.convexity * fit.point, linear=-fit.gradients
+        )
         # The version number of the current point, which is the number of gradients applied so far.
         self._version = 0
         # The most recent points, newest last. Each gradient received produces a new point. Older
         # points are kept while workers may still be computing gradients at them.
         self._points = (fit.point + self._model.minimum())[np.newaxis]
         # For each block, the total number of gradients received when its own latest one arrived.
-        self._arrived = np.zeros(n_blocks, int)
-        # Per block: the latest loss and gradient, the point where that gradient was computed
-        # (`_places`), and the two vectors of each BFGS update of its Hessian (`_corrections`).
+        self._arrival_versions = np.zeros(n_blocks, int)
+
+        # Per block: the latest loss and gradient, and the point where that gradient was computed.
         self._losses = np.zeros(n_blocks)
         self._gradients = fit.gradients.copy()
-        self._places = np.tile(fit.point, (n_blocks, 1))
+        self._gradient_points = np.tile(fit.point, (n_blocks, 1))
+        # The two vectors of each BFGS update, shape (n_blocks, n_reports, 2, d).
         self._corrections = np.empty((n_blocks, 0, 2, d))
-        # `_start` is the point that steps are taken from, and that backtracking returns to.
-        # `_start_numbers` is how many gradients each block had sent when the current sweep began.
-        self._start = fit.point
-        self._start_numbers = self._numbers.copy()
-        self._step = 1.0  # step size, where 1 is a full Newton step
+
+        self._start = fit.point  # where steps are taken from, and backtracking returns to
+        # How many gradients each block had sent when the current sweep began.
+        self._n_reports_before_sweep = self._n_reports.copy()
+        self._step_size = 1.0  # step size, where 1 is a full Newton step
         # The smallest decrease of the objective predicted at the end of any sweep over the blocks.
         # It is reset after backtracking.
-        self._least = self._expected_decrease(self._points[-1])
+        self._least_decrease = self._expected_decrease(self._points[-1])
         # Whether the fit is backtracking. If so, all blocks must be evaluated at `_start` again.
-        self._is_back = False
+        self._is_backtracking = False
         self._n_back = 0  # number of times that the fit has backtracked
         self._has_converged = False
         # The objective after each sweep over the blocks. It is approximate, because the blocks'
@@ -168,15 +187,15 @@ class AsynchronousState(ServerState):
 
     def log_sweeps(self, log: SweepLog) -> None:
         if self.result is None:
-            log.update(self._objectives, passes=self._version / len(self._numbers))
+            log.update(self._objectives, passes=self._version / len(self._n_reports))
 
     def _parts(self) -> tuple[object, ...]:
         return self, self._model
 
     def _take_report(self, message: Message) -> bool:
         values = message.values
-        age = self._version - message.values["version"]
-        is_next = values["number"] == self._numbers[values["block"]] + 1
+        age = self._version - values["version"]
+        is_next = values["number"] == self._n_reports[values["block"]] + 1
         if not (is_next and 0 <= age < len(self._points)):
             return False
         if values["checksum"] != crc32(self._points[-1 - age].data):
@@ -187,31 +206,41 @@ class AsynchronousState(ServerState):
         return True
 
     def _apply(self, message: Message) -> None:
+        """Update a block's quadratic model from a report, and move to the next point."""
         values = message.values
         arrays = message.arrays
         block = values["block"]
         age = self._version - values["version"]
         self._losses[block] = values["loss"]
-        if "linear" in arrays:
+        has_diverged = "linear" not in arrays
+        if not has_diverged:
             self._model.add(block, arrays)
-            self._gradients[block], self._places[block] = arrays["gradient"], self._points[-1 - age]
-        number = self._numbers[block]
-        if number == self._corrections.shape[1]:
-            self._corrections = np.pad(self._corrections, ((0, 0), (0, 1), (0, 0), (0, 0)))
-        if "added" in arrays:
-            self._corrections[block, number] = arrays["added"], arrays["removed"]
-        self._numbers[block] += 1
+            self._gradients[block] = arrays["gradient"]
+            self._gradient_points[block] = self._points[-1 - age]
+        self._record_correction(block, arrays)
+        self._n_reports[block] += 1
         self._version += 1
-        self._arrived[block] = self._version
+        self._arrival_versions[block] = self._version
+
         point = self._next_point()
-        n_needed = self._version + 1 - self._first_needed()
+        oldest_version_in_use = int(self._arrival_versions.min())
+        n_needed = self._version + 1 - oldest_version_in_use
         self._points = np.vstack([self._points, point])[-n_needed:]
         if self._is_over():
             self.result = Message(
                 "finished",
-                {"passes": self._version / len(self._numbers), "n_back": self._n_back},
+                {"passes": self._version / len(self._n_reports), "n_back": self._n_back},
                 {"point": point, "objectives": self._objectives},
             )
+
+    def _record_correction(self, block: int, arrays: Mapping[str, Array]) -> None:
+        """Keep a report's BFGS update, or zeros, for a worker that may take over the block."""
+        index = self._n_reports[block]
+        if index == self._corrections.shape[1]:
+            one_more_report = ((0, 0), (0, 1), (0, 0), (0, 0))
+            self._corrections = np.pad(self._corrections, one_more_report)
+        if "added" in arrays:
+            self._corrections[block, index] = arrays["added"], arrays["removed"]
 
     def _next_point(self) -> Array:
         """Choose the point at which the next gradient is to be computed.
@@ -219,57 +248,64 @@ class AsynchronousState(ServerState):
         If every block has now sent a new gradient, first adapt the step size and test convergence.
         """
         minimum = self._fit.point + self._model.minimum()
-        if np.all(self._numbers > self._start_numbers):
+        if np.all(self._n_reports > self._n_reports_before_sweep):
             self._end_sweep(minimum)
-        if self._is_back:
+        if self._is_backtracking:
             return self._start
-        if self._step < 1.0:
-            return self._start + self._step * (minimum - self._start)
+        if self._step_size < 1.0:
+            return self._start + self._step_size * (minimum - self._start)
         return minimum
 
     def _end_sweep(self, minimum: Array) -> None:
         """Adapt the step size, and check for convergence."""
-        expected = self._expected_decrease(minimum)
+        decrease = self._expected_decrease(minimum)
         loss = float(self._losses.sum())
         penalty = 0.5 * float(self._fit.problem.convexity @ self._start**2)
         self._objectives = np.append(self._objectives, loss + penalty)
-        self._start_numbers = self._numbers.copy()
-        was_back = self._is_back
-        has_grown = expected > max(_OVERSHOOT_GROWTH * self._least, _OVERSHOOT_FRACTION * abs(loss))
-        self._is_back = not np.isfinite(loss) or (has_grown and not was_back)
-        if self._is_back:
-            self._n_back += 1
-            self._step *= 0.25
-            if self._step < _MIN_STEP_SIZE:
-                # Backtracking does not help. Give up, and let synchronous rounds from the starting
-                # point diagnose the problem.
-                self._start = self._fit.point
-                self._has_converged = True
+        self._n_reports_before_sweep = self._n_reports.copy()
+
+        was_backtracking = self._is_backtracking
+        limit = max(_OVERSHOOT_GROWTH * self._least_decrease, _OVERSHOOT_FRACTION * abs(loss))
+        has_overshot = decrease > limit and not was_backtracking
+        self._is_backtracking = not np.isfinite(loss) or has_overshot
+        if self._is_backtracking:
+            self._backtrack()
             return
-        if not was_back:
+        if not was_backtracking:
             self._start = self._points[-1]
-            self._step = min(2.0 * self._step, 1.0)
+            self._step_size = min(_STEP_INCREASE * self._step_size, 1.0)
+
         # Predict the next sweep's decrease by assuming the same rate of convergence as in this one.
-        remaining = expected**2 / self._least if expected < self._least else expected
-        self._least = expected if was_back else min(expected, self._least)
+        remaining = decrease
+        if decrease < self._least_decrease:
+            remaining = decrease**2 / self._least_decrease
+        if was_backtracking:
+            self._least_decrease = decrease
+        else:
+            self._least_decrease = min(decrease, self._least_decrease)
         self._has_converged = remaining <= _TOL_FACTOR * self._fit.tol * abs(loss)
+
+    def _backtrack(self) -> None:
+        self._n_back += 1
+        self._step_size *= _STEP_DECREASE
+        if self._step_size < _MIN_STEP_SIZE:
+            # Backtracking does not help. Give up, and let synchronous rounds from the starting
+            # point diagnose the problem.
+            self._start = self._fit.point
+            self._has_converged = True
 
     def _expected_decrease(self, minimum: Array) -> float:
         """Return the decrease that the quadratic model predicts from `_start` to `minimum`."""
         moved = minimum - self._start
         return 0.5 * float(moved @ self._model.hessian @ moved)
 
-    def _first_needed(self) -> int:
-        """Return the version number of the oldest point that a worker may still be using."""
-        return int(self._arrived.min())
-
     def _is_over(self) -> bool:
         """Whether the fit has converged, or every block has sent `_MAX_REPORTS` gradients."""
-        return self._has_converged or int(self._numbers.min()) >= _MAX_REPORTS
+        return self._has_converged or int(self._n_reports.min()) >= _MAX_REPORTS
 
-    def _next_task(self, member: int) -> Message:
-        block, _ = self._choose(member)
-        values = {"block": block, "number": int(self._numbers[block]), "version": self._version}
+    def _next_task(self, peer: int) -> Message:
+        block = self._choose_block(peer)
+        values = {"block": block, "number": int(self._n_reports[block]), "version": self._version}
         return Message("evaluate", values, {"point": self._points[-1]})
 
     def answer(self, message: Message) -> Message:
@@ -278,9 +314,9 @@ class AsynchronousState(ServerState):
         # The sender is taking over the block from another worker, and needs the block's quadratic
         # model.
         block = message.values["block"]
-        number = int(self._numbers[block])
+        number = int(self._n_reports[block])
         arrays = {
-            "point": self._places[block],
+            "point": self._gradient_points[block],
             "gradient": self._gradients[block],
             "corrections": self._corrections[block, :number],
         }
@@ -302,15 +338,15 @@ class BlockModel:
     """
 
     def __init__(self, hessian: Array, start: Array, gradient: Array) -> None:
-        self.number = 0  # number of gradients that this block has sent to the server
+        self.n_reports = 0  # number of gradients that this block has sent to the server
         self._hessian = hessian
         self._start = start
         self._point = start
         self._gradient = gradient
 
-    def restore(self, number: int, point: Array, gradient: Array, corrections: Array) -> None:
+    def restore(self, n_reports: int, point: Array, gradient: Array, corrections: Array) -> None:
         """Rebuild this model from the server's records, such as after its worker was lost."""
-        self.number = number
+        self.n_reports = n_reports
         self._point = point
         self._gradient = gradient
         for added, removed in corrections:
@@ -319,22 +355,20 @@ class BlockModel:
     def update(self, point: Array, gradient: Array) -> dict[str, Array]:
         """Update the model with the gradient at a new point; return the arrays for the server.
 
-        `gradient` is empty if the loss has diverged at that point.
+        The BFGS update adds the outer product of "added" to the Hessian, and subtracts that of
+        "removed". See `ObjectiveModel` for "linear".
         """
-        self.number += 1
-        if not len(gradient):
-            return {}
         arrays = {"gradient": gradient}
-        moved = point - self._point
+        step = point - self._point
         change = gradient - self._gradient
-        expected = self._hessian @ moved
-        curvature = float(moved @ change)
-        expected_curvature = float(moved @ expected)
-        size = float(np.linalg.norm(moved) * np.linalg.norm(change))
+        expected_change = self._hessian @ step
+        curvature = float(step @ change)
+        expected_curvature = float(step @ expected_change)
+        norms = float(np.linalg.norm(step) * np.linalg.norm(change))
         # Skip the BFGS update if the step has zero length or the loss has no curvature along it.
-        if curvature > 1e-12 * size and expected_curvature > 0.0:
+        if curvature > _MIN_COSINE * norms and expected_curvature > 0.0:
             arrays["added"] = change / curvature**0.5
-            arrays["removed"] = expected / expected_curvature**0.5
+            arrays["removed"] = expected_change / expected_curvature**0.5
             self._correct(arrays["added"], arrays["removed"])
         self._point = point
         self._gradient = gradient
@@ -361,17 +395,18 @@ class ObjectiveModel:
         self.hessian = hessian
         self.linear = linear
         self._penalty = penalty
-        self._total = self._inverse = np.empty(0)
+        self._total_linear = np.empty(0)
+        self._inverse = np.empty(0)
         self._n_corrections = 0
         self._invert()
 
-    def add(self, block: int, arrays: Mapping[str, NDArray[Any]]) -> None:
+    def add(self, block: int, arrays: Mapping[str, Array]) -> None:
         """Replace a block's quadratic model, given the arrays from `BlockModel.update`."""
-        self._total = self._total + (arrays["linear"] - self.linear[block])
+        self._total_linear = self._total_linear + (arrays["linear"] - self.linear[block])
         self.linear[block] = arrays["linear"]
         if "added" in arrays:
-            self._correct(arrays["added"], 1.0)
-            self._correct(arrays["removed"], -1.0)
+            self._correct(arrays["added"], sign=1.0)
+            self._correct(arrays["removed"], sign=-1.0)
             self._n_corrections += 1
         if self._n_corrections == _REINVERT_EVERY:
             self._invert()
@@ -385,15 +420,15 @@ class ObjectiveModel:
     def _invert(self) -> None:
         """Recompute the inverse Hessian and the total linear term, to clear rounding errors."""
         factor = scipy.linalg.cho_factor(self.hessian, lower=True)
-        one = np.eye(len(self.hessian))
+        identity = np.eye(len(self.hessian))
         # The backup server receives its copy of this matrix in C order. Use C order here too, so
         # that matrix products round identically on both servers.
-        self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, one))
-        self._total = self.linear.sum(axis=0) - self._penalty
+        self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, identity))
+        self._total_linear = self.linear.sum(axis=0) - self._penalty
         self._n_corrections = 0
 
     def minimum(self) -> Array:
         """Return the minimizer of the model."""
-        point = self._inverse @ self._total
+        point = self._inverse @ self._total_linear
         # One step of iterative refinement compensates for rounding errors in the updated inverse.
-        return np.asarray(point + self._inverse @ (self._total - self.hessian @ point))
+        return np.asarray(point + self._inverse @ (self._total_linear - self.hessian @ point))

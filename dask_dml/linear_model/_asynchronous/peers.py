@@ -11,16 +11,17 @@ See Nedić, Olshevsky & Shi 2017 (gradient tracking).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
 from dataclasses import dataclass
 from itertools import count
+from typing import NamedTuple
 
 import numpy as np
 import scipy.linalg
 
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
 from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
-from dask_dml._asynchronous.topology import count_mixings, diameter
+from dask_dml._asynchronous.topology import Grouping, Mixing, count_mixings, diameter
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import evaluate_block
@@ -29,6 +30,7 @@ from dask_dml.linear_model._objective.problem import Problem
 # The initial step size, where 1 is a full Newton step. With larger steps, peers
 # with heterogeneous data drift apart faster than averaging with neighbors brings them together.
 _INITIAL_STEP_SIZE = 0.5
+_BACKTRACKING_FACTOR = 4.0  # a step size that proves too large is divided by this
 # At regular intervals, the peers check the largest decrease of the objective that any of them still
 # predicts (see `Leader`). They reduce the step size if that value has not fallen for `_PATIENCE`
 # checks, or has grown by `_DIVERGENCE_FACTOR`.
@@ -48,12 +50,8 @@ class PeerFit:
     # The fit stops when every peer predicts that the objective can fall by less than this.
     tol: float
     rule: str = "tracking"  # or "plain"
-    # The weights with which peers average their parameters: the name of a scheme, an (N, N) matrix
-    # for N peers, or None for the default. See `check_mixing`.
-    mixing: str | Array | None = None
-    # Addresses of the workers in each group. A group works synchronously, and its leader acts as
-    # one peer. None makes each worker its own group; "hosts" makes one group per host.
-    groups: str | Sequence[Sequence[str]] | None = None
+    mixing: Mixing = None
+    groups: Grouping = None
 
     @property
     def what(self) -> str:
@@ -83,18 +81,31 @@ class PeerFit:
         numbers = count()
         while True:
             exchange.point = yield from exchange.fetch("point", next(numbers), gossip.leader)
-            sums = yield from self.sum_blocks(exchange.point, gossip.own)
+            sums = yield from self.sum_blocks(exchange.point, gossip.this_peer)
             gossip.send_to_leader(sums)
 
-    def sum_blocks(self, point: Array, member: Peer) -> Program[Array]:
+    def sum_blocks(self, point: Array, peer: Peer) -> Program[Array]:
         """Return the unpenalized gradient of a worker's blocks, with their total loss appended."""
         total = np.zeros(len(point) + 1)
-        for block in sorted(member.blocks):
+        for block in sorted(peer.blocks):
             evaluation = yield from evaluate_block(
-                self.problem, point, start=self.point, block=block, worker=member.worker
+                self.problem, point, start=self.point, block=block, worker=peer.worker
             )
             total += np.append(evaluation.gradient, evaluation.value)
         return total
+
+
+class _PeerIterate(NamedTuple):
+    """A peer's parameters, and two evaluations of the objective there; see `Leader`."""
+
+    point: Array
+    local: Array  # the evaluation on the rows of this peer's group
+    tracked: Array  # this peer's estimate of the evaluation on all rows
+
+    @property
+    def direction(self) -> Array:
+        """The estimate of the preconditioned gradient on all rows."""
+        return self.tracked[:-1]
 
 
 class Leader:
@@ -119,63 +130,68 @@ class Leader:
         self._exchange = gossip.exchange
         self._n_groups = len(gossip.matrix)
         self._n_mixings = count_mixings(gossip.matrix) if fit.rule == "tracking" else 1
-        self._window = -(-diameter(gossip.matrix) // self._n_mixings)
-        self._factor = scipy.linalg.cho_factor(fit.hessian)
+        self._window = math.ceil(diameter(gossip.matrix) / self._n_mixings)
+        self._cholesky = scipy.linalg.cho_factor(fit.hessian)
         # The largest estimate, among those this peer has heard, of how far the objective can fall.
-        self._error = np.inf
+        self._max_error = np.inf
         self._n_evaluations = 0
 
     def train(self) -> Program[Message]:
         """Take steps until all peers have converged, and return the result."""
         n_back = 0
-        while (point := (yield from self._descend(_INITIAL_STEP_SIZE / 4.0**n_back))) is None:
+        point = yield from self._descend(_INITIAL_STEP_SIZE)
+        while point is None:
             n_back += 1
+            point = yield from self._descend(_INITIAL_STEP_SIZE / _BACKTRACKING_FACTOR**n_back)
         objectives = self._exchange.objectives
         values = {"n_rounds": self._gossip.n_swaps, "n_back": n_back, "passes": len(objectives)}
         return Message("finished", values, {"point": point, "objectives": np.array(objectives)})
 
-    def _descend(self, step: float) -> Program[Array | None]:
+    def _descend(self, step_size: float) -> Program[Array | None]:
         """Iterate with a fixed step size; return None if that step size is too large."""
-        least = np.inf
-        n_worse = 0
-        point, own, tracked = yield from self._start()
-        error = self._expected_decrease(tracked[:-1])
-        if not np.isfinite(error):
+        advance = self._take_plain_step if self._fit.rule == "plain" else self._take_tracking_step
+        iterate = yield from self._start()
+        own_error = self._expected_decrease(iterate.direction)
+        if not np.isfinite(own_error):
             # No step can help, so let the synchronous solver that runs next diagnose the problem.
-            return point
-        while n_worse < _PATIENCE and not self._error > _DIVERGENCE_FACTOR * least:
-            first = point
-            self._error = error
+            return iterate.point
+
+        least_error = np.inf
+        n_worse = 0
+        while n_worse < _PATIENCE:
+            window_start = iterate.point
+            self._max_error = own_error  # Exchanges raise it to the maximum over all peers.
             for _ in range(self._window):
-                last = point
-                point, own, tracked = yield from self._advance(point, own, tracked, step)
-            error = self._expected_decrease((point - last) / step)
-            if self._error <= self._fit.tol or self._gossip.n_swaps >= _MAX_ROUNDS:
-                return (yield from self._consensus(point))
-            n_worse += 1
-            if self._error < least:
-                least = self._error
+                previous_point = iterate.point
+                iterate = yield from advance(iterate, step_size)
+            own_error = self._expected_decrease((iterate.point - previous_point) / step_size)
+
+            if self._max_error <= self._fit.tol or self._gossip.n_swaps >= _MAX_ROUNDS:
+                return (yield from self._consensus(iterate.point))
+            if self._max_error > _DIVERGENCE_FACTOR * least_error:
+                return None
+            if self._max_error < least_error:
+                least_error = self._max_error
                 n_worse = 0
-                self._exchange.point = first
+                self._exchange.point = window_start  # the best point to start again from
+            else:
+                n_worse += 1
         return None
 
     def _expected_decrease(self, direction: Array) -> float:
         """Return the predicted decrease of the objective for a Newton step along `direction`."""
         return 0.5 * float(direction @ self._fit.hessian @ direction)
 
-    def _start(self) -> Program[tuple[Array, Array, Array]]:
-        """Agree on a starting point with the other peers, and evaluate the objective there.
-
-        Returns the point, the result of `_evaluate` on this group's rows, and the approximate mean
-        of that result over all peers.
-        """
-        point = self._exchange.point = yield from self._consensus(self._exchange.point)
-        own = yield from self._evaluate(point)
+    def _start(self) -> Program[_PeerIterate]:
+        """Agree on a starting point with the other peers, and evaluate the objective there."""
+        point = yield from self._consensus(self._exchange.point)
+        self._exchange.point = point
+        local = yield from self._evaluate(point)
         # Initialize `tracked` with the mean over all peers, because this peer's own gradient may be
         # far from the global one.
-        tracked = yield from self._consensus(own)
+        tracked = yield from self._consensus(local)
         self._exchange.objectives.append(tracked[-1])
-        return point, own, tracked
+        return _PeerIterate(point, local, tracked)
 
     def _consensus(self, array: Array) -> Program[Array]:
         """Approximate an array's mean over all peers by repeatedly averaging with neighbors."""
@@ -183,36 +199,36 @@ class Leader:
             array = yield from self._mix(array)
         return array
 
-    def _advance(
-        self, point: Array, own: Array, tracked: Array, step: float
-    ) -> Program[tuple[Array, Array, Array]]:
-        """Take one step, and return the new `point`, `own` and `tracked`.
-
-        `own` is the preconditioned gradient on this group's rows, with the objective appended.
-        `tracked` is this peer's estimate of the same vector on all rows.
-        """
-        if self._fit.rule == "plain":
-            mean = yield from self._mix_evaluations(point)
-            return point - step * mean[:-1], own, mean
-        sent = np.concatenate([point - step * tracked[:-1], tracked])
-        point, tracked = np.split((yield from self._mix(sent)), [len(point)])
-        new = yield from self._evaluate(point)
-        tracked = tracked + new - own
+    def _take_tracking_step(self, iterate: _PeerIterate, step_size: float) -> Program[_PeerIterate]:
+        """Step, average with the neighbors, and add the local change to the tracked evaluation."""
+        moved = iterate.point - step_size * iterate.direction
+        # Both vectors travel in one message.
+        mixed = yield from self._mix(np.concatenate([moved, iterate.tracked]))
+        point, tracked = np.split(mixed, [len(moved)])
+        local = yield from self._evaluate(point)
+        tracked = tracked + local - iterate.local
         self._exchange.objectives.append(tracked[-1])
-        return point, new, tracked
+        return _PeerIterate(point, local, tracked)
+
+    def _take_plain_step(self, iterate: _PeerIterate, step_size: float) -> Program[_PeerIterate]:
+        """Step along the mean of the gradients that the neighbors have at this peer's point."""
+        mean = yield from self._mix_evaluations(iterate.point)
+        direction = mean[:-1]
+        return iterate._replace(point=iterate.point - step_size * direction, tracked=mean)
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
         """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean."""
         points = yield from self._exchange_arrays(point)
         number = self._gossip.n_swaps
-        for neighbor, theirs in zip(self._gossip.neighbors, points, strict=True):
-            evaluation = yield from self._evaluate(theirs)
+        for neighbor, neighbor_point in zip(self._gossip.neighbors, points, strict=True):
+            evaluation = yield from self._evaluate(neighbor_point)
             self._exchange.publish(f"evaluation for {neighbor.number}", number, evaluation)
         mean = np.zeros(len(point) + 1)
         for neighbor, weight in zip(self._gossip.neighbors, self._gossip.weights, strict=True):
-            kind = f"evaluation for {self._gossip.own.number}"
+            kind = f"evaluation for {self._gossip.this_peer.number}"
             mean += weight * (yield from self._exchange.fetch(kind, number, neighbor))
-        self._exchange.objectives += len(points) * [mean[-1]]
+        # Each neighbor's point has cost a pass over the data, and each pass has an objective.
+        self._exchange.objectives.extend([mean[-1]] * len(points))
         return mean
 
     def _mix(self, array: Array) -> Program[Array]:
@@ -223,8 +239,8 @@ class Leader:
 
     def _exchange_arrays(self, array: Array) -> Program[Array]:
         """Like `Gossip.swap`, but also pass on the largest error that this peer has heard of."""
-        swapped = yield from self._gossip.swap(np.append(array, self._error))
-        self._error = float(swapped[:, -1].max())
+        swapped = yield from self._gossip.swap(np.append(array, self._max_error))
+        self._max_error = float(swapped[:, -1].max())
         return swapped[:, :-1]
 
     def _evaluate(self, point: Array) -> Program[Array]:
@@ -237,9 +253,11 @@ class Leader:
         number = self._n_evaluations
         self._n_evaluations += 1
         self._exchange.publish("point", number, point)
-        total = yield from self._fit.sum_blocks(point, self._gossip.own)
+        total = yield from self._fit.sum_blocks(point, self._gossip.this_peer)
         total = yield from self._gossip.sum_group(total)
         convexity = self._fit.problem.convexity
         gradient = self._n_groups * total[:-1] + convexity * point
         value = self._n_groups * total[-1] + 0.5 * float(convexity @ point**2)
-        return np.append(scipy.linalg.cho_solve(self._factor, gradient, check_finite=False), value)
+        return np.append(
+            scipy.linalg.cho_solve(self._cholesky, gradient, check_finite=False), value
+        )
