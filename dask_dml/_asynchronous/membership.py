@@ -351,7 +351,7 @@ class Registration:
         yield from self._call_rendezvous(Message("finish", values, result.arrays))
 
     def _call_rendezvous(self, message: Message) -> Program[None]:
-        """Send a message until the rendezvous replies, and keep the view or result that it sends."""
+        """Send a message until the rendezvous replies, and keep its view or result."""
         reply: Message | None = None
         while reply is None:
             reply = yield SendMessage(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)

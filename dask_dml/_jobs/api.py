@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 from distributed import Client, Scheduler
+from sklearn.base import BaseEstimator
 
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
@@ -106,7 +107,8 @@ def submit(
     """
     if not callable(getattr(estimator, "fit", None)) or isinstance(estimator, type):
         raise TypeError(f"submit(estimator=...) must be an estimator, got {estimator!r}")
-    if not (name is None or (isinstance(name, str) and name)):
+    is_valid_name = isinstance(name, str) and name != ""
+    if name is not None and not is_valid_name:
         raise TypeError(f"submit(name=...) must be a non-empty string or None, got {name!r}")
     runtime = get_runtime(estimator) or Runtime()
     if runtime.stays_in_client:
@@ -119,6 +121,7 @@ def submit(
     client = require_client(runtime.client, "submit")
     check_options(storage_options, output, "output")
     storage = None if output is None else Output.prepare(output, storage_options, estimator)
+
     with open_scope(estimator), claim_cluster(client) as claim:
         call = Call(_fit, (estimator, X, y), fit_params)
         if storage is None:
@@ -131,10 +134,15 @@ def submit(
     return job
 
 
-def _fit(estimator: Any, X: Any, y: Any, **fit_params: Any) -> tuple[Any, None]:
-    takes_only_labels = [*signature(estimator.fit).parameters] == ["y"]  # such as LabelEncoder
-    data = (X,) if takes_only_labels and y is None else (X, y)
-    estimator.fit(*data, **fit_params)
+def _fit(
+    estimator: BaseEstimator, X: object, y: object, **fit_params: object
+) -> tuple[BaseEstimator, None]:
+    """Make the call of a submitted job; see `Call` for the result."""
+    takes_only_labels = list(signature(estimator.fit).parameters) == ["y"]  # such as LabelEncoder
+    if takes_only_labels and y is None:
+        estimator.fit(X, **fit_params)
+    else:
+        estimator.fit(X, y, **fit_params)
     return estimator, None
 
 
@@ -143,7 +151,8 @@ def _warn_of_idle_timeout(client: Client) -> None:
         idle_timeout_s = fetch_idle_timeout_s(client)
     except ValueError:
         return  # The scheduler runs no code of its clients, so it will refuse the job too.
-    if idle_timeout_s < (expiry_s := read_expiry_s()):
+    expiry_s = read_expiry_s()
+    if idle_timeout_s < expiry_s:
         warnings.warn(
             f"this cluster has an idle timeout of {idle_timeout_s:g} s, and the job's "
             f"result is lost when it shuts down, instead of being kept for {expiry_s / 3600:.3g} h "
@@ -185,7 +194,7 @@ def attach(name: str, client: Client | None = None) -> Job:
     client = require_client(client, "attach")
     summaries = {summary["name"]: summary for summary in _fetch_summaries(client)}
     if name not in summaries:
-        raise unknown_job_error(client, name, [*summaries])
+        raise unknown_job_error(client, name, list(summaries))
     summary = summaries[name]
     job = Job(client, name, summary["token"], output=summary["output"] or None)
     job._status = summary["status"]
@@ -231,7 +240,7 @@ def jobs(client: Client | None = None) -> pd.DataFrame:
     0  nightly  finished
     """
     summaries = _fetch_summaries(require_client(client, "jobs"))
-    table = pd.DataFrame([*summaries], columns=[*JobSummary.__annotations__])
+    table = pd.DataFrame(list(summaries), columns=list(JobSummary.__annotations__))
     for column in ("started", "progressed"):
         times = pd.to_datetime(table[f"{column}_s"].astype(float), unit="s", utc=True)
         table[column] = times.dt.as_unit("ms")
@@ -244,7 +253,8 @@ def _fetch_summaries(client: Client) -> Sequence[JobSummary]:
 
     # Before the first job, a request to the board would put a traceback in Dask's log.
     def list_jobs(dask_scheduler: Scheduler) -> object:
-        return dask_scheduler.handlers.get("dml_job_list", tuple)()
+        handler = dask_scheduler.handlers.get("dml_job_list")
+        return () if handler is None else handler()
 
     with Scope():
         summaries: Sequence[JobSummary] = client.run_on_scheduler(list_jobs)

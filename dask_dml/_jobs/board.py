@@ -94,28 +94,30 @@ class _JobState:
     has_opened_output: bool = False
     has_reported_end: bool = False  # False if the board has had to end it
     is_waiting: bool = False  # whether it lacks nothing but a worker
-    # The current attempt: its number, the worker that hosts its driver, the ID of the driver's Dask
-    # client, and the number of the last report that was accepted.
+    unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
+
+    # The current attempt.
     attempt: int = 0
-    worker: str = ""
-    client: str = ""
-    n_reports: int = 0
+    worker: str = ""  # the host of its driver
+    client: str = ""  # the ID of the driver's Dask client
+    n_reports: int = 0  # the number of the last report that was accepted
     is_departure_planned: bool = False  # of that worker
     has_new_state: bool = False  # see `DriverReport`
-    unfit: dict[str, str] = field(default_factory=dict)  # why workers could not start a driver
-    # The worker that should receive the driver's state, the worker that last received it, all
-    # workers that ever did, and the scheduler's own copy.
-    standby: str = ""
-    holder: str = ""
-    standbys: set[str] = field(default_factory=set)
-    records: dict[str, bytes] = field(default_factory=dict)
-    # For a cancellation: the driver's tasks, those of them that were released while they ran, the
-    # workers on which the job does not stop, and whether all has been done that can be done.
+
+    # The copies of the driver's state.
+    standby: str = ""  # the worker that should receive it
+    holder: str = ""  # the worker that last received it
+    standbys: set[str] = field(default_factory=set)  # all workers that ever did
+    records: dict[str, bytes] = field(default_factory=dict)  # the scheduler's own copy
+
+    # Cancellation.
     is_cancelled: bool = False
-    unfinished_tasks: set[Key] = field(default_factory=set)
-    cancelled_tasks: set[Key] = field(default_factory=set)
-    stuck_workers: set[str] = field(default_factory=set)
-    is_cleaned_up: bool = False
+    unfinished_tasks: set[Key] = field(default_factory=set)  # of the driver
+    cancelled_tasks: set[Key] = field(default_factory=set)  # those released while they ran
+    stuck_workers: set[str] = field(default_factory=set)  # on which the job does not stop
+    is_cleaned_up: bool = False  # whether all has been done that can be done
+
+    # What clients can ask for.
     log: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_LOG_LINES))
     batches: deque[bytes] = field(default_factory=lambda: deque(maxlen=_MAX_BATCHES))
     n_batches: int = 0
@@ -156,7 +158,8 @@ class _JobState:
     def warn(self, text: str) -> None:
         """Tell the job's log and the clients that watch it."""
         self.log.extend(as_log_lines(text))
-        self.post(dumps([dumps(LogMessage(__name__, logging.WARNING, text))]))
+        pickled_message = dumps(LogMessage(__name__, logging.WARNING, text))
+        self.post(batch=dumps([pickled_message]))
 
     def summarize(self) -> JobSummary:
         return JobSummary(
@@ -211,7 +214,7 @@ class JobBoard(SchedulerPlugin):
         # until it has stopped, since that may take a restart.
         self._started: set[_JobState] = set()
         self._tasks: set[asyncio.Task[object]] = set()
-        handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
+        handlers = {name: getattr(self, name) for name in dir(self) if name.startswith("dml_job_")}
         scheduler.handlers.update(handlers)
 
     # -- hooks of the scheduler -------------------------------------------------------------
@@ -237,7 +240,7 @@ class JobBoard(SchedulerPlugin):
                         is_planned = monitor.is_departure_planned(worker, is_expected=is_planned)
                     job.is_departure_planned = is_planned
 
-    def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: Any) -> None:
+    def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: object) -> None:
         """Notice the loss of a driver's worker."""
         for job in self._list_driven_by(worker):
             job.worker = ""
@@ -246,14 +249,16 @@ class JobBoard(SchedulerPlugin):
             job.unfit.pop(worker, None)  # Its successor may get the same address.
 
     def update_graph(
-        self, scheduler: Scheduler, *, client: str, tasks: list[Key], **kwargs: Any
+        self, scheduler: Scheduler, *, client: str, tasks: list[Key], **kwargs: object
     ) -> None:
         """Note the tasks that a driver submits before it learns of its cancellation."""
         for job in self._started:
             if job.is_cancelled and job.client == client:
                 job.unfinished_tasks.update(tasks)
 
-    def transition(self, key: Key, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
+    def transition(
+        self, key: Key, start: str, finish: str, *args: object, **kwargs: object
+    ) -> None:
         """Collect the tasks that cancelled jobs leave running."""
         if start != "processing" or finish != "released":
             return
@@ -305,7 +310,8 @@ class JobBoard(SchedulerPlugin):
             remedy = f"or wait for {other.name!r} or cancel it (dask_dml.attach, dask dml cancel)"
             if other.name == job.name:
                 return f"already has a job {job.name!r}: choose another name, {remedy}"
-            if (url := job.settings.output_url) and url == other.settings.output_url:
+            url = job.settings.output_url
+            if url and url == other.settings.output_url:
                 return f"already has a job that writes to {url}: choose another output, {remedy}"
         return ""
 
@@ -314,7 +320,8 @@ class JobBoard(SchedulerPlugin):
 
         If the job gets a driver at once, this waits up to ``wait_s`` seconds for its attempt.
         """
-        if (job := self._jobs.get(token)) is None:
+        job = self._jobs.get(token)
+        if job is None:
             return None
         await job.wait_until(
             lambda: job.has_opened_output or job.has_ended or job.is_waiting, wait_s
@@ -333,15 +340,16 @@ class JobBoard(SchedulerPlugin):
         Returns the job's status, the batches of messages from number ``first`` on, and the number
         of the next batch. If ``first`` is None, no messages are wanted.
         """
-        if (job := self._jobs.get(token)) is None:
+        job = self._jobs.get(token)
+        if job is None:
             return None
 
         def count_new() -> int:
             return 0 if first is None else min(job.n_batches - first, len(job.batches))
 
         await job.wait_until(lambda: job.has_ended or count_new(), wait_s)
-        n_new = count_new()
-        return job.status, [*islice(reversed(job.batches), n_new)][::-1], job.n_batches
+        newest_first = list(islice(reversed(job.batches), count_new()))
+        return job.status, newest_first[::-1], job.n_batches
 
     def dml_job_fetch(self, token: str) -> JobOutcome | None:
         """Return the outcome of a job that has ended."""
@@ -355,7 +363,8 @@ class JobBoard(SchedulerPlugin):
 
     async def dml_job_cancel(self, token: str) -> JobSummary | None:
         """Cancel a job unless it has ended, and wait until all of it has stopped."""
-        if (job := self._jobs.get(token)) is None:
+        job = self._jobs.get(token)
+        if job is None:
             return None
         self._cancel(job)
         await job.wait_until(lambda: job.is_cleaned_up)
@@ -363,7 +372,8 @@ class JobBoard(SchedulerPlugin):
 
     async def dml_job_withdraw(self, token: str, wait_s: float) -> None:
         """Undo a submission, and wait up to ``wait_s`` seconds for its driver to stop."""
-        if (job := self._jobs.get(token)) is None:
+        job = self._jobs.get(token)
+        if job is None:
             return
         self._cancel(job)
         for other in self._jobs.values():
@@ -374,11 +384,11 @@ class JobBoard(SchedulerPlugin):
 
     def dml_job_forget(self, token: str) -> None:
         """Remove a job as soon as it has ended, and the earlier jobs that it hides."""
-        tokens = {token}
+        forgotten_tokens = {token}
         for job in reversed(self._jobs.values()):
-            is_hidden = job.superseded_by in tokens and not job.listed_name
+            is_hidden = job.superseded_by in forgotten_tokens and not job.listed_name
             if job.settings.token == token or is_hidden:
-                tokens.add(job.settings.token)
+                forgotten_tokens.add(job.settings.token)
                 job.is_forgotten = True
                 job.notify()
 
@@ -388,7 +398,10 @@ class JobBoard(SchedulerPlugin):
         """Take a driver's `DriverReport`. Returns None if that driver is no longer needed."""
         report: DriverReport = loads(pickled)
         job = self._jobs.get(report.token)
-        if job is None or job.has_ended or job.attempt != report.attempt or not job.worker:
+        if job is None or job.has_ended:
+            return None
+        is_replaced = job.attempt != report.attempt or not job.worker
+        if is_replaced:
             return None
         if report.number > job.n_reports:
             self._accept_report(job, report)
@@ -427,21 +440,23 @@ class JobBoard(SchedulerPlugin):
             is_ordinary = DRIVER_RESOURCE not in ws.resources
             return is_ordinary, -ws.memory_limit, ws.address
 
-        allowed = (
-            ws
-            for ws in self._scheduler.running
-            if ws.address not in job.unfit
-            and (DRIVER_RESOURCE in ws.resources or job.settings.restriction.allows(ws))
-        )
-        return sorted(allowed, key=rank)
+        def is_allowed(ws: WorkerState) -> bool:
+            if ws.address in job.unfit:
+                return False
+            return DRIVER_RESOURCE in ws.resources or job.settings.restriction.allows(ws)
+
+        return sorted(filter(is_allowed, self._scheduler.running), key=rank)
 
     def _choose_standby(self, job: _JobState) -> None:
+        """Pick a worker to keep a copy of the driver's state, if possible on another machine."""
         others = [ws for ws in self._rank_workers(job) if ws.address != job.worker]
+        has_standby = any(ws.address == job.standby for ws in others)
         driver = self._scheduler.workers.get(job.worker)
-        if driver is None or any(ws.address == job.standby for ws in others):
+        if driver is None or has_standby:
             return
-        elsewhere = [ws for ws in others if ws.host != driver.host] or others
-        job.standby = elsewhere[0].address if elsewhere else ""
+        on_other_machines = [ws for ws in others if ws.host != driver.host]
+        candidates = on_other_machines or others
+        job.standby = candidates[0].address if candidates else ""
         job.standbys.add(job.standby)
 
     def _choose_host(self, job: _JobState) -> str | None:
@@ -451,11 +466,16 @@ class JobBoard(SchedulerPlugin):
         """
         workers = self._scheduler.workers
         running = {other for other in self._started if other.worker in workers}
-        for rivals in (running, running.difference(self._iter_ancestors(job))):
-            taken = {(workers[other.worker].host, workers[other.worker].pid) for other in rivals}
-            for ws in self._rank_workers(job):
-                if (ws.host, ws.pid) not in taken:
-                    return str(ws.address)
+        unrelated = running.difference(self._iter_ancestors(job))
+        return self._choose_free_worker(job, running) or self._choose_free_worker(job, unrelated)
+
+    def _choose_free_worker(self, job: _JobState, rivals: Collection[_JobState]) -> str | None:
+        """Return the best worker whose process drives none of the ``rivals``, if there is one."""
+        busy_workers = [self._scheduler.workers[rival.worker] for rival in rivals]
+        busy_processes = {(ws.host, ws.pid) for ws in busy_workers}
+        for ws in self._rank_workers(job):
+            if (ws.host, ws.pid) not in busy_processes:
+                return str(ws.address)
         return None
 
     def _iter_ancestors(self, job: _JobState) -> Iterator[_JobState]:
@@ -475,13 +495,15 @@ class JobBoard(SchedulerPlugin):
             job.warn(f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s")
         elif not self._choose_host(job):
             job.warn(f"job {job.name!r} is queued, since every worker drives another job")
+
         began_s = time.monotonic()
         had_workers_s = began_s
         job.is_waiting = True
         job.notify()
         while not (job.has_ended or job.is_cancelled):
             now_s = time.monotonic()
-            if (worker := self._choose_host(job)) and self._is_next(job):
+            worker = self._choose_host(job)
+            if worker and self._is_next(job):
                 job.is_waiting = False
                 return worker
             if not self._rank_workers(job):
@@ -494,6 +516,7 @@ class JobBoard(SchedulerPlugin):
         return None
 
     def _check_shortage(self, job: _JobState, waited_s: float) -> None:
+        """Raise an error if no worker can start a driver, or the wait for one has been too long."""
         workers = self._scheduler.workers
         if workers and workers.keys() <= job.unfit.keys():
             worker = next(iter(workers))
@@ -501,7 +524,8 @@ class JobBoard(SchedulerPlugin):
                 f"no worker could start the driver of job {job.name!r}; {worker} failed with "
                 f"{job.unfit[worker]}. Install dask_dml {__version__} on the workers"
             )
-        if waited_s > (limit_s := job.settings.policy.wait_for_workers_s):
+        limit_s = job.settings.policy.wait_for_workers_s
+        if waited_s > limit_s:
             restriction = job.settings.restriction
             which = f" that {restriction} allows" if restriction.is_strict else ""
             raise NoWorkersError(
@@ -512,6 +536,8 @@ class JobBoard(SchedulerPlugin):
     # -- supervising ------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, object], job: _JobState) -> asyncio.Task[object]:
+        """Run a coroutine in the background. An error in it fails the job."""
+
         def fail(evidence: str) -> None:
             error = ClusterError(f"the scheduler could not run job {job.name!r}: {evidence}")
             self._end(job, JobOutcome.of_error(error))
@@ -538,6 +564,7 @@ class JobBoard(SchedulerPlugin):
             del self._scheduler.handlers["dml_job_submit"]
 
     async def _run(self, job: _JobState) -> None:
+        """Drive a job until it ends, and then stop whatever a cancellation has left running."""
         try:
             await self._hold_input(job)
             await self._start_plugins(job)
@@ -546,7 +573,8 @@ class JobBoard(SchedulerPlugin):
             self._end(job, JobOutcome.of_error(error))
         client = await self._stop_driver(job) if job.is_cancelled else ""
         # This comes before the remaining steps, which take minutes if a machine is frozen.
-        if job.attempt and job.settings.pickled_output and not job.has_reported_end:
+        may_have_written_output = job.attempt > 0 and bool(job.settings.pickled_output)
+        if may_have_written_output and not job.has_reported_end:
             await asyncio.to_thread(_record_end, job.settings, job.outcome)
         if job.is_cancelled:
             await self._stop_computations(job, client)
@@ -599,6 +627,8 @@ class JobBoard(SchedulerPlugin):
             await job.wait_until(lambda: job.has_ended or job.is_cancelled or not job.worker)
             if job.has_ended or job.is_cancelled:
                 return
+
+            # The driver could not start, or its worker is gone.
             starting.cancel()
             if worker in job.unfit:
                 reason = f"{worker} could not start a driver ({job.unfit[worker]})"
@@ -611,18 +641,12 @@ class JobBoard(SchedulerPlugin):
             elif job.is_departure_planned:
                 fruitless_departures_s.append(time.monotonic())
                 _check_for_endless_restarts(job, worker, fruitless_departures_s)
+
             if job.is_departure_planned:
                 job.set_status(QUEUED, f"{worker} has left as planned")
-                continue
-            n_failures += 1
-            if n_failures > (retries := job.settings.policy.retries):
-                raise FitError(
-                    f"the driver of job {job.name!r} was lost {n_failures} times, last on {worker} "
-                    f"(FaultPolicy(retries={retries})). Check the workers' logs. If they run out "
-                    f"of memory, add a larger one with --resources {DRIVER_RESOURCE}=1",
-                    worker=worker,
-                )
-            job.set_status(QUEUED, f"{worker} was lost; retry {n_failures} of {retries}")
+            else:
+                n_failures += 1
+                _queue_retry(job, worker, n_failures)
 
     def _assign(self, job: _JobState, worker: str, lost_worker: str) -> DriverAssignment:
         """Begin the job's next attempt."""
@@ -637,7 +661,8 @@ class JobBoard(SchedulerPlugin):
             job.progressed_s = job.started_s
         job.set_status(RUNNING, f"on {worker}")
         # While there were no workers, Dask's no-workers-timeout may have failed the input's tasks.
-        inputs = filter(None, map(self._scheduler.tasks.get, job.settings.keys))
+        tasks = self._scheduler.tasks
+        inputs = [tasks[key] for key in job.settings.keys if key in tasks]
         if failed := [task.key for task in inputs if task.state == "erred"]:
             self._scheduler.stimulus_retry(failed)
         return DriverAssignment(
@@ -668,9 +693,11 @@ class JobBoard(SchedulerPlugin):
 
     def _disconnect_driver(self, job: _JobState) -> None:
         """Release the tasks of a replaced driver, whose process may be stopped but connected."""
-        if (client := self._scheduler.clients.get(job.client)) is not None:
+        client = self._scheduler.clients.get(job.client)
+        if client is not None:
             self._abandoned[job.client] = client.wants_what
-        if (stream := self._scheduler.client_comms.get(job.client)) is not None:
+        stream = self._scheduler.client_comms.get(job.client)
+        if stream is not None:
             stream.abort()
         job.client = ""
 
@@ -694,12 +721,13 @@ class JobBoard(SchedulerPlugin):
         if job.has_ended:
             return
         job.is_cancelled = True
-        if (client := self._scheduler.clients.get(job.client)) is not None:
+        client = self._scheduler.clients.get(job.client)
+        if client is not None:
             job.unfinished_tasks.update(task.key for task in list_unfinished(client.wants_what))
         job.notify()
 
     async def _stop_driver(self, job: _JobState) -> str:
-        """End the job, with or without its driver's answer. Returns the ID of that one's client."""
+        """End a cancelled job, even if its driver is silent. Return the driver's client ID."""
         await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
         client = job.client
         if not job.has_ended:
@@ -716,12 +744,14 @@ class JobBoard(SchedulerPlugin):
             await asyncio.sleep(_POLL_S)
         if job.cancelled_tasks:
             job.stuck_workers |= await self._stop_tasks(job.cancelled_tasks)
-        failures = [
-            f"it still computes on {worker}, in code that cannot be interrupted. That worker was "
-            f"not restarted, since {obstacle}: restart it yourself, or wait"
-            for worker in sorted(job.stuck_workers)
-            if (obstacle := await self._restart(worker, job))
-        ]
+        failures = []
+        for worker in sorted(job.stuck_workers):
+            obstacle = await self._restart(worker, job)
+            if obstacle:
+                failures.append(
+                    f"it still computes on {worker}, in code that cannot be interrupted. That "
+                    f"worker was not restarted, since {obstacle}: restart it yourself, or wait"
+                )
         if failures:
             job.outcome = JobOutcome(CANCELLED, error="; ".join(failures))
             job.warn(job.outcome.error)
@@ -730,7 +760,7 @@ class JobBoard(SchedulerPlugin):
     async def _stop_tasks(self, keys: Collection[Key]) -> set[str]:
         """Interrupt cancelled tasks, and return the workers on which some are stuck."""
         pool = self._scheduler.rpc
-        workers = [*self._scheduler.workers]
+        workers = list(self._scheduler.workers)
         requests = (run_on_worker(pool, worker, _STOP_S, stop_tasks, keys) for worker in workers)
         replies = await asyncio.gather(*requests)
         return {worker for worker, reply in zip(workers, replies, strict=True) if reply is False}
@@ -738,7 +768,8 @@ class JobBoard(SchedulerPlugin):
     async def _restart(self, worker: str, job: _JobState) -> str:
         """Restart a worker and return "", or return the reason why that would do harm."""
         scheduler = self._scheduler
-        if (ws := scheduler.workers.get(worker)) is None:
+        ws = scheduler.workers.get(worker)
+        if ws is None:
             return ""
         if not ws.nanny:
             return "it has no nanny"
@@ -763,6 +794,19 @@ def _record_end(settings: JobSettings, outcome: JobOutcome | None) -> None:
         loads(settings.pickled_output).record_end(settings.token, outcome)
     except (ImportError, OSError, StoreError) as error:
         logger.warning("The scheduler cannot update %s: %s", settings.output_url, error)
+
+
+def _queue_retry(job: _JobState, lost_worker: str, n_failures: int) -> None:
+    """Queue a job whose driver was lost, or raise a `FitError` if it has no retries left."""
+    retries = job.settings.policy.retries
+    if n_failures > retries:
+        raise FitError(
+            f"the driver of job {job.name!r} was lost {n_failures} times, last on {lost_worker} "
+            f"(FaultPolicy(retries={retries})). Check the workers' logs. If they run out "
+            f"of memory, add a larger one with --resources {DRIVER_RESOURCE}=1",
+            worker=lost_worker,
+        )
+    job.set_status(QUEUED, f"{lost_worker} was lost; retry {n_failures} of {retries}")
 
 
 def _check_for_endless_restarts(job: _JobState, worker: str, departures_s: Sequence[float]) -> None:

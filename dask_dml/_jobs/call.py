@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import dask
 import sklearn
@@ -19,6 +19,9 @@ from dask_dml._utils.paths import is_url
 
 T = TypeVar("T")
 
+# What any client can read of a result, and what only the caller can; see `pickling`.
+ResultParts: TypeAlias = tuple[object, object]
+
 
 @dataclass
 class Call:
@@ -28,15 +31,15 @@ class Call:
     parts of a result; see `pickling`.
     """
 
-    function: Callable[..., tuple[Any, Any]]
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
+    function: Callable[..., ResultParts]
+    args: tuple[object, ...]
+    kwargs: Mapping[str, object]
     settings: Settings = field(default_factory=Settings.capture)
-    annotations: Mapping[str, Any] = field(default_factory=dask.get_annotations)
-    sklearn_config: Mapping[str, Any] = field(default_factory=sklearn.get_config)
+    annotations: Mapping[str, object] = field(default_factory=dask.get_annotations)
+    sklearn_config: Mapping[str, object] = field(default_factory=sklearn.get_config)
     policy: FaultPolicy = field(default_factory=current_policy)
 
-    def __call__(self) -> tuple[Any, Any]:
+    def __call__(self) -> ResultParts:
         return self._apply(self.function)
 
     def hash_data(self) -> str:
@@ -44,6 +47,7 @@ class Call:
         return self._apply(_hash_arguments)
 
     def _apply(self, function: Callable[..., T]) -> T:
+        """Call a function with the arguments, under the client's settings and with its paths."""
         with (
             self.settings.applied(),
             dask.annotate(**self.annotations),
@@ -51,8 +55,11 @@ class Call:
             Scope(self.policy),
         ):
             estimator, *data = self.args
-            data[:1] = map(_resolve_files, data[:1])
-            named = {n: _resolve_files(v) if n == "X" else v for n, v in self.kwargs.items()}
+            named = dict(self.kwargs)
+            if data:
+                data[0] = _resolve_files(data[0])
+            if "X" in named:
+                named["X"] = _resolve_files(named["X"])
             return function(estimator, *data, **named)
 
 
@@ -61,15 +68,22 @@ def _hash_arguments(estimator: object, /, *data: object, **named: object) -> str
     return hash_data(*data, names, *(named[name] for name in names))
 
 
-def names_files(X: Any) -> bool:
+def names_files(X: object) -> bool:
     """Whether X is a path or URL, or a list of them. Other lists of strings are documents."""
     if isinstance(X, list | tuple):
-        are_files = (names_files(x) and (is_url(x) or os.path.isfile(resolve_path(x))) for x in X)  # noqa: PTH113 - Path raises for long strings
-        return bool(X) and isinstance(X[0], str | Path) and all(are_files)
+        return bool(X) and all(map(_is_file_or_url, X))
     return isinstance(X, str | Path)
 
 
-def _resolve_files(X: Any) -> Any:
+def _is_file_or_url(item: object) -> bool:
+    if not isinstance(item, str | Path):
+        return False
+    return is_url(item) or os.path.isfile(resolve_path(item))  # noqa: PTH113 - Path raises for long strings
+
+
+def _resolve_files(X: Any) -> object:
     if not names_files(X):
         return X
-    return [*map(resolve_path, X)] if isinstance(X, list | tuple) else resolve_path(X)
+    if isinstance(X, list | tuple):
+        return [resolve_path(path) for path in X]
+    return resolve_path(X)

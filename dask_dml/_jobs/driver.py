@@ -110,9 +110,13 @@ class Driver:
     def _describe_restart(self, lost_worker: str) -> FaultEvent | None:
         if not lost_worker:
             return None
-        evidence = "the worker that hosted the driver is gone"
-        action = f"{self.address} took over"
-        return FaultEvent(time.time(), "driver-lost", lost_worker, evidence, action)
+        return FaultEvent(
+            time_s=time.time(),
+            kind="driver-lost",
+            worker=lost_worker,
+            evidence="the worker that hosted the driver is gone",
+            action=f"{self.address} took over",
+        )
 
     @property
     def _should_stop(self) -> bool:
@@ -143,6 +147,7 @@ class Driver:
         self._outbox.send(EventMessage(receiver, event))
 
     def _call_with_replicas(self, client: Client) -> JobOutcome:
+        """Make the call, resuming from the standby's copy of the state or else the scheduler's."""
         assignment = self._assignment
         on_standby = self._standby_copy.fetch(assignment.holder) if assignment.holder else {}
         self.replicas.start_from(on_standby or assignment.records)
@@ -152,11 +157,13 @@ class Driver:
         return JobOutcome(FINISHED, received.pickle_result())
 
     def _call_with_output(self, writer: OutputWriter, client: Client) -> JobOutcome:
+        """Make the call and save its model, unless the output already holds that model."""
         received = self._unpickle_call(client)
         hash_data = cache(received.call.hash_data)
         writer.open(hash_data)
         self._has_opened_output = True
-        if (model := writer.load_model(received.call.args[0])) is not None:
+        model = writer.load_model(estimator=received.call.args[0])
+        if model is not None:
             received.result = CallResult(model)
             return JobOutcome(FINISHED, received.pickle_result())
         writer.record_data(hash_data)
@@ -166,7 +173,7 @@ class Driver:
         return JobOutcome(FINISHED, received.pickle_result(), error)
 
     def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
-        """Run a call, and return it or the fresh copy that had to be run in its place."""
+        """Run a call and return it. If its saved state is stale, run and return a fresh copy."""
         if self._writer is not None:
             received.keep_random_state(self.replicas)
         try:
@@ -218,8 +225,9 @@ class Driver:
         try:
             outcome = self._supervise(partial(self._call_with_output, writer))
         finally:
-            moves_on = self._is_dismissed or self._is_worker_closing
-            writer.close(None if moves_on and not self._is_cancelled else outcome)
+            is_leaving = self._is_dismissed or self._is_worker_closing
+            has_successor = is_leaving and not self._is_cancelled
+            writer.close(None if has_successor else outcome)
         if outcome.status == CANCELLED and writer.lost_lease is not None:
             return JobOutcome.of_error(writer.lost_lease)
         return outcome._replace(error=output.redact(outcome.error))
@@ -252,25 +260,25 @@ class Driver:
     def run(self) -> None:
         """Run the job, and report to the board until it has ended or needs this driver no more."""
         with driven_by(self):
-            working = start_thread(self._work, "dml-driver")
+            supervisor = start_thread(self._work, "dml-driver")
         for number in count(1):
-            self._wait_for_news(working)
+            self._wait_until_report_is_due(supervisor)
             with driven_by(self):
                 report = self._make_report(number)
-            instruction = self._send(report)
-            if instruction is None or report.outcome is not None:
+            reply = self._send(report)
+            if reply is None or report.outcome is not None:
                 break
-            self._is_cancelled = instruction.is_cancelled
+            self._is_cancelled = reply.is_cancelled
             if self._writer is None:
-                self._standby_copy.update(instruction.standby, self.replicas)
+                self._standby_copy.update(reply.standby, self.replicas)
         self._is_dismissed = True
-        working.join()
+        supervisor.join()
         self._release()
 
-    def _wait_for_news(self, working: threading.Thread) -> None:
+    def _wait_until_report_is_due(self, supervisor: threading.Thread) -> None:
         deadline_s = time.monotonic() + _IDLE_S
-        while working.is_alive() and time.monotonic() < deadline_s:
-            working.join(_REPORT_S)
+        while supervisor.is_alive() and time.monotonic() < deadline_s:
+            supervisor.join(_REPORT_S)
             if self._outbox.has_messages:
                 return
 
@@ -280,7 +288,7 @@ class Driver:
             self._standby_copy.wait()  # The board then removes that copy.
         has_progressed = self._has_progressed
         self._has_progressed = False
-        copy = self._scheduler_copy if outcome is None else None
+        scheduler_copy = self._scheduler_copy if outcome is None else None
         lines = self._outbox.take_lines()
         if lines and self._writer is not None:
             lines = self._writer.output.redact("\n".join(lines)).splitlines()
@@ -295,7 +303,7 @@ class Driver:
             has_new_state=self.replicas.has_new_state,
             has_opened_output=self._has_opened_output,
             holder=self._standby_copy.holder,
-            changes={} if copy is None else copy.take_changes(self.replicas),
+            changes={} if scheduler_copy is None else scheduler_copy.take_changes(self.replicas),
             outcome=outcome,
             is_stuck=self._is_stuck,
         )
@@ -312,7 +320,7 @@ class Driver:
                 logger.info("job %r could not report: %r", self._assignment.settings.name, error)
                 time.sleep(_IDLE_S)
             else:
-                return None if reply is None else BoardReply(*reply)
+                return None if reply is None else BoardReply._make(reply)
         return None
 
     @property

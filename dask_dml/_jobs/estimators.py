@@ -65,17 +65,20 @@ def check_saved_part(estimator: BaseEstimator) -> None:
 def _iter_candidates(search: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield a search's estimator with each of the listed values that is not a plain scalar."""
     yield search.estimator
-    known = search.estimator.get_params()
+    parameters = search.estimator.get_params()
     for grid in _list_grids(search):
-        for name in grid.keys() & known.keys():
-            for value in grid[name] if isinstance(grid[name], list | tuple) else ():
+        for name in grid.keys() & parameters.keys():
+            values = grid[name]
+            if not isinstance(values, list | tuple):  # a distribution or an array
+                continue
+            for value in values:
                 if not np.isscalar(value):
                     yield clone(search.estimator).set_params(**{name: value})
 
 
-def _list_grids(search: BaseEstimator) -> list[Mapping[str, Any]]:
+def _list_grids(search: BaseEstimator) -> list[Mapping[str, object]]:
     space: Any = getattr(search, "param_grid", None) or getattr(search, "param_distributions", {})
-    return [space] if isinstance(space, Mapping) else [*space]
+    return [space] if isinstance(space, Mapping) else list(space)
 
 
 def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
@@ -84,29 +87,38 @@ def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
     Those that a search varies are left out, since the best candidate may have had others.
     """
     steps = _collect_nested(estimator, prefix="")
-    varied = tuple(
-        f"{prefix}estimator__{name}__"
-        for prefix, step in steps.items()
-        if isinstance(step, get_search_base())
-        for grid in _list_grids(step)
-        for name in grid
-    )
-    return {
-        name: getattr(step, name)
-        for prefix, step in steps.items()
-        if isinstance(step, Storable)
-        for name, value in step._plain_params().items()
-        if isinstance(value, SavedFunction) and not f"{prefix}{name}__".startswith(varied)
-    }
+    varied_paths = _list_varied_paths(steps)
+    functions = {}
+    for prefix, step in steps.items():
+        if not isinstance(step, Storable):
+            continue
+        for name, value in step._plain_params().items():
+            is_varied = f"{prefix}{name}__".startswith(varied_paths)
+            if isinstance(value, SavedFunction) and not is_varied:
+                functions[name] = getattr(step, name)
+    return functions
 
 
-def _collect_nested(estimator: BaseEstimator, prefix: str) -> dict[str, Any]:
-    """Return an estimator and its nested parameters by path, even those that freezing hides."""
+def _list_varied_paths(steps: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the paths of the parameters that the searches among the steps vary."""
+    paths = []
+    for prefix, step in steps.items():
+        if isinstance(step, get_search_base()):
+            for grid in _list_grids(step):
+                paths += [f"{prefix}estimator__{name}__" for name in grid]
+    return tuple(paths)
+
+
+def _collect_nested(estimator: BaseEstimator, prefix: str) -> dict[str, object]:
+    """Return an estimator and its nested parameters, also those inside a `FrozenEstimator`.
+
+    The keys are paths as in `get_params`, but end in "__" so that they can serve as prefixes.
+    """
     nested = {prefix: estimator}
-    nested |= {f"{prefix}{path}__": each for path, each in estimator.get_params().items()}
-    for path, each in list(nested.items()):
-        if isinstance(each, FrozenEstimator):
-            nested |= _collect_nested(each.estimator, f"{path}estimator__")
+    nested |= {f"{prefix}{path}__": value for path, value in estimator.get_params().items()}
+    for path, value in list(nested.items()):
+        if isinstance(value, FrozenEstimator):
+            nested |= _collect_nested(value.estimator, f"{path}estimator__")
     return nested
 
 
@@ -115,7 +127,8 @@ def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
     description = {"the estimator": type(estimator).__name__}
     for name, value in estimator.get_params().items():
         is_plain = isinstance(value, str | int | float | None)
-        if is_plain and name.rpartition("__")[2] not in _EXECUTION_PARAMETERS:
+        _, _, short_name = name.rpartition("__")
+        if is_plain and short_name not in _EXECUTION_PARAMETERS:
             description[name] = without_secrets(value)
     encoded = encode(estimator, _get_identity, inline_below=math.inf)
     digest = hashlib.blake2b(json.dumps(encoded.data).encode(), digest_size=8)
@@ -127,15 +140,7 @@ def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
 def _get_identity(value: Any) -> Mapping[str, object]:
     """Return what tells an object among the parameters from others of its class."""
     if isinstance(value, BaseEstimator):
-        parameters = value.get_params(deep=False).items()
-        own = {name: each for name, each in parameters if name not in _EXECUTION_PARAMETERS}
-        if own.get("warm_start"):
-            fitted = ((name, each) for name, each in vars(value).items() if name.endswith("_"))
-            own |= {name: each for name, each in fitted if isinstance(each, np.ndarray | int)}
-        is_prefit = is_wrapper(value) and isinstance(own.get("cv"), str)
-        if is_prefit or isinstance(value, FrozenEstimator):
-            own["estimator"] = _hash_fitted(value.estimator)
-        return own
+        return _get_estimator_identity(value)
     if isinstance(value, np.random.RandomState):
         return {"state": value.get_state()}
     if isinstance(value, pd.Series | pd.Index | pd.DataFrame):
@@ -144,11 +149,31 @@ def _get_identity(value: Any) -> Mapping[str, object]:
         return {"name": value.dist.name, "args": value.args, "kwds": value.kwds}
     if hasattr(value, "get_n_splits"):  # The text of a splitter omits the state of its generator.
         return dict(vars(value))
+    # Anything else, such as a function, is known by its text and by the code that it runs.
     has_own_text = repr(value) != object.__repr__(value)
     text = repr(value if has_own_text else getattr(value, "__dict__", None))
     without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
-    digests = [SavedFunction.of("", each).digest for each in (value, *_list_constants(value))]
+    digests = [SavedFunction.of("", part).digest for part in (value, *_list_constants(value))]
     return {"text": without_addresses, "digests": digests}
+
+
+def _get_estimator_identity(estimator: BaseEstimator) -> Mapping[str, object]:
+    """Return the parameters that affect the result, and any fitted state that the fit builds on."""
+    identity = {
+        name: value
+        for name, value in estimator.get_params(deep=False).items()
+        if name not in _EXECUTION_PARAMETERS
+    }
+    if identity.get("warm_start"):
+        identity |= {
+            name: value
+            for name, value in vars(estimator).items()
+            if name.endswith("_") and isinstance(value, np.ndarray | int)
+        }
+    is_prefit = is_wrapper(estimator) and isinstance(identity.get("cv"), str)
+    if is_prefit or isinstance(estimator, FrozenEstimator):
+        identity["estimator"] = _hash_fitted(estimator.estimator)
+    return identity
 
 
 def _hash_fitted(model: BaseEstimator) -> str:
@@ -167,4 +192,4 @@ def _list_constants(function: object) -> list[object]:
     if not isinstance(function, FunctionType):
         return []
     values = map(function.__globals__.get, function.__code__.co_names)
-    return [each for each in values if isinstance(each, Number | np.ndarray | FunctionType)]
+    return [value for value in values if isinstance(value, Number | np.ndarray | FunctionType)]

@@ -49,7 +49,7 @@ from dask_dml.errors import ClusterError, FitError, StoreError
 
 logger = logging.getLogger(__name__)
 
-# The scheduler answers a request for news within this many seconds, even if there are none.
+# The scheduler answers a poll within this many seconds, even if nothing has happened.
 _POLL_S = 5.0
 # The scheduler's answer may come this many seconds after the caller's timeout.
 _REPLY_S = 5.0
@@ -59,6 +59,7 @@ _RETRY_S = 0.5
 _INTERRUPT_S = 15.0
 # Seconds that `submit` waits for a driver to accept the output.
 _REFUSAL_S = 20.0
+_MAX_LISTED_JOBS = 10  # in the error for an unknown name
 
 
 class DisconnectedError(FitError):
@@ -74,7 +75,7 @@ _GONE_ERRORS = (DisconnectedError, UnknownJobError)
 
 def unknown_job_error(client: Client, name: str, known: Sequence[str] = ()) -> ClusterError:
     """Return the error for a name that is not among the ``known`` jobs of a cluster."""
-    others = f" It has {', '.join(map(repr, known[-10:]))}." if known else ""
+    others = f" It has {', '.join(map(repr, known[-_MAX_LISTED_JOBS:]))}." if known else ""
     return UnknownJobError(
         f"the cluster at {address_of(client)} has no job {name!r}.{others} A job is removed when "
         "it expires (dml.job-expiry), when forget() is called, and when the scheduler restarts: "
@@ -121,7 +122,7 @@ class Job:
         self._client = client
         self._token = token
         self._call = call  # only the submitting client has it
-        self._functions: dict[str, Any] = {}  # for `load_model`; likewise
+        self._functions: dict[str, Any] = {}  # for `load_model`, in the submitting client
         self._patience_s = patience_s
         self._status = QUEUED  # as last seen
         self._outcome: JobOutcome | None = None
@@ -227,12 +228,12 @@ class Job:
         return f"<Job {self.name!r}: {self._status}>"
 
     def _raise_refusal(self) -> None:
-        """Raise the error of a new job whose driver cannot use the output, if it comes soon."""
+        """Wait briefly for the driver to open the output, and raise its error if that fails."""
         with self._withdrawn_on_error():
             reply = self._ask_about_job("dml_job_opening", wait_s=_REFUSAL_S)
             self._status, self._has_opened_output = reply
             if self._status == FAILED and not self._has_opened_output:
-                self._collect(timeout_s=0.0)
+                self._collect(timeout_s=0.0)  # raises the job's error
 
     def _read_stored_status(self) -> str | None:
         """Return the status in the output, or None if it is unknown or may be another job's."""
@@ -242,6 +243,7 @@ class Job:
             stored = read_stored_job(resolve_location(self._store))
         except (OSError, StoreError):
             return None
+        # Once the driver has accepted the output, it is this job's even under another token.
         is_accepted = self._has_opened_output or self._status == FINISHED
         if stored is not None and (is_accepted or stored.token == self._token):
             return stored.status
@@ -249,7 +251,8 @@ class Job:
 
     def _adopt_stored_end(self, error: Exception) -> None:
         """Take the status from the output if the job has ended there, or else raise ``error``."""
-        if (status := self._read_stored_status()) not in ENDED:
+        status = self._read_stored_status()
+        if status not in ENDED:
             raise error
         self._status = str(status)
 
@@ -268,10 +271,14 @@ class Job:
                     except SCHEDULER_ERRORS:
                         await asyncio.sleep(_RETRY_S if is_reconnecting(client) else 0.0)
                         continue
-                    if reply is None or reply[0] in ENDED:
+                    if reply is None:
+                        return
+                    status, _, _ = reply
+                    if status in ENDED:
                         return
 
-        Context().run(in_loop, client, keep())  # The caller's context may hold its data.
+        # This gets an empty context, because the caller's would keep its data alive.
+        Context().run(in_loop, client, keep())
 
     @contextmanager
     def _withdrawn_on_error(self) -> Iterator[None]:
@@ -294,11 +301,7 @@ class Job:
         if self._outcome is None:
             with reconnecting_for(self._client, self._patience_s):
                 self._watch(time.monotonic() + timeout_s)
-                outcome = JobOutcome(*self._ask_about_job("dml_job_fetch"))
-                if outcome.status == FINISHED:
-                    self._result = unpickle_result(outcome.content, self._client, self._call)
-                    outcome = outcome._replace(content=b"")
-                self._outcome = outcome
+                self._outcome = self._fetch_outcome()
                 self._wait_for_client()
         if self._outcome.status == CANCELLED:
             raise CancelledError(f"job {self.name!r} was cancelled")
@@ -307,6 +310,14 @@ class Job:
         if self._outcome.error:
             warn_at_call_site(f"job {self.name!r}: {self._outcome.error}", RuntimeWarning)
         return self._result
+
+    def _fetch_outcome(self) -> JobOutcome:
+        """Return how the job has ended. If it has a result, that is unpickled into `_result`."""
+        outcome = JobOutcome._make(self._ask_about_job("dml_job_fetch"))
+        if outcome.status != FINISHED:
+            return outcome
+        self._result = unpickle_result(outcome.content, self._client, self._call)
+        return outcome._replace(content=b"")
 
     def _watch(self, deadline_s: float) -> None:
         """Handle the driver's messages until the job has ended."""
@@ -322,15 +333,19 @@ class Job:
                 if time.monotonic() >= deadline_s:
                     raise TimeoutError(f"job {self.name!r} is still {self._status}")
         finally:
-            callbacks = () if self._call is None else self._call.callbacks
-            for bar in (*self._bars.values(), *callbacks):
-                if isinstance(bar, ProgressBar):
-                    bar.close()
+            self._close_progress_bars()
+
+    def _close_progress_bars(self) -> None:
+        callbacks = () if self._call is None else self._call.callbacks
+        for callback in (*self._bars.values(), *callbacks):
+            if isinstance(callback, ProgressBar):
+                callback.close()
 
     def _handle(self, message: ClientMessage) -> None:
         match message:
             case EventMessage(str(name), event):
-                self._bars.setdefault(name, ProgressBar())(event)
+                bar = self._bars.setdefault(name, ProgressBar())
+                bar(event)
             case EventMessage(int(index), event) if self._call is not None:
                 self._call.callbacks[index](event)
             case WarningMessage(text, category):
@@ -349,7 +364,8 @@ class Job:
         return batches, n_batches
 
     def _ask_about_job(self, request: str, deadline_s: float = math.inf, **message: object) -> Any:
-        if (reply := self._ask(request, deadline_s, **message)) is None:
+        reply = self._ask(request, deadline_s, **message)
+        if reply is None:
             raise unknown_job_error(self._client, self.name)
         return reply
 
@@ -360,10 +376,10 @@ class Job:
         cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
             if is_reconnecting(client) and self._read_stored_status() in ENDED:
-                break
+                break  # The caller can read the output instead of waiting.
             call = call_scheduler(client, request, token=self._token, **message)
             future = in_loop(client, call)
-            self._wait_until(future, deadline_s)
+            self._enforce_deadline(future, deadline_s)
             try:
                 wait_for_reply(client, future, max(self._patience_s, FaultPolicy.unreachable_s))
                 return future.result()
@@ -374,6 +390,7 @@ class Job:
                 cause = error
             finally:
                 future.cancel()  # ends the request after Ctrl-C
+
             if give_up_s is None:
                 give_up_s = time.monotonic() + self._patience_s
                 logger.warning("the scheduler is unreachable; job %r continues", self.name)
@@ -386,10 +403,12 @@ class Job:
             f"{self.name!r}).result(). If the cluster itself is gone, submit the job again"
         ) from cause
 
-    def _wait_until(self, reply: Future[Any], deadline_s: float) -> None:
-        """Enforce the caller's timeout on a silent scheduler, if it ends before our patience."""
+    def _enforce_deadline(self, reply: Future[Any], deadline_s: float) -> None:
+        """Raise TimeoutError if the scheduler has not replied by the caller's deadline."""
         left_s = deadline_s + _REPLY_S - time.monotonic()
-        if left_s < self._patience_s and not wait([reply], max(left_s, 0.0)).done:
+        if left_s >= self._patience_s:
+            return  # `_ask` gives up on a silent scheduler before then.
+        if not wait([reply], max(left_s, 0.0)).done:
             reply.cancel()
             raise TimeoutError(f"the scheduler has not answered about job {self.name!r}")
 

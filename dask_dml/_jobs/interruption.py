@@ -41,12 +41,16 @@ class Interrupted(BaseException):
 def stop_thread(thread: threading.Thread) -> bool:
     """Interrupt a thread and those that joblib has started for it. Returns whether all ended."""
 
-    def belongs(other: threading.Thread | None) -> bool:
-        return other is not None and (other is thread or belongs(get_parent_thread(other)))
+    def is_in_family(other: threading.Thread | None) -> bool:
+        if other is None:
+            return False
+        return other is thread or is_in_family(get_parent_thread(other))
 
     @contextmanager
     def list_threads() -> Iterator[list[int]]:
-        yield [each.ident for each in threading.enumerate() if each.ident and belongs(each)]
+        yield [
+            other.ident for other in threading.enumerate() if other.ident and is_in_family(other)
+        ]
 
     return _stop(list_threads)
 
@@ -58,15 +62,18 @@ async def stop_tasks(keys: Collection[Key], dask_worker: Worker) -> bool:
 
 
 def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool:
+    """Interrupt the listed threads until none is left. Return False if some are stuck."""
     due_s = time.monotonic() + _GRACE_S
     n_interruptions = 0
     while n_interruptions <= _MAX_INTERRUPTIONS:
         with list_threads() as thread_ids:
             if not thread_ids:
                 return True
-            if time.monotonic() >= due_s and sum(map(_interrupt, thread_ids)):
-                n_interruptions += 1
-                due_s = time.monotonic() + _CLEAN_UP_S
+            if time.monotonic() >= due_s:
+                were_interrupted = [_interrupt(thread_id) for thread_id in thread_ids]
+                if any(were_interrupted):
+                    n_interruptions += 1
+                    due_s = time.monotonic() + _CLEAN_UP_S
         time.sleep(_POLL_S)
     return False
 
@@ -83,5 +90,8 @@ def _interrupt(thread_id: int) -> bool:
     raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
     target = ctypes.c_ulong(thread_id)
     error = ctypes.py_object(Interrupted)
+    # The thread may have entered a protected module since its stack was examined.
     has_moved_on = sys._current_frames().get(thread_id) is not innermost
-    return not has_moved_on and bool(raise_in_thread(target, error))
+    if has_moved_on:
+        return False
+    return bool(raise_in_thread(target, error))

@@ -73,6 +73,11 @@ class JobOutcome(NamedTuple):
     error: str = ""  # in one line; also what went wrong after a job has finished or was cancelled
 
     @property
+    def is_success(self) -> bool:
+        """Whether the job has finished, and nothing went wrong afterwards."""
+        return self.status == FINISHED and not self.error
+
+    @property
     def is_unsaved(self) -> bool:
         """Whether the model is only on the cluster, since it could not be written to the output."""
         return self.status == FINISHED and bool(self.error)

@@ -15,7 +15,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -128,31 +128,41 @@ class Output:
 
     def inspect(self) -> StoredJob | None:
         """Return the job's status, or None if it can start anew. Refuses any other content."""
-        url = self.location.url
         if is_file(self.location):
             raise self.refusal("is a file")
         # The listing comes first, since another driver may create the status file meanwhile.
         names = list_names(self.location)
-        if (stored := read_stored_job(self.location)) is None:
-            check_outside_stores(self.location)
-            for name in names:
-                if not (_LEFTOVER.fullmatch(name) or SYSTEM_FILE.fullmatch(name)):
-                    raise self.refusal(f"holds other data ({name})")
+        stored = read_stored_job(self.location)
+        if stored is None:
+            self._check_unused(names)
             return None
         if stored.status == FAILED and not self._has_work():
             return None  # A mistake in the call should not use up its output.
+        self._check_same_job(stored)
+        return stored
+
+    def _check_unused(self, names: Iterable[str]) -> None:
+        """Refuse a location that lies inside a store, or has others' files among its ``names``."""
+        check_outside_stores(self.location)
+        for name in names:
+            if not (_LEFTOVER.fullmatch(name) or SYSTEM_FILE.fullmatch(name)):
+                raise self.refusal(f"holds other data ({name})")
+
+    def _check_same_job(self, stored: StoredJob) -> None:
+        url = self.location.url
         if stored.version != __version__:
             raise StoreVersionError(
                 f"output {url} holds job {stored.name!r} of dask_dml {stored.version}, and this is "
                 f"{__version__}: continue it with that version, or choose another output"
             )
         for name, here in self.parameters.items():
-            if (there := stored.parameters.get(name, "absent")) != here:
+            there = stored.parameters.get(name, "absent")
+            if there != here:
                 difference = f"{name} is {there} there and {here} here"
                 raise self.refusal(f"holds another job, {stored.name!r} ({difference})")
-        return stored
 
     def _has_work(self) -> bool:
+        """Whether the output holds a model, or any state besides that of the random generator."""
         keys = list_names(self.location.at(STATE_FOLDER))
         return has_model(self.location) or any(RANDOM_STATE_KEY not in key for key in keys)
 
@@ -165,8 +175,11 @@ class Output:
 
     def redact(self, text: str) -> str:
         """Remove the output's credentials from a text, and those in this process's environment."""
-        variables = (value for name, value in os.environ.items() if _SECRET_VARIABLE.search(name))
-        secrets = [*self.secrets, *(each for each in variables if len(each) >= _MIN_SECRET_LENGTH)]
+        secrets = list(self.secrets)
+        for name, value in os.environ.items():
+            if _SECRET_VARIABLE.search(name) and len(value) >= _MIN_SECRET_LENGTH:
+                secrets.append(value)
+        # The longest go first, since one secret may contain another.
         for secret in sorted(secrets, key=len, reverse=True):
             text = text.replace(secret, "...")
         return text
@@ -248,27 +261,33 @@ class OutputWriter:
         """Check that the output is this job's, take its lease, and load the state in it."""
         with self._explaining_errors():
             stored = self.output.inspect()
+        is_same_submission = stored is not None and stored.token == self._job.token
         if stored is not None:
-            if stored.token != self._job.token:
+            if not is_same_submission:
                 self._check_succession(stored, hash_data)
             if stored.status == FINISHED and has_model(self._location):
                 self._job = stored
                 return
             self._job = replace(self._job, data_hash=stored.data_hash)
-        if stored is not None and stored.token == self._job.token:
+
+        if is_same_submission:
             self._attempt("status", self._write_status)  # A disk that has filled up ends no job.
         else:
             with self._explaining_errors():
                 self._write_status()
         self._has_lease = True
-        restart = self._replicas.restart
-        cause = "" if restart is None else f" again, since {restart.worker} has left"
-        started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running{cause}")
-        self._earlier_log = [*read_log(self._location).splitlines(), *started]
+
+        self._continue_log()
         self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
         if stored is not None:
             self._load_state(stored)
         self._keep_writing("state", self._write_state, _POLL_S)
+
+    def _continue_log(self) -> None:
+        restart = self._replicas.restart
+        cause = "" if restart is None else f" again, since {restart.worker} has left"
+        started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running{cause}")
+        self._earlier_log = [*read_log(self._location).splitlines(), *started]
 
     def record_data(self, hash_data: Callable[[], str]) -> None:
         """Tie the output to the data that this driver reads, before any state is kept."""
@@ -298,7 +317,8 @@ class OutputWriter:
         self._check_unchanged(stored)
 
     def _check_unchanged(self, stored: StoredJob) -> None:
-        if (latest := read_stored_job(self._location) or stored) != stored:
+        latest = read_stored_job(self._location)
+        if latest is not None and latest != stored:
             raise StoreExistsError(
                 f"job {latest.name!r} of {latest.owner} is still writing to output "
                 f"{self._location.url} from another cluster: wait for it, cancel it there, or "
@@ -310,9 +330,12 @@ class OutputWriter:
         self._replicas.start_from(self._written_records)
         if self._replicas.restart is None:
             evidence = f"{self._location.url} holds job {stored.name!r}, which was {stored.status}"
-            action = "it was submitted again"
             self._replicas.restart = FaultEvent(
-                time.time(), "checkpoint-resumed", "", evidence, action
+                time_s=time.time(),
+                kind="checkpoint-resumed",
+                worker="",
+                evidence=evidence,
+                action="it was submitted again",
             )
 
     @contextmanager
@@ -349,8 +372,11 @@ class OutputWriter:
             self._failing.discard(what)
 
     def _check_lease(self) -> None:
-        # If someone has emptied the folder, it is used again, unless it holds other data by now.
-        stored = read_stored_job(self._location) or self.output.inspect() or self._job
+        """Raise an error if this driver may no longer write to the output."""
+        stored = read_stored_job(self._location)
+        if stored is None:
+            # Someone has emptied the folder. It is used again, unless it holds other data by now.
+            stored = self.output.inspect() or self._job
         is_superseded = stored.token != self._job.token or stored.attempt > self._job.attempt
         is_ended_by_board = stored.attempt == self._job.attempt and stored.status != RUNNING
         if is_superseded or is_ended_by_board:
@@ -420,14 +446,14 @@ class OutputWriter:
         self._threads.close()
         if not self._has_lease:
             return
-        if outcome is None or outcome.error or outcome.status != FINISHED:
+        if outcome is None or not outcome.is_success:
             self._attempt("state", self._write_state)
         if outcome is not None:
             self._attempt("status", partial(self._write_end, outcome))
 
     def _write_end(self, outcome: JobOutcome) -> None:
         self._check_lease()
-        if outcome.status == FINISHED and not outcome.error:
+        if outcome.is_success:
             leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))
             for name in (STATE_FOLDER, *leftovers):
                 remove(self._location.at(name))

@@ -29,6 +29,7 @@ from dask_dml._data.dask_arrays import LazyRows
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.parties.access import Locked, access_error
 from dask_dml._engine.job_context import ignore_event
+from dask_dml._engine.loop import Callback
 from dask_dml._engine.records import RecordStore
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
@@ -42,11 +43,18 @@ class PickledCall(NamedTuple):
 
     content: bytes
     keys: list[Key]  # the keys of the futures in the call
-    callbacks: list[Any]  # the callbacks of all estimators in the call
-    checkpoints: list[Any]  # the `checkpoint` parameters of those estimators
-    runtimes: list[Any]  # and their `runtime` parameters
+    callbacks: list[Callback]  # the callbacks of all estimators in the call
+    checkpoints: list[object]  # the `checkpoint` parameters of those estimators
+    runtimes: list[object]  # and their `runtime` parameters
     generators: list[np.random.RandomState]  # the random number generators in the call
-    inputs: list[Any]  # the objects that the second part of a result may refer to
+    inputs: list[object]  # the objects that the second part of a result may refer to
+
+
+class _RuntimeReference(NamedTuple):
+    """Stands for a runtime in a result. The caller gets its own back, and other clients a copy."""
+
+    position: int  # in `PickledCall.runtimes`
+    pickled: bytes
 
 
 class _Pickler(cloudpickle.Pickler):
@@ -55,12 +63,12 @@ class _Pickler(cloudpickle.Pickler):
     def __init__(self) -> None:
         self.file = io.BytesIO()
         super().__init__(self.file, protocol=pickle.HIGHEST_PROTOCOL)
-        self.keys: dict[Key, None] = {}
+        self.keys: dict[Key, None] = {}  # an ordered set
         # The persistent ID to write in place of an object, by the object's `id`.
-        self.references: dict[int, tuple[str, Any]] = {}
-        self.estimators: list[Any] = []
+        self.references: dict[int, tuple[str, object]] = {}
+        self.estimators: list[object] = []
 
-    def persistent_id(self, value: Any) -> tuple[str, Any] | None:
+    def persistent_id(self, value: object) -> tuple[str, object] | None:
         if isinstance(value, Future):
             self.keys[value.key] = None
             return "future", value.key
@@ -82,11 +90,13 @@ class _Pickler(cloudpickle.Pickler):
         return super().reducer_override(value)
 
 
-def _is_estimator(value: Any) -> bool:
+def _is_estimator(value: object) -> bool:
     return hasattr(type(value), "get_params") and not isinstance(value, type)
 
 
-def _reduce(rebuild: Any, arguments: Any, attributes: dict[str, Any]) -> tuple[Any, ...]:
+def _reduce(
+    rebuild: Callable[..., object], arguments: tuple[object, ...], attributes: dict[str, object]
+) -> tuple[object, ...]:
     """Tell pickle to call ``rebuild(*arguments)``, and then `_restore` the attributes."""
     return rebuild, arguments, attributes, None, None, _restore
 
@@ -95,7 +105,7 @@ def _rebuild_array(kind: type[da.Array], graph: Any, name: str, chunks: Any, met
     return kind(graph, name, chunks, meta=meta)
 
 
-def _restore(collection: Any, attributes: dict[str, Any]) -> None:
+def _restore(collection: object, attributes: dict[str, object]) -> None:
     """Set the attributes that rebuilding a dask collection has not already set."""
     for name, value in attributes.items():
         vars(collection).setdefault(name, value)
@@ -106,9 +116,9 @@ class _CallPickler(_Pickler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.callbacks: list[Any] = []
-        self.checkpoints: list[Any] = []
-        self.runtimes: list[Any] = []
+        self.callbacks: list[Callback] = []
+        self.checkpoints: list[object] = []
+        self.runtimes: list[object] = []
         self.generators: list[np.random.RandomState] = []
 
     def reducer_override(self, value: Any) -> Any:
@@ -117,28 +127,38 @@ class _CallPickler(_Pickler):
         if isinstance(value, np.random.RandomState):
             self.generators.append(value)
         elif _is_estimator(value):
-            parameters = vars(value)
-            callbacks = parameters.get("callbacks") if "runtime" in parameters else None
-            for callback in callbacks if isinstance(callbacks, list | tuple) else ():
+            self._collect_parameters(vars(value))
+        return super().reducer_override(value)
+
+    def _collect_parameters(self, parameters: dict[str, object]) -> None:
+        callbacks = parameters.get("callbacks")
+        # The callbacks of other libraries' estimators, which have no runtime, travel with the call.
+        if "runtime" in parameters and isinstance(callbacks, list | tuple):
+            for callback in callbacks:
                 if callable(callback) and id(callback) not in self.references:
                     self.references[id(callback)] = "callback", len(self.callbacks)
                     self.callbacks.append(callback)
-            for name, seen in (("checkpoint", self.checkpoints), ("runtime", self.runtimes)):
-                if parameters.get(name) is not None:
-                    seen.append(parameters[name])
-        return super().reducer_override(value)
+        if parameters.get("checkpoint") is not None:
+            self.checkpoints.append(parameters["checkpoint"])
+        if parameters.get("runtime") is not None:
+            self.runtimes.append(parameters["runtime"])
 
 
 class _Unpickler(pickle.Unpickler):
-    """Resolves each kind of persistent ID with the function of that name."""
+    """Restores the objects that `_Pickler` has replaced by references, which are (kind, name).
 
-    def __init__(self, content: bytes, client: Client, **resolvers: Callable[[Any], Any]) -> None:
+    A future is bound to ``client``. Any other object is the result of ``resolvers[kind](name)``.
+    """
+
+    def __init__(
+        self, content: bytes, client: Client, **resolvers: Callable[[Any], object]
+    ) -> None:
         super().__init__(io.BytesIO(content))
         self.keys: list[Key] = []
         self._client = client
         self._resolvers = resolvers
 
-    def persistent_load(self, reference: tuple[str, Any]) -> Any:
+    def persistent_load(self, reference: tuple[str, Any]) -> object:
         kind, name = reference
         if kind != "future":
             return self._resolvers[kind](name)
@@ -146,16 +166,22 @@ class _Unpickler(pickle.Unpickler):
         return Future(name, self._client)
 
 
-def pickle_call(call: Callable[[], Any], arguments: Sequence[Any]) -> PickledCall:
+def pickle_call(call: Callable[[], object], arguments: Sequence[object]) -> PickledCall:
     """Pickle a call in the client. ``arguments`` are the values in it that may hold data."""
     pickler = _CallPickler()
     inputs = [part for argument in arguments for part in _list_parts(argument)]
     pickler.dump((call, inputs))
     # These are known only after the first dump. Pickle's memo preserves their identity.
     pickler.dump((pickler.runtimes, pickler.generators, _global_generator().get_state()))
-    generators = [_global_generator(), *pickler.generators]
-    seen = pickler.callbacks, pickler.checkpoints, pickler.runtimes, generators
-    return PickledCall(pickler.file.getvalue(), [*pickler.keys], *seen, inputs)
+    return PickledCall(
+        content=pickler.file.getvalue(),
+        keys=list(pickler.keys),
+        callbacks=pickler.callbacks,
+        checkpoints=pickler.checkpoints,
+        runtimes=pickler.runtimes,
+        generators=[_global_generator(), *pickler.generators],
+        inputs=inputs,
+    )
 
 
 def _global_generator() -> np.random.RandomState:
@@ -163,13 +189,15 @@ def _global_generator() -> np.random.RandomState:
     return np.random.mtrand._rand
 
 
-def _list_parts(argument: Any) -> list[Any]:
+def _list_parts(argument: Any) -> list[object]:
     """Return the objects through which a lazy result could refer to an argument's data."""
     if isinstance(argument, EncodedRows) and argument.is_rebuildable:
         return _list_parts(argument.encoding.frame)
     if is_dask_frame(argument):
-        return [*argument.expr.walk()]
-    return [*argument.dask.layers.values()] if isinstance(argument, da.Array) else []
+        return list(argument.expr.walk())
+    if isinstance(argument, da.Array):
+        return list(argument.dask.layers.values())
+    return []
 
 
 class ReceivedCall:
@@ -178,8 +206,10 @@ class ReceivedCall:
     ``keys`` lists the keys of the futures in the call.
     """
 
-    def __init__(self, content: bytes, client: Client, make_callback: Callable[[int], Any]) -> None:
-        self._callbacks: dict[int, Any] = {}
+    def __init__(
+        self, content: bytes, client: Client, make_callback: Callable[[int], Callback]
+    ) -> None:
+        self._callbacks: dict[int, Callback] = {}
         unpickler = _Unpickler(
             content,
             client,
@@ -199,13 +229,13 @@ class ReceivedCall:
 
     def run(self) -> None:
         """Make the call with the client's global random state, and set ``result``."""
-        generator = _global_generator()
-        before = generator.get_state()
-        generator.set_state(self._global_state)
+        global_generator = _global_generator()
+        previous_state = global_generator.get_state()
+        global_generator.set_state(self._global_state)
         shared, private = self.call()
-        states = [each.get_state() for each in (generator, *self._generators)]
+        states = [generator.get_state() for generator in (global_generator, *self._generators)]
         # A call that was stopped does not get here: the generator may serve the next job by now.
-        generator.set_state(before)
+        global_generator.set_state(previous_state)
         self.result = CallResult(shared, private, states)
 
     def pickle_result(self) -> bytes:
@@ -215,27 +245,38 @@ class ReceivedCall:
         for index, callback in self._callbacks.items():
             pickler.references[id(callback)] = "callback", index
         for index, runtime in enumerate(self._runtimes):
-            pickler.references[id(runtime)] = "runtime", (index, pickle.dumps(runtime))
+            pickler.references[id(runtime)] = (
+                "runtime",
+                _RuntimeReference(index, pickle.dumps(runtime)),
+            )
         pickler.dump(shared)
+
+        # Only the second part may refer to the input, which no other client has.
         for index, part in enumerate(self._inputs):
             pickler.references[id(part)] = "input", index
-        lazy = [
-            (estimator, name, value)
-            for estimator in pickler.estimators
-            for name, value in getattr(estimator, "__dict__", {}).items()
-            if name.endswith("_") and is_dask_collection(value)
-            # Data that only the driver has persisted, as a search does, ends with the job.
-            if {future.key for future in futures_of(value)} <= {*self.keys}
-        ]
-        pickler.dump((private, states, lazy))
+        pickler.dump((private, states, self._list_lazy_attributes(pickler.estimators)))
         return pickler.file.getvalue()
+
+    def _list_lazy_attributes(
+        self, estimators: Sequence[object]
+    ) -> list[tuple[object, str, object]]:
+        """Return (estimator, name, value) for each lazy fitted attribute that outlives the job."""
+        input_keys = set(self.keys)
+        attributes = []
+        for estimator in estimators:
+            for name, value in getattr(estimator, "__dict__", {}).items():
+                is_lazy = name.endswith("_") and is_dask_collection(value)
+                # Data that only the driver has persisted, as a search does, ends with the job.
+                if is_lazy and all(future.key in input_keys for future in futures_of(value)):
+                    attributes.append((estimator, name, value))
+        return attributes
 
 
 class CallResult(NamedTuple):
     """The two parts of a result, and the states in which the call has left its generators."""
 
-    shared: Any = None
-    private: Any = None
+    shared: object = None
+    private: object = None
     random_states: Sequence[Any] = ()
 
 
@@ -246,14 +287,14 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
             content,
             client,
             callback=lambda _: ignore_event,
-            runtime=lambda reference: pickle.loads(reference[1]),  # noqa: S301 - from our driver
+            runtime=lambda reference: pickle.loads(reference.pickled),  # noqa: S301 - from our driver
         )
         return CallResult(unpickler.load())
     unpickler = _Unpickler(
         content,
         client,
         callback=call.callbacks.__getitem__,
-        runtime=lambda reference: call.runtimes[reference[0]],
+        runtime=lambda reference: call.runtimes[reference.position],
         input=call.inputs.__getitem__,
     )
     shared = unpickler.load()

@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import ParamSpec, TypeVar, cast
 
 from dask.base import is_dask_collection
 from dask.sizeof import sizeof
 from distributed import Client
+from sklearn.base import BaseEstimator
 
 from dask_dml._base.rollback import make_attempt_opener
 from dask_dml._base.runtime import Runtime, get_runtime
@@ -32,7 +33,7 @@ from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
-from dask_dml._jobs.call import Call, names_files
+from dask_dml._jobs.call import Call, ResultParts, names_files
 from dask_dml._jobs.handle import DisconnectedError
 from dask_dml._jobs.messages import (
     CannotDriveError,
@@ -64,7 +65,10 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as result:
-            return function(*args, **kwargs) if result is None else cast(T, result[0])
+            if result is None:
+                return function(*args, **kwargs)
+            returned, _ = result
+            return cast(T, returned)
 
     return call
 
@@ -72,19 +76,21 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
 class FitsNearWorkers:
     """Mixin that makes an estimator's `fit` run on a worker if the client is far away."""
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         for name in _FIT_METHODS:
-            if callable(method := vars(cls).get(name)):
+            method = vars(cls).get(name)
+            if callable(method):
                 setattr(cls, name, _wrap_method(cls, name, method))
 
 
-def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_method(cls: type, name: str, method: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a method so that it runs here, or on a copy of the estimator on a worker."""
+
     @wraps(method)
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with _run_remotely_or_stay(
-            partial(_call_method, cls, name), (self, *args), kwargs
-        ) as result:
+    def call(self: BaseEstimator, *args: object, **kwargs: object) -> object:
+        on_worker = partial(_call_method, cls, name)
+        with _run_remotely_or_stay(on_worker, (self, *args), kwargs) as result:
             if result is None:
                 # This is `call_with_rollback`, without a frame that would misdirect warnings.
                 open_attempt = make_attempt_opener(self)
@@ -92,32 +98,41 @@ def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[.
                     with open_attempt():
                         return method(self, *args, **kwargs)
         fitted, returned = result
-        # The parameters remain the caller's own objects, and not copies of them.
-        parameters = {key: vars(self)[key] for key in self.get_params(False) if key in vars(self)}
-        vars(self).clear()
-        vars(self).update(vars(fitted) | parameters)
+        _adopt_fitted_state(self, fitted)
         return self if returned is fitted else returned
 
     return call
 
 
-def _call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, None]:
+def _adopt_fitted_state(estimator: BaseEstimator, fitted: BaseEstimator) -> None:
+    """Give an estimator the attributes of its fitted copy, but keep its own parameter objects."""
+    attributes = vars(estimator)
+    parameters = {
+        name: attributes[name] for name in estimator.get_params(deep=False) if name in attributes
+    }
+    attributes.clear()
+    attributes.update(vars(fitted) | parameters)
+
+
+def _call_function(function: Callable[..., object], *args: object, **kwargs: object) -> ResultParts:
     return function(*args, **kwargs), None
 
 
-def _call_method(cls: type, name: str, estimator: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _call_method(
+    cls: type, name: str, estimator: object, /, *args: object, **kwargs: object
+) -> ResultParts:
     return estimator, getattr(cls, name)(estimator, *args, **kwargs)
 
 
 @contextmanager
 def _run_remotely_or_stay(
-    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> Iterator[tuple[Any, Any] | None]:
+    function: Callable[..., ResultParts], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> Iterator[ResultParts | None]:
     """Open a call's scope, and yield its result from a worker, or None if it should run here."""
     with open_scope(args[0] if args else None):
-        is_free = bool(args) and not _is_placed.get() and current_driver() is None
-        result = _try_as_job(function, args, kwargs) if is_free else None
-        token = _is_placed.set(is_free or _is_placed.get())
+        may_move = bool(args) and not _is_placed.get() and current_driver() is None
+        result = _try_as_job(function, args, kwargs) if may_move else None
+        token = _is_placed.set(may_move or _is_placed.get())
         try:
             yield result
         finally:
@@ -125,10 +140,12 @@ def _run_remotely_or_stay(
 
 
 def _try_as_job(
-    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> tuple[Any, Any] | None:
-    runtime = get_runtime(args[0])
-    client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
+    function: Callable[..., ResultParts], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> ResultParts | None:
+    """Return the result of the call as a job, or None if it should run in this process."""
+    estimator, *data = args
+    runtime = get_runtime(estimator)
+    client = _choose_cluster(runtime, estimator, [*data, *kwargs.values()])
     if client is None:
         return None
     must_move = runtime is not None and runtime.driver == "worker"
@@ -147,7 +164,7 @@ def _try_as_job(
         return None
 
 
-def _run_as_job(client: Client, call: Call, max_queue_s: float) -> tuple[Any, Any]:
+def _run_as_job(client: Client, call: Call, max_queue_s: float) -> ResultParts:
     with claim_cluster(client) as claim:
         WorkerRegistry(client, call.policy.wait_for_workers_s)  # waits for them, and checks them
         job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
@@ -162,15 +179,18 @@ def _run_as_job(client: Client, call: Call, max_queue_s: float) -> tuple[Any, An
     return result.shared, result.private
 
 
-def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> Client | None:
+def _choose_cluster(
+    runtime: Runtime | None, estimator: object, data: Sequence[object]
+) -> Client | None:
     """Return the client whose cluster should host the driver, or None to keep it here."""
-    driver, given = ("auto", None) if runtime is None else (runtime.driver, runtime.client)
+    given_client = None if runtime is None else runtime.client
     if (runtime is not None and runtime.stays_in_client) or is_in_task():
         return None
-    if driver == "worker":
+    if runtime is not None and runtime.driver == "worker":
         refuse_parties(data, "Runtime(driver='worker')")
-        return require_client(given, "Runtime(driver='worker')")
-    client = given or current_client()
+        return require_client(given_client, "Runtime(driver='worker')")
+
+    client = given_client or current_client()
     if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
         return None
     if runs_its_workers(client) or any(map(get_parties, data)):
@@ -184,19 +204,18 @@ def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]
     return None if measure_link(client).is_near else client
 
 
-def _needs_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> bool:
+def _needs_cluster(runtime: Runtime | None, estimator: object, data: Sequence[object]) -> bool:
     """Whether a call would use the cluster at all, rather than compute in this process."""
     if runtime is not None or any(map(_is_lazy, data)):
         return True
     # A vectorizer with ``input="filename"`` opens the files in this process.
-    if any(map(names_files, data[:1])) and getattr(estimator, "input", "") != "filename":
+    if data and names_files(data[0]) and getattr(estimator, "input", "") != "filename":
         return True
     # Transformers fit in-memory data in this process. Models do so only if the data is small.
-    is_model = isinstance(estimator, Mapping) or any(
-        hasattr(estimator, name) for name in ("runtime", "predict")
-    )
+    is_dict_of_models = isinstance(estimator, Mapping)
+    is_model = is_dict_of_models or hasattr(estimator, "runtime") or hasattr(estimator, "predict")
     return is_model and sum(map(sizeof, data)) > read_small_bytes()
 
 
-def _is_lazy(value: Any) -> bool:
+def _is_lazy(value: object) -> bool:
     return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)

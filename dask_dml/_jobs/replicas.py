@@ -70,9 +70,10 @@ class Replicas:
             return f"{_STATE_PREFIX}{token}-{self._n_uses[token]}"
 
     def release_state_key(self, key: str) -> None:
-        """Give a fit's key to the next fit with its token, which is about to repeat it."""
+        """Undo `make_state_key`, so that a fit that is about to be repeated gets the same key."""
+        token, _, _ = key.removeprefix(_STATE_PREFIX).rpartition("-")
         with self._lock:
-            self._n_uses[key.removeprefix(_STATE_PREFIX).rpartition("-")[0]] -= 1
+            self._n_uses[token] -= 1
 
     def note_new_state(self) -> None:
         """Note that a fit has written a state elsewhere, from which the next driver can resume."""
@@ -85,7 +86,10 @@ class Replicas:
             self._inherited.discard(key)
 
     def get(self, key: str) -> bytes | None:
-        """Return a record of an earlier driver. Work that a job itself repeats is done again."""
+        """Return a record if an earlier driver has made it.
+
+        Other records are hidden, so that a job that runs the same fit twice computes it twice.
+        """
         return self._records.get(key) if key in self._inherited else None
 
     def put(self, key: str, record: bytes) -> None:
@@ -110,7 +114,8 @@ def _list_states(records: Mapping[str, bytes]) -> list[str]:
 def compute_changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Changes:
     """Return what turns one snapshot into another. The removals come last."""
     changed = {key: record for key, record in new.items() if old.get(key) is not record}
-    return changed | dict.fromkeys(old.keys() - new.keys())
+    removed = dict.fromkeys(old.keys() - new.keys())
+    return changed | removed
 
 
 def apply_changes(records: dict[str, bytes], changes: Changes) -> None:
@@ -135,6 +140,7 @@ class SchedulerCopy:
         if time.monotonic() < self._due_s:
             return {}
         records = replicas.snapshot()
+        # Drop the oldest states until the rest fit, but never the latest.
         for key in _list_states(records)[:-1]:
             if _count_bytes(records) > self._max_bytes:
                 del records[key]
@@ -185,7 +191,9 @@ class StandbyCopy:
         if not standby or is_sending:
             return
         records = replicas.snapshot()
-        if changes := compute_changes(self._sent if standby == self.holder else {}, records):
+        on_standby = self._sent if standby == self.holder else {}
+        changes = compute_changes(on_standby, records)
+        if changes:
             self._sending = in_loop(self._worker, self._send(standby, changes, records))
 
     def wait(self) -> None:

@@ -55,10 +55,7 @@ def start_job(
     """Give a call to the job board, without waiting for workers; see `JobSettings`."""
     pickled = _pickle(call)
     restriction = Restriction.current()
-    stores = [("checkpoint", getattr(each, "store", each)) for each in pickled.checkpoints]
-    if output is not None:
-        stores.append(("output", output.location.folder))
-    folders = [_share_folder(client, restriction, argument, store) for argument, store in stores]
+    folders = _share_folders(client, restriction, pickled.checkpoints, output)
     token = uuid.uuid4().hex
     parent = current_driver()
     settings = JobSettings(
@@ -68,7 +65,7 @@ def start_job(
         parent="" if parent is None else parent.token,
         claim=claim,
         keys=pickled.keys,
-        folders=[*filter(None, folders)],
+        folders=folders,
         policy=call.policy,
         restriction=restriction,
         max_queue_s=max_queue_s,
@@ -85,7 +82,13 @@ def start_job(
         call=pickled._replace(content=b""),
         patience_s=call.policy.wait_for_workers_s,
     )
-    message = {"version": __version__, "call": pickled.content, "settings": dumps(settings)}
+    _submit_to_board(client, job, pickled.content, settings)
+    return job
+
+
+def _submit_to_board(client: Client, job: Job, pickled_call: bytes, settings: JobSettings) -> None:
+    """Install the board and send it the job. Raise ClusterError if another job is in the way."""
+    message = {"version": __version__, "call": pickled_call, "settings": dumps(settings)}
     conflict = None
     with job._withdrawn_on_error():
         try:
@@ -103,7 +106,6 @@ def start_job(
             ) from error
     if conflict:
         raise ClusterError(f"the cluster at {address_of(client)} {conflict}")
-    return job
 
 
 def read_expiry_s() -> float:
@@ -137,6 +139,19 @@ def _pickle(call: Call) -> PickledCall:
     return pickled
 
 
+def _share_folders(
+    client: Client, restriction: Restriction, checkpoints: Sequence[object], output: Output | None
+) -> list[str]:
+    """Check that the workers see a job's folders. Return those that the driver has to check."""
+    folders = []
+    for checkpoint in checkpoints:
+        store = getattr(checkpoint, "store", checkpoint)  # It is a `Checkpoint` or a path.
+        folders.append(_share_folder(client, restriction, "checkpoint", store))
+    if output is not None:
+        folders.append(_share_folder(client, restriction, "output", output.location.folder))
+    return [folder for folder in folders if folder]
+
+
 def _share_folder(client: Client, restriction: Restriction, argument: str, store: object) -> str:
     """Raise an error if a store is a folder of this machine that the workers do not see.
 
@@ -146,12 +161,17 @@ def _share_folder(client: Client, restriction: Restriction, argument: str, store
     if path is None:
         return ""
     folder = path.absolute()
-    workers = [at for at, each in fetch_workers(client).items() if restriction.threads(at, each)]
+    workers = [
+        address
+        for address, info in fetch_workers(client).items()
+        if restriction.threads(address, info)
+    ]
     try:
         if not workers:
             folder.mkdir(parents=True, exist_ok=True)
             return str(folder)
-        existing = next(each for each in (folder, *folder.parents) if each.is_dir())
+        # The workers share the file system if they see a file that is created there now.
+        existing = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
         with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
             seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
     except OSError:
@@ -172,7 +192,7 @@ def require_client(client: Any, caller: str) -> Client:
     return chosen
 
 
-def refuse_parties(data: Sequence[Any], what: str) -> None:
+def refuse_parties(data: Sequence[object], what: str) -> None:
     """Raise IncompatibleError if any of the data belongs to parties."""
     if any(map(get_parties, data)):
         raise IncompatibleError(
@@ -181,7 +201,7 @@ def refuse_parties(data: Sequence[Any], what: str) -> None:
         )
 
 
-def _name_unpicklable_parameter(estimator: Any) -> str:
+def _name_unpicklable_parameter(estimator: object) -> str:
     """Name the innermost parameter that cannot be pickled, or return "" if there is none."""
     parameters = estimator.get_params(deep=True) if hasattr(estimator, "get_params") else {}
     for name in sorted(parameters, key=lambda name: -name.count("__")):
