@@ -15,8 +15,9 @@ from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
 from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._utils.paths import refuse_url, without_secrets
+from dask_dml._utils.paths import without_secrets
 from dask_dml.linear_model import Ridge
+from dask_dml.privacy import PrivateTable
 
 SECRET = "5c1d/7e90ab"
 URLS = [
@@ -137,7 +138,7 @@ def test_a_pipeline_hides_the_secret_in_an_argument():
 
 def test_a_url_is_refused_where_a_file_is_needed():
     with pytest.raises(dml.errors.IncompatibleError, match="a file on this machine") as raised:
-        refuse_url(URLS[1], "ledger")
+        PrivateTable("patients.csv", {"age": (0, 120)}, ledger=URLS[1], epsilon=1.0)
     assert_hidden(everything(raised.value))
 
 
