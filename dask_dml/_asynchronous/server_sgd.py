@@ -125,7 +125,8 @@ class _RangeHosts:
             datagram = self._datagrams.pop(values["block"], None)
             if datagram is not None and datagram.values["number"] == values["number"]:
                 message = replace(message, arrays={**message.arrays, **datagram.arrays})
-        return (yield from self._hosts[values["key_range"]].handle(message))
+        key_range: int = values["key_range"]
+        return (yield from self._hosts[key_range].handle(message))
 
 
 class _BlockChange(NamedTuple):

@@ -31,7 +31,7 @@ Grouping: TypeAlias = str | Sequence[Sequence[str]] | None
 
 _ALL_TRANSPORTS = ("tcp", "udp", "mq")
 # The supported combinations, as {topology: {consistency model: transports}}.
-_ALLOWED = {
+_ALLOWED: dict[str, dict[str, tuple[str, ...]]] = {
     "master-worker": {"sync": ("tcp",), "bounded": _ALL_TRANSPORTS, "async": _ALL_TRANSPORTS},
     "peer-to-peer": {"sync": ("tcp", "mq")},
     "hybrid": {"sync": ("tcp", "mq")},
