@@ -1,8 +1,12 @@
 """Evaluation of queries on a Dask cluster. Without a cluster, `_engine.local_executor` is used.
 
-- `ClusterExecutor.run_round` (in `executor`) starts a *round*, which evaluates one query on every
-  block of the data. `ClusterRound` runs the round to completion.
-- `ClusterExecutor.choose_workers` assigns blocks to workers with `load_balancer.assign_blocks`.
-- If a worker dies, `RoundRecovery` (in `retries`) retries its blocks on other workers within the
-  same round. Afterwards, `ClusterExecutor._redistribute` reassigns those blocks permanently.
+Each of these modules uses only those below it:
+
+- `executor`: `ClusterExecutor` turns each query into a *round*, which evaluates it on every block.
+- `rebalancer`: after a round, reassigns blocks if workers have left, joined or slowed down.
+- `audits`: has a sample of the answers computed again by other workers.
+- `round`: runs one round to completion. If a worker dies, `retries` decides what to repeat.
+- `block_manager` and `vertical`: load, move and recompute blocks, and submit tasks on them.
+- `placement`: decides which worker holds which block, within the limits of `memory`.
+- `context`: the fit's connection to the cluster, which knows nothing of blocks or rounds.
 """

@@ -9,19 +9,17 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import Future as ThreadFuture
 from concurrent.futures import wait
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import proxy
+from typing import Any, NamedTuple
 
 from distributed import Future
 
-from dask_dml._distributed.round import Outcome, start_fetch
+from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
 from dask_dml._supervision.client import require_connection
 from dask_dml._utils.stopwatch import Stopwatch
-
-if TYPE_CHECKING:
-    from dask_dml._distributed.executor import ClusterExecutor
 
 logger = logging.getLogger(__name__)
 
@@ -89,29 +87,30 @@ class _OpenRequest:
 class AuditTasks:
     """Runs reruns on a cluster, and never waits for a lost worker; see `Workers`."""
 
-    def __init__(self, executor: ClusterExecutor) -> None:
-        self._executor: ClusterExecutor = proxy(executor)
+    def __init__(self, context: ClusterContext, blocks: BlockManager) -> None:
+        self._context = context
+        self._blocks = blocks
         self._serial = itertools.count()
         self._fit_watch = Stopwatch()
-        self._block_nbytes = executor.source.column_block_nbytes
+        self._block_nbytes = self._blocks.source.column_block_nbytes
         self._n_blocks = len(self._block_nbytes)
         self._has_loader: dict[int, bool] = {}  # for the blocks that have been looked up
         # The blocks that no auditor could read, as from a file that only one worker has.
         self.unreadable: set[int] = set()
         self._responsive: set[str] = set()
         self._workers_of: dict[str, list[str]] = {}  # the responsive ones of each party
-        parties = executor.source.columns.all_parties
-        self._usual_workers = {party: len(executor.workers.workers_of(party)) for party in parties}
+        parties = self._blocks.source.columns.all_parties
+        self._usual_workers = {party: len(context.workers.workers_of(party)) for party in parties}
 
     def list_workers(self, block: int) -> Sequence[str]:
-        party = self._executor.source.columns.party(block)
+        party = self._blocks.source.columns.party(block)
         if party not in self._workers_of:
-            allowed = self._executor.workers.workers_of(party)
+            allowed = self._context.workers.workers_of(party)
             self._workers_of[party] = sorted(self._responsive.intersection(allowed))
         return self._workers_of[party]
 
     def await_workers(self, block: int, n_workers: int) -> None:
-        party = self._executor.source.columns.party(block)
+        party = self._blocks.source.columns.party(block)
         watch = Stopwatch()
         n_expected = min(n_workers, self._usual_workers[party])
         while len(self.list_workers(block)) < n_expected and watch.seconds < _RETURN_S:
@@ -124,16 +123,16 @@ class AuditTasks:
     def count_copied_bytes(self, block: int) -> float:
         """Return the size of a block that auditors cannot read themselves, and otherwise 0."""
         if block not in self._has_loader:
-            self._has_loader[block] = self._executor.blocks.get_source_loader(block) is not None
+            self._has_loader[block] = self._blocks.get_source_loader(block) is not None
         is_read = self._has_loader[block] and block not in self.unreadable
         return 0.0 if is_read else self._block_nbytes[block]
 
     def refresh(self) -> set[str]:
         """Look up and return the workers of all parties that can take a task now."""
-        require_connection(self._executor.client)
-        workers = self._executor.workers
+        require_connection(self._context.client)
+        workers = self._context.workers
         present = set(workers.refresh(_WORKERS_S))
-        self._responsive = present - workers.paused - self._executor.monitor.unavailable
+        self._responsive = present - workers.paused - self._context.monitor.unavailable
         self._workers_of = {}
         return self._responsive
 
@@ -193,7 +192,7 @@ class AuditTasks:
         """Turn to the next worker if all that were asked are late or lost, or else give up."""
 
         def are_late_by(extra_s: float) -> bool:
-            lagging = self._executor.lagging
+            lagging = self._blocks.placement.lagging
             return all(
                 task.watch.seconds > extra_s + (_LATE_S if task.worker in lagging else limit_s)
                 for task in request.tasks
@@ -210,7 +209,7 @@ class AuditTasks:
 
     def _locate(self, computations: Sequence[Computation]) -> dict[int, Any]:
         """Return the loader of each block, or else the future of a copy."""
-        blocks = self._executor.blocks
+        blocks = self._blocks
         sources: dict[int, Any] = {}
         for block in dict.fromkeys(computation.block for computation in computations):
             loader = None if block in self.unreadable else blocks.get_source_loader(block)
@@ -220,23 +219,23 @@ class AuditTasks:
     def _submit(
         self, function: RerunFunction, computations: Sequence[Computation], worker: str
     ) -> _RerunTask:
-        executor = self._executor
+        context = self._context
         sources = self._locate(computations)
         copies = _select_copies(sources)
-        future = executor.tasks.submit_pinned(
+        future = context.tasks.submit_pinned(
             function,
             computations,
             sources,
             self._n_blocks,
             worker,
-            key=executor.tasks.key("audit", next(self._serial)),
+            key=context.tasks.key("audit", next(self._serial)),
             worker=worker,
         )
         return _RerunTask(
             worker=worker,
-            copy_holders={executor.blocks.placed[block] for block in copies},
+            copy_holders={self._blocks.placed[block] for block in copies},
             futures=[future, *copies.values()],
-            fetch=start_fetch(executor, [future]),
+            fetch=start_fetch(context, [future]),
             watch=Stopwatch(),
         )
 
@@ -245,7 +244,7 @@ class AuditTasks:
         copies = _select_copies(sources)
         if not copies:
             return sources
-        fetch = start_fetch(self._executor, [*copies.values()])
+        fetch = start_fetch(self._context, [*copies.values()])
         try:
             outcome = fetch.result(_COPY_S)
         finally:
@@ -259,9 +258,9 @@ class AuditTasks:
     def _run_here(
         self, function: RerunFunction, computations: Sequence[Computation]
     ) -> Sequence[Rerun]:
-        executor = self._executor
-        is_on_worker = executor.host in {*executor.workers.threads, *executor.workers.faulty}
-        if is_on_worker or executor.source.columns.is_owned:
+        context = self._context
+        is_on_worker = context.host in {*context.workers.threads, *context.workers.faulty}
+        if is_on_worker or self._blocks.source.columns.is_owned:
             return ()
         try:
             sources = self._fetch_copies(self._locate(computations))

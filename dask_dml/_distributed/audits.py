@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
-from weakref import proxy
+from typing import Any
 
 from dask_dml._distributed.audit_tasks import AuditTasks
+from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.tasks import Shard
 from dask_dml._engine.audit.auditor import AuditError, Auditor, NotDeterministicError
 from dask_dml._engine.audit.receipts import ReceiptRequest
@@ -16,25 +17,23 @@ from dask_dml._engine.query import Query, Receipt
 from dask_dml._supervision.fault_events import NOT_DETERMINISTIC
 from dask_dml._utils.stopwatch import Stopwatch
 
-if TYPE_CHECKING:
-    from dask_dml._distributed.executor import ClusterExecutor
-
 
 class ClusterAudits:
     """Connects an executor's rounds to an `AuditSchedule` and an `Auditor`."""
 
-    def __init__(self, executor: ClusterExecutor, fraction: float) -> None:
-        self._executor: ClusterExecutor = proxy(executor)
-        self._row_chunks = executor.source.row_chunks
-        self._tasks = AuditTasks(executor)
+    def __init__(self, context: ClusterContext, blocks: BlockManager, fraction: float) -> None:
+        self._context = context
+        self._blocks = blocks
+        self._row_chunks = self._blocks.source.row_chunks
+        self._tasks = AuditTasks(context, blocks)
         self._schedule = AuditSchedule(
-            fraction, random.Random(executor.run_id), self._tasks.count_copied_bytes
+            fraction, random.Random(context.run_id), self._tasks.count_copied_bytes
         )
         self._auditor = Auditor(
             self._tasks,
-            executor.source.column_block_nbytes,
+            self._blocks.source.column_block_nbytes,
             sees_every_answer=fraction == 1.0,
-            has_excluded_workers=bool(executor.workers.faulty),
+            has_excluded_workers=bool(context.workers.faulty),
         )
         self._skips_empty_blocks = fraction < 1.0
         self._shards: Sequence[Shard] = ()  # the latest ones, from which `_blocks_of` was made
@@ -56,13 +55,13 @@ class ClusterAudits:
             self._shards = shards
             self._blocks_of = self._list_candidates(shards)
         n_column_blocks = sum(map(len, self._blocks_of.values()))
-        self._n_answers += self._executor.blocks.count_answers(query, n_column_blocks)
+        self._n_answers += self._blocks.count_answers(query, n_column_blocks)
         return self._schedule.request_receipts(_get_kind(query), round, self._blocks_of)
 
     def _list_candidates(self, shards: Sequence[Shard]) -> dict[str, list[int]]:
         """Return each worker's column blocks. A sample is not wasted on empty ones."""
-        columns = self._executor.source.columns
-        placed = self._executor.blocks.placed
+        columns = self._blocks.source.columns
+        placed = self._blocks.placed
         blocks_of: dict[str, list[int]] = {}
         for block in (block for _, blocks in shards for block in blocks):
             if self._row_chunks[block] or not self._skips_empty_blocks:
@@ -82,13 +81,13 @@ class ClusterAudits:
         """Keep the receipts of a query for the next audit."""
         if request is None:
             return
-        answers = self._executor.blocks.match_receipts(query, receipts)
+        answers = self._blocks.match_receipts(query, receipts)
         entries = [Entry(receipt, computation, round) for receipt, computation in answers]
         self._schedule.add(_get_kind(query), request, entries, query_s, query_bytes)
 
     def audit_if_due(self) -> bool:
         """Return whether an audit was due, and has found nothing; see `audit`."""
-        self._auditor.unaudited |= self._schedule.note_departures(self._executor.workers.threads)
+        self._auditor.unaudited |= self._schedule.note_departures(self._context.workers.threads)
         if not self._schedule.is_due:
             return False
         self.audit()
@@ -105,14 +104,14 @@ class ClusterAudits:
             self._auditor.audit(self._schedule.take_entries())
         except NotDeterministicError as error:
             self._why_off = "stopped, since the data or a function is not deterministic"
-            self._executor.log.report(
+            self._context.log.report(
                 NOT_DETERMINISTIC,
                 "",
                 f"{error}, so the source of the data or one of your functions is not deterministic",
                 "no more audits in this fit; seed all random numbers, or persist the data",
             )
         except AuditError as error:
-            error.run = self._executor.run_id
+            error.run = self._context.run_id
             self._check_remaining_workers(error)
             self._failure = error
             raise
@@ -124,8 +123,8 @@ class ClusterAudits:
             raise self._failure
 
     def _check_remaining_workers(self, error: AuditError) -> None:
-        workers = self._executor.workers
-        party = self._executor.source.columns.party(error.blocks[0])
+        workers = self._context.workers
+        party = self._blocks.source.columns.party(error.blocks[0])
         if error.faulty and error.faulty.keys() >= set(workers.workers_of(party)):
             faulty = ", ".join(sorted({*workers.faulty, *error.faulty}))
             of_party = f" of {party!r}" if party else ""
@@ -140,7 +139,7 @@ class ClusterAudits:
             return self._why_off
         if self._is_asynchronous:
             return "none of the updates, since the fit is asynchronous"
-        if not auditor.n_audited and len(self._executor.workers.threads) == 1:
+        if not auditor.n_audited and len(self._context.workers.threads) == 1:
             return "none, since there is only one worker"
         text = f"{auditor.n_audited:,} of {self._n_answers:,} answers"
         if unreadable := self._tasks.unreadable:

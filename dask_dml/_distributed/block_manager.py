@@ -21,8 +21,8 @@ from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property, partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakSet, proxy
+from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from dask.delayed import Delayed
 from dask.typing import Key
@@ -38,6 +38,7 @@ from dask_dml._data.block_source import (
     GraphLoader,
     RawBlock,
     RowRange,
+    Source,
     get_task_dependencies,
     list_continuations,
     make_raw_block,
@@ -47,11 +48,13 @@ from dask_dml._data.block_source import (
     slice_loader,
     slice_rows,
 )
-from dask_dml._data.cache.fit_cache import get_problem
+from dask_dml._data.cache.fit_cache import FitCache, get_problem
 from dask_dml._data.parties.sealed import PartyGraph
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.placement import BlockPlacement, Holders
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.streaming import StreamContext, StreamReaders
-from dask_dml._distributed.tasks import keep_value
+from dask_dml._distributed.tasks import TaskRecord, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.block_stream import BlockStream
@@ -62,11 +65,6 @@ from dask_dml._supervision.client import wait_for_futures
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import ClusterError
 
-if TYPE_CHECKING:
-    from dask_dml._distributed.executor import ClusterExecutor
-
-# Maps the index of each column block (see the module docstring) to the workers that hold its data.
-Holders = Mapping[int, Sequence[str]]
 # A callback that submits a Dask task, given a function and its arguments. The task becomes part of
 # an `Attempt`, which is one try at evaluating a group of blocks. The keyword arguments are:
 # - `worker`: where to run the task, by default on the attempt's worker.
@@ -79,20 +77,6 @@ SubmitTask = Callable[..., Future[Any]]
 RECOMPUTE_S = 10.0
 # All chunks may have this many tasks in common, such as an encoder, and still be read singly.
 _SHARED_TASKS = 8
-
-
-class TaskRecord(NamedTuple):
-    """A record of one finished task: where it ran, which blocks it evaluated, and for how long.
-
-    `blas` names the BLAS library that the task used, or is empty if it used none.
-    """
-
-    worker: str
-    column_blocks: tuple[int, ...]
-    busy_s: float
-    blas: str
-    cache_problem: str = ""  # see `BlockStore.problem`
-    receipts: Sequence[Receipt] = ()
 
 
 class _BlockData(NamedTuple):
@@ -125,22 +109,30 @@ class _BlockData(NamedTuple):
 class BlockManager:
     """Loads the blocks of a fit's data onto the workers, and moves or recomputes them as needed.
 
-    - ``placed`` maps each column block (see the module docstring) to its assigned worker.
+    - ``placement`` decides where the blocks belong.
+    - ``cache`` keeps the blocks that do not fit in memory. Without it, they are read again.
     - ``read_with_previous`` is used if the data does not fit in memory. It contains each block that
       lies in the same chunk as the preceding block, so that a single read loads both.
     """
 
     has_column_parts = False  # whether the data is partitioned vertically
 
-    def __init__(self, executor: ClusterExecutor) -> None:
-        source = executor.source
-        # This is a weak reference, because a reference cycle would keep the user's data on the
-        # cluster until the garbage collector runs.
-        self._executor: ClusterExecutor = proxy(executor)
-        self._tasks = executor.tasks
-        self._client = executor.client
-        self._workers_of = executor.workers.workers_of
-        self._source = source
+    def __init__(
+        self,
+        context: ClusterContext,
+        source: Source,
+        placement: BlockPlacement,
+        cache: FitCache | None,
+    ) -> None:
+        self.source = source
+        self.placement = placement
+        self.cache = cache
+        self.layout = placement.layout
+        self.is_resident = placement.memory.is_resident
+        self._context = context
+        self._tasks = context.tasks
+        self._client = context.client
+        self._workers_of = context.workers.workers_of
         self._columns = source.columns
         self._n_blocks = len(source.row_chunks)
         # If the rows are divided among parties, a task may only run on its party's workers.
@@ -152,15 +144,14 @@ class BlockManager:
         self._cuts = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         if isinstance(source, DaskSource):
             self._cuts = source.chunk_slices
-            if not executor.is_resident:
-                self._stream = StreamReaders(source, executor.cache)
+            if not self.is_resident:
+                self._stream = StreamReaders(source, cache)
                 self._readers = [*map(self._stream.get_standalone, range(len(self._cuts)))]
         # Whether the data is too large for memory and is not partitioned vertically, so that some
         # blocks are read again in every round, with all their columns.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
         self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
-        self.placed: dict[int, str] = {}
         self._chunks: list[tuple[Delayed, ...]] = []  # see `DaskSource.chunks`
         self._streamed_chunks: set[int] = set()
         self._data: list[_BlockData] = []
@@ -174,11 +165,13 @@ class BlockManager:
         # Functions that reload a chunk after its worker has died, by chunk number.
         self._loaders: dict[int, BlockLoader] = {}
 
+    @property
+    def placed(self) -> dict[int, str]:
+        """The worker to which each column block (see the module docstring) is assigned."""
+        return self.placement.placed
+
     def _list_column_blocks(self, blocks: Iterable[int]) -> list[int]:
         return [column_block for block in blocks for column_block in self._columns.in_block(block)]
-
-    def _get_target_column_block(self, block: int) -> int:
-        return self._columns.in_block(block)[self._columns.target_part]
 
     def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
         """Choose a worker for the column block ``number``, preferring ``worker``.
@@ -209,12 +202,12 @@ class BlockManager:
 
     def load(self) -> None:
         """Assign every block to a worker and load it, preferring workers that hold its data."""
-        if isinstance(self._source, DaskSource):
-            self._load_chunks(self._source)
+        if isinstance(self.source, DaskSource):
+            self._load_chunks(self.source)
             return
-        self.placed = self._executor.choose_workers({})
+        self.placement.reassign({})
         self._data = [
-            self._send(block, loader()) for block, loader in enumerate(self._source.loaders())
+            self._send(block, loader()) for block, loader in enumerate(self.source.loaders())
         ]
 
     def _load_chunks(self, source: DaskSource) -> None:
@@ -305,7 +298,7 @@ class BlockManager:
         self._keys = []
 
     def _update_placement(self, holders: Holders) -> None:
-        self.placed = self._executor.choose_workers(holders)
+        self.placement.reassign(holders)
         for block in sorted(self.read_with_previous):
             self.placed[block] = self.placed[block - 1]
 
@@ -317,12 +310,14 @@ class BlockManager:
         together = self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
         largest = max(sum(nbytes[block] for block in read) for read in reads)
-        memory_bytes = self._executor.memory_for_blocks(max(largest, source.read_nbytes))
+        memory_bytes = self.placement.memory.compute_streaming_room(
+            max(largest, source.read_nbytes)
+        )
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
         self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
         room_bytes = dict(memory_bytes)
         for block, n_rows in enumerate(source.row_chunks):
-            if (worker := self.placed[self._get_target_column_block(block)]) in room_bytes:
+            if (worker := self.placed[self.layout.get_target_column_block(block)]) in room_bytes:
                 room_bytes[worker] -= source.state_row_bytes * n_rows
         resident = choose_resident(nbytes, self.placed, room_bytes, together)
         return set(range(len(nbytes))) - resident
@@ -347,8 +342,8 @@ class BlockManager:
                 f"the data is held by the cluster at {', '.join(sorted(elsewhere))} but the fit "
                 f"runs at {here}: pass the client that persisted the data as Runtime(client=...)"
             )
-        n_replicas = self._executor.policy.replicas
-        monitor = self._executor.monitor
+        n_replicas = self._context.policy.replicas
+        monitor = self._context.monitor
         if n_replicas == 1 or not self._inputs:
             return
         recipes = monitor.recipe(self._inputs)
@@ -398,7 +393,7 @@ class BlockManager:
         This does nothing for a block that is not kept in memory, because all steps are applied to
         such a block each time it is read.
         """
-        column_block = self._get_target_column_block(block)
+        column_block = self.layout.get_target_column_block(block)
         for step in steps if self._data[column_block].futures else ():
             parts = self._select_parts(block, step.reads | {"kept"})
             arguments = step.for_block(block), block, *parts
@@ -408,7 +403,7 @@ class BlockManager:
     def _repeat_steps(self, column_block: int) -> None:
         """Restore the values that were cached with a column block before it was reloaded."""
         block = self._columns.block(column_block)
-        if column_block == self._get_target_column_block(block):
+        if column_block == self.layout.get_target_column_block(block):
             self._apply_steps(block, self._steps)
 
     def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
@@ -416,7 +411,7 @@ class BlockManager:
 
         ``reads`` names the fields that the caller needs. The others, except ``rows``, are None.
         """
-        held = self._data[self._get_target_column_block(block)]
+        held = self._data[self.layout.get_target_column_block(block)]
         names = held._fields[:4]
         X, y, weight, kept = (getattr(held, name) if name in reads else None for name in names)
         return X, y, weight, held.rows, kept
@@ -435,7 +430,7 @@ class BlockManager:
                 )
             )
         missing, holders = self._list_missing(self.placed, avoided)
-        self.placed = self._executor.choose_workers(holders)
+        self.placement.reassign(holders)
         recomputed = self._recompute_column_blocks(missing)
         moved = self._move({b: where for b, where in holders.items() if b not in recomputed})
         return len(recomputed) + moved
@@ -532,7 +527,7 @@ class BlockManager:
 
     def _get_loaders(self, chunks: Collection[int]) -> dict[int, BlockLoader]:
         """Return a loader for each chunk, omitting chunks that cannot be recomputed."""
-        source = self._source
+        source = self.source
         unknown = [chunk for chunk in chunks if chunk not in self._loaders]
         if not unknown:
             pass
@@ -542,7 +537,7 @@ class BlockManager:
             self._loaders = dict(enumerate(source.chunk_loaders()))
         elif not source.mixes_all_chunks:  # Only Dask can rebuild such chunks in a single pass.
             parts = source.chunks()
-            recipes = self._executor.monitor.recipe(self._inputs)
+            recipes = self._context.monitor.recipe(self._inputs)
             graph = merge_graphs(parts)
             for chunk in unknown:
                 keys = tuple(part.key for part in parts[chunk])
@@ -552,7 +547,7 @@ class BlockManager:
 
     def _reload(self, loader: BlockLoader, column_block: int, worker: str) -> _BlockData:
         """Reload the chunk that contains a column block."""
-        if not isinstance(self._source, DaskSource):
+        if not isinstance(self.source, DaskSource):
             return self._send(column_block, loader())
         held = self._data[column_block]
         if not held.futures:
@@ -632,7 +627,7 @@ class BlockManager:
     @cached_property
     def _source_graph(self) -> Mapping[Any, Any]:
         """The tasks that read all chunks. There are none if the data is in memory or shuffled."""
-        source = self._source
+        source = self.source
         if not isinstance(source, DaskSource) or source.is_on_cluster or source.mixes_all_chunks:
             return {}
         return merge_graphs(self._chunks)
@@ -676,13 +671,13 @@ class BlockManager:
         if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
             return self._stream.get_cache_only(column_block)
         # A shared result could be stuck on a silent worker, or be tied to one that dies.
-        if self._executor.monitor.unavailable or self._tasks.is_restricted:
+        if self._context.monitor.unavailable or self._tasks.is_restricted:
             return self._readers[column_block]
         persist = partial(self._persist, name="shared", column_block=column_block)
         return self._stream.get_complete(column_block, persist)
 
     def _describe_stream(self, worker: str) -> StreamContext:
-        cache = self._executor.cache
+        cache = self.cache
         has_states = self._streams_rows and any(step.is_stateful for step in self._steps)
         placed = self.placed.items() if has_states else ()
         return StreamContext(
@@ -718,6 +713,12 @@ class BlockManager:
             streamed = [number for number in numbers if not self._data[number].futures]
             self._stream.record_read(streamed, result.worker)
         return result.nodes, [record], result.nbytes
+
+    def warn_of_cache_problems(self, records: Iterable[TaskRecord]) -> None:
+        """Warn once if a task could not use its worker's cache."""
+        if self.cache is not None:
+            for record in records:
+                self.cache.warn_once(record.cache_problem)
 
     def keys(self) -> Sequence[BlockKeys]:
         """Return the Dask keys and row range of each block. Not for vertically partitioned data."""

@@ -15,18 +15,18 @@ from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from distributed import Client, Future, KilledWorker
+from distributed import Future, KilledWorker
 
 from dask_dml._compat.distributed import (
     cancel_keys,
-    gather_shielded,
-    in_loop,
     is_connected,
     retry_key,
 )
-from dask_dml._distributed.block_manager import TaskRecord
+from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._distributed.retries import (
     Action,
     Attempt,
@@ -35,22 +35,16 @@ from dask_dml._distributed.retries import (
     list_blocks,
 )
 from dask_dml._distributed.rpc import RPCResult
-from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
+from dask_dml._distributed.tasks import Shard, TaskRecord, attempt_of, block_of, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
 from dask_dml._engine.executor import ChainQuery
 from dask_dml._engine.query import Query, Receipt, ShardResult
 from dask_dml._engine.sums import Summable, TreeSum, count_bytes
-from dask_dml._supervision.client import require_connection, wait_in_loop
+from dask_dml._supervision.client import require_connection
 from dask_dml._supervision.shortage import Shortage, ShortageTimer
 from dask_dml.errors import FitError, NoWorkersError
 
-if TYPE_CHECKING:
-    from dask_dml._distributed.executor import ClusterExecutor
-
 A = TypeVar("A", bound=Summable)
-# The results of some tasks, or the error of one. This is decided once, in the client's event loop,
-# since the status of a future can change between any two lines of another thread.
-Outcome = list[Any] | BaseException
 
 # A query larger than this is uploaded to one worker only, and the others fetch it from there.
 _INLINE_BYTES = 64 * 1024
@@ -93,14 +87,15 @@ class ClusterRound(Generic[A]):
 
     def __init__(
         self,
-        executor: ClusterExecutor,
+        context: ClusterContext,
+        blocks: BlockManager,
         query: Query[A],
         serial: int,
         number: int,
         is_large: bool = False,
         receipt_request: ReceiptRequest | None = None,
     ) -> None:
-        self.total: TreeSum[A] = TreeSum(len(executor.block_nbytes))  # sum of the results
+        self.total: TreeSum[A] = TreeSum(blocks.layout.n_blocks)  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
         self.receipts: list[Receipt] = []
         self.nbytes = 0  # bytes transferred, including the queries
@@ -109,7 +104,8 @@ class ClusterRound(Generic[A]):
         # Workers that were so slow that a speculative copy of their task finished first, each with
         # an upper bound on its speed.
         self.overtaken: list[tuple[str, float]] = []
-        self._executor = executor
+        self._context = context
+        self._blocks = blocks
         self._query = query
         self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
@@ -119,7 +115,7 @@ class ClusterRound(Generic[A]):
         self._number = number
         self._is_large = is_large
         # Common prefix of the task keys of all attempts.
-        self._key = executor.tasks.key(query.label, serial)
+        self._key = context.tasks.key(query.label, serial)
         self._tasks: dict[AttemptKey, AttemptTasks] = {}
         # While an attempt's tasks are being submitted, this holds the futures created so far, so
         # that `close` can release them if the submission is interrupted.
@@ -130,21 +126,21 @@ class ClusterRound(Generic[A]):
         self._stored: dict[tuple[int, ...], AttemptKey] = {}
         # Every attempt that has been in `_stored`, including those that a later result replaced.
         self._seen: set[AttemptKey] = set()
-        self._threads = executor.workers.threads
+        self._threads = context.workers.threads
         self._checked_s = time.monotonic()
-        self._shortage_timer = ShortageTimer(executor.policy.wait_for_workers_s, executor.log.add)
+        self._shortage_timer = ShortageTimer(context.policy.wait_for_workers_s, context.log.add)
         self._cause: BaseException | None = None
 
     @cached_property
     def _recovery(self) -> RoundRecovery:
         """The record of attempts. A round that an RPC completes never needs one."""
-        executor = self._executor
+        blocks = self._blocks
         # Another worker would have to get a block first, unless it is read from the source anyway.
-        is_held = executor.is_resident or executor.cache is not None
-        bandwidth = executor.takeover_bandwidth if is_held else math.inf
+        is_held = blocks.is_resident or blocks.cache is not None
+        bandwidth = blocks.placement.takeover_bandwidth if is_held else math.inf
         return RoundRecovery(
-            executor.policy,
-            executor.block_nbytes,
+            self._context.policy,
+            blocks.layout.block_nbytes,
             bandwidth,
             is_collective=self._query.is_collective,
             is_computed_before=self._serial > 0,
@@ -167,9 +163,9 @@ class ClusterRound(Generic[A]):
         Raises `FitError` if a block keeps killing its workers or runs out of retries, if the
         workers are too small, or if the cluster has no workers for too long.
         """
-        executor = self._executor
+        context = self._context
         started_s = time.monotonic()
-        require_connection(executor.client)
+        require_connection(context.client)
         done = set() if rpc is None else self._run_by_rpc(rpc, shards)
         if len(done) == len(shards):
             return
@@ -181,7 +177,7 @@ class ClusterRound(Generic[A]):
                 attempts.append(attempt)
         if rpc is not None:
             self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
-        is_whole = not executor.blocks.has_column_parts
+        is_whole = not self._blocks.has_column_parts
         # If the RPC missed a shard, the delta may have been the reason. It may also just have been
         # slow, so a second try is better than sending a large query for nothing.
         tries_delta = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
@@ -189,15 +185,15 @@ class ClusterRound(Generic[A]):
             self._request = self._query.delta
         self._request_nbytes = self._request.nbytes
         if is_whole and self._request_nbytes > _INLINE_BYTES:
-            key = executor.tasks.key("request", self._serial)
+            key = context.tasks.key("request", self._serial)
             worker = attempts[0].worker
-            self._request = executor.tasks.submit(keep_value, self._request, key=key, worker=worker)
+            self._request = context.tasks.submit(keep_value, self._request, key=key, worker=worker)
         self._execute(attempts)
         while not self._recovery.is_complete:
             poll()
-            require_connection(executor.client)
+            require_connection(context.client)
             self._check_workers()
-            unavailable = executor.monitor.unavailable | executor.workers.paused
+            unavailable = context.monitor.unavailable | context.workers.paused
             computed = {key for key, t in self._tasks.items() if t.statuses == {"finished"}}
             self._execute(
                 self._recovery.plan_attempts(time.monotonic(), self._threads, unavailable, computed)
@@ -212,7 +208,7 @@ class ClusterRound(Generic[A]):
         """Cancel tasks that are still running, for example after Ctrl-C, to free the cluster."""
         if "_recovery" not in vars(self):
             return
-        client = self._executor.client
+        client = self._context.client
         live = self._recovery.live
         self._release([*self._tasks])
         for future in chain.from_iterable(self._submitting.values()):
@@ -247,7 +243,7 @@ class ClusterRound(Generic[A]):
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
     ) -> AttemptTasks:
-        return AttemptTasks(tuple(futures), start_fetch(self._executor, futures, keep_remote))
+        return AttemptTasks(tuple(futures), start_fetch(self._context, futures, keep_remote))
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
@@ -284,10 +280,10 @@ class ClusterRound(Generic[A]):
         is_first, redundant = self._recovery.record_result(key, now_s)
         if is_first and self._query.is_kept_on_worker:
             # A new future keeps the result alive, since the task's own future is released below.
-            self.remote_result = Future(results[0].key, self._executor.client)
+            self.remote_result = Future(results[0].key, self._context.client)
         elif is_first:
             blocks = self._recovery.attempts[key].blocks
-            read_results = self._executor.blocks.read_results
+            read_results = self._blocks.read_results
             nodes, records, nbytes = read_results(blocks, self._query, results)
             self.receipts += (receipt for record in records for receipt in record.receipts)
             self.total.update(nodes)
@@ -295,7 +291,7 @@ class ClusterRound(Generic[A]):
             self.nbytes += nbytes
         for attempt in map(self._recovery.attempts.__getitem__, redundant):
             if attempt.number == 0:
-                size = sum(self._executor.block_nbytes[block] for block in attempt.blocks)
+                size = sum(self._blocks.layout.block_nbytes[block] for block in attempt.blocks)
                 self.overtaken.append((attempt.worker, size / (now_s - attempt.started_s)))
         self._release([key, *redundant])
 
@@ -310,7 +306,7 @@ class ClusterRound(Generic[A]):
         if sum(map(len, self._stored)) < len(self._recovery.missing):
             return
         # The driver's own worker, if any, is the root of the tree, since it needs the total.
-        by_worker: dict[str, list[AttemptKey]] = {self._executor.host: []}
+        by_worker: dict[str, list[AttemptKey]] = {self._context.host: []}
         for _, stored in sorted(self._stored.items()):
             by_worker.setdefault(attempts[stored].worker, []).append(stored)
         self._stored = {attempts[one].blocks: one for keys in by_worker.values() for one in keys}
@@ -319,9 +315,9 @@ class ClusterRound(Generic[A]):
             for worker, keys in by_worker.items()
             if keys
         ]
-        add = partial(add_shards, len(self._executor.block_nbytes))
+        add = partial(add_shards, self._blocks.layout.n_blocks)
         self._release([_SUM])
-        self._tasks[_SUM] = self._start_fetch([self._executor.tasks.add_up(add, results)])
+        self._tasks[_SUM] = self._start_fetch([self._context.tasks.add_up(add, results)])
 
     def _stop_adding(self) -> list[AttemptKey]:
         """Fetch all further results one by one, and return the attempts that were being summed."""
@@ -364,7 +360,7 @@ class ClusterRound(Generic[A]):
 
     def _record_deaths(self) -> None:
         """Record the worker deaths reported by the monitor, with the attempts each was running."""
-        for report in self._executor.log.read_monitor():
+        for report in self._context.log.read_monitor():
             if report.event.kind == "worker-evicted":
                 self._recovery.record_eviction(report.event.worker)
             if report.blamed:
@@ -374,7 +370,7 @@ class ClusterRound(Generic[A]):
                 running = self._get_attempts_by_keys(needed[: report.threads])
                 called = [key for key, at in self._rpc_workers.items() if at == worker]
                 self._recovery.record_death(worker, [*running, *called], time.monotonic())
-        self._recovery.record_out_of_memory(self._executor.monitor.out_of_memory)
+        self._recovery.record_out_of_memory(self._context.monitor.out_of_memory)
 
     def _check_workers(self) -> None:
         """Periodically refresh the list of workers and the location of each running attempt."""
@@ -382,25 +378,25 @@ class ClusterRound(Generic[A]):
         if now_s - self._checked_s < _WORKERS_S:
             return
         self._checked_s = now_s
-        executor = self._executor
-        blocks = self._executor.blocks
+        context = self._context
+        blocks = self._blocks
         live = self._recovery.live
-        shortage = executor.workers.shortage()
-        unavailable = executor.monitor.unavailable
-        self._threads = executor.workers.refresh(_WORKERS_S)
+        shortage = context.workers.shortage()
+        unavailable = context.monitor.unavailable
+        self._threads = context.workers.refresh(_WORKERS_S)
         # Workers that the fault monitor suspects of failure also appear as paused. They will soon
         # either recover or be removed, so they are no reason to report a shortage of workers.
         is_paused = shortage is not None and shortage.kind == "workers-paused"
-        if shortage is not None and not (is_paused and executor.workers.paused <= unavailable):
+        if shortage is not None and not (is_paused and context.workers.paused <= unavailable):
             self._time_shortage(shortage)
             return
         # There are workers, but the tasks that compute the blocks may be restricted to others.
-        self._time_shortage(executor.monitor.fetch_shortage())
+        self._time_shortage(context.monitor.fetch_shortage())
         for key, attempt in live.items():
             if blocks.is_stranded(attempt.blocks):
                 self._release([key])
                 self._recovery.record_failure(key, now_s)
-        for worker, keys in executor.client.processing().items():
+        for worker, keys in context.client.processing().items():
             for key in self._get_attempts_by_keys(keys):
                 self._recovery.attempts[key].worker = worker
         for attempt in live.values() if unavailable else ():
@@ -426,7 +422,7 @@ class ClusterRound(Generic[A]):
                 continue
             worker = action.workers[-1] if action.workers else ""
             error = self._make_error(action.reason, action.blocks, worker)
-            self._executor.log.report(action.kind, worker, str(error), "the fit was stopped")
+            self._context.log.report(action.kind, worker, str(error), "the fit was stopped")
             raise error from self._cause
 
     def _submit(self, attempt: Attempt, is_second_try: bool = False) -> None:
@@ -436,9 +432,9 @@ class ClusterRound(Generic[A]):
         only unavailable workers can provide its blocks. A second try sends the full query to blocks
         that could not use its delta.
         """
-        executor = self._executor
-        blocks = self._executor.blocks
-        if executor.workers.absent_parties:
+        context = self._context
+        blocks = self._blocks
+        if context.workers.absent_parties:
             self._recovery.withdraw(attempt)
             return
         if attempt.kind:
@@ -448,7 +444,7 @@ class ClusterRound(Generic[A]):
                 return
             self._revive_state()
             action = f"blocks {list_blocks(attempt.blocks)} given to {attempt.worker}"
-            executor.log.report(
+            context.log.report(
                 attempt.kind, attempt.worker, attempt.reason, action, len(recomputed or ())
             )
         # A retry carries its own copy of the query, because the worker that holds the shared copy
@@ -473,7 +469,7 @@ class ClusterRound(Generic[A]):
         """Narrow the round's request for receipts to the blocks of an attempt."""
         if (request := self._receipt_request) is None:
             return None
-        in_block = self._executor.source.columns.in_block
+        in_block = self._blocks.source.columns.in_block
         own = [column_block for block in attempt.blocks for column_block in in_block(block)]
         blocks = set(own).intersection(request.blocks)
         # Any task may end up on a worker that would otherwise write no receipt.
@@ -486,7 +482,7 @@ class ClusterRound(Generic[A]):
         """Have Dask compute a chain's lost state again, if it gave up because more workers died."""
         state = self._query.state if isinstance(self._query, ChainQuery) else None
         if isinstance(state, Future) and state.status == "error":
-            retry_key(self._executor.client, state.key)
+            retry_key(self._context.client, state.key)
 
     def _recompute_blocks(self, attempt: Attempt) -> set[int] | None:
         """Recompute a retry's blocks on its own worker if fetching them could stall it.
@@ -495,8 +491,8 @@ class ClusterRound(Generic[A]):
         evaluating these blocks. If that is impossible, we avoid only the unavailable workers.
         Returns the recomputed blocks, or None if only unavailable workers can provide the blocks.
         """
-        blocks = self._executor.blocks
-        unavailable = self._executor.monitor.unavailable
+        blocks = self._blocks
+        unavailable = self._context.monitor.unavailable
         stragglers = {
             other.worker
             for other in self._recovery.live.values()
@@ -527,7 +523,7 @@ class ClusterRound(Generic[A]):
     ) -> Future[Any]:
         self.nbytes += nbytes
         key = (*self._key, *attempt.key, *name)
-        future = self._executor.tasks.submit(
+        future = self._context.tasks.submit(
             function, *arguments, key=key, worker=worker or attempt.worker, is_owned=is_owned
         )
         self._submitting.setdefault(attempt.key, []).append(future)
@@ -554,7 +550,7 @@ class ClusterRound(Generic[A]):
             if tuple(key[:2]) == self._key:
                 if (attempt := attempt_of(tuple(key))) in self._recovery.attempts:
                     attempt_keys.append(attempt)
-            elif (block := block_of(self._executor.run_id, key)) is not None:
+            elif (block := block_of(self._context.run_id, key)) is not None:
                 attempt_keys += [key for key, attempt in live.items() if block in attempt.blocks]
         return attempt_keys
 
@@ -569,7 +565,7 @@ class ClusterRound(Generic[A]):
         blocks = sorted(failed)
         what = f"{type(error).__name__}: {error}"
         if blocks:
-            n_blocks = len(self._executor.block_nbytes)
+            n_blocks = self._blocks.layout.n_blocks
             what = f"blocks {list_blocks(blocks)} of {n_blocks} failed with {what}"
         if isinstance(error, CancelledError):
             what += (
@@ -583,58 +579,9 @@ class ClusterRound(Generic[A]):
         name = f"round {self._number}"
         if self._number < 0:
             name = "the data summary" if self._serial == 0 else "a pass before or after the rounds"
-        run_id = self._executor.run_id
+        run_id = self._context.run_id
         message = f"{name} of run {run_id} could not be finished: {what}"
         return FitError(message, run_id, self._number, tuple(blocks), worker or None)
-
-
-def start_fetch(
-    executor: ClusterExecutor, futures: Sequence[Future[Any]], keep_remote: bool = False
-) -> ThreadFuture[Outcome]:
-    """Start fetching task results in the background.
-
-    If ``keep_remote`` is true, the results stay on the workers. The background job then only
-    waits for the tasks to finish, and returns their futures.
-    """
-    # Results bypass the scheduler if the workers are near this process.
-    is_direct = executor.link.is_near or None
-    client = executor.client
-
-    async def fetch() -> Outcome:
-        # We wait first because `gather` leaks asyncio tasks if it is cancelled while waiting.
-        if (error := await _wait_for_error(client, futures)) is not None:
-            return error
-        if keep_remote:
-            return [*futures]
-        try:
-            return await gather_shielded(client, futures, is_direct)
-        except Exception:
-            # A result may have been lost on the way, and its task may then have failed.
-            if (error := await _get_error(futures)) is not None:
-                return error
-            raise
-
-    return in_loop(client, fetch())
-
-
-async def _wait_for_error(client: Client, futures: Sequence[Future[Any]]) -> BaseException | None:
-    """Wait until all tasks have ended, and return the error of one, or None if all succeeded.
-
-    Raises `CancelledError` if a task is cancelled, or has been before this call.
-    """
-    await wait_in_loop(client, futures)
-    # One result can be lost while we wait for another.
-    while any(future.status in ("pending", "lost") for future in futures):
-        await wait_in_loop(client, futures)
-    return await _get_error(futures)
-
-
-async def _get_error(futures: Sequence[Future[Any]]) -> BaseException | None:
-    for future in futures:
-        if future.status == "error":
-            error: BaseException = await future.exception()
-            return error
-    return None
 
 
 def add_shards(

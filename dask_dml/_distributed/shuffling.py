@@ -18,7 +18,7 @@ from dask_dml._data.shuffle.by_tasks import shuffle_by_tasks
 from dask_dml._data.shuffle.in_memory import shuffle_in_memory
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.shuffle.through_cache import shuffle_through_cache
-from dask_dml._distributed.executor import COPIES_READ, PROCESS_BYTES
+from dask_dml._distributed.memory import COPIES_READ, PROCESS_BYTES
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._matrix.operations import is_memory_mapped
 from dask_dml._supervision.policy import annotations_of

@@ -15,7 +15,7 @@ import math
 import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import dask
 from dask.delayed import Delayed
@@ -26,6 +26,9 @@ from distributed import Client, Future, futures_of
 from dask_dml._data.packing import CALL_PACKED, pack_call, packed_tasks
 from dask_dml._data.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
 from dask_dml._supervision.policy import Restriction
+
+if TYPE_CHECKING:
+    from dask_dml._engine.query import Receipt
 
 T = TypeVar("T")
 
@@ -41,6 +44,20 @@ _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-
 # receive many of them.
 FAN_OUT = 8
 FAN_OUT_BULKY = 2
+
+
+class TaskRecord(NamedTuple):
+    """A record of one finished task: where it ran, which blocks it evaluated, and for how long.
+
+    `blas` names the BLAS library that the task used, or is empty if it used none.
+    """
+
+    worker: str
+    column_blocks: tuple[int, ...]
+    busy_s: float
+    blas: str
+    cache_problem: str = ""  # see `BlockStore.problem`
+    receipts: Sequence[Receipt] = ()
 
 
 def new_run_id() -> str:

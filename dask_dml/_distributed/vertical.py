@@ -17,15 +17,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from distributed import Future, get_worker
 
-from dask_dml._data.block_source import make_raw_block, read_ahead
-from dask_dml._data.cache.fit_cache import get_problem
-from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask, TaskRecord
+from dask_dml._data.block_source import Source, make_raw_block, read_ahead
+from dask_dml._data.cache.fit_cache import FitCache, get_problem
+from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask
+from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
+from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.streaming import StreamContext
+from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.phases import Phases
@@ -35,9 +38,6 @@ from dask_dml._supervision.client import wait_for_futures
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
-
-if TYPE_CHECKING:
-    from dask_dml._distributed.executor import ClusterExecutor
 
 S = TypeVar("S", bound=Summable)
 
@@ -64,8 +64,14 @@ class VerticalBlockManager(BlockManager):
 
     has_column_parts = True
 
-    def __init__(self, executor: ClusterExecutor) -> None:
-        super().__init__(executor)
+    def __init__(
+        self,
+        context: ClusterContext,
+        source: Source,
+        placement: BlockPlacement,
+        cache: FitCache | None,
+    ) -> None:
+        super().__init__(context, source, placement, cache)
         # `reduce_parts` stores its result for each column part in `_values`, and the worker that
         # holds the result in `_value_workers`. `_name` is the name passed to `reduce_parts`.
         self._values: dict[int, Future[Any]] = {}
@@ -106,12 +112,12 @@ class VerticalBlockManager(BlockManager):
         result = submit(
             evaluate_targets,
             TargetQuery(target_phase, scored, self._columns.n_parts),
-            {self._get_target_column_block(b): self._select_parts(b, reads) for b in numbers},
+            {self.layout.get_target_column_block(b): self._select_parts(b, reads) for b in numbers},
             self._n_blocks,
             receipt_request,
             len(self._attempts),
             name=(1, 0),
-            worker=self.placed[self._get_target_column_block(numbers[0])],
+            worker=self.placed[self.layout.get_target_column_block(numbers[0])],
             is_owned=bool(self._columns.parties[self._columns.target_part]),
             nbytes=target_phase.nbytes,
         )

@@ -25,6 +25,7 @@ from distributed.utils import LoopRunner
 from figures import Figure, Part
 
 from dask_dml._data.block_source import WHOLE, ArraySource
+from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
 from dask_dml._distributed.link import Link
 from dask_dml._distributed.rpc import (
@@ -34,6 +35,7 @@ from dask_dml._distributed.rpc import (
     forward_rpc,
     merge_rpc_results,
 )
+from dask_dml._distributed.timings import RoundTimings
 from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss
@@ -89,6 +91,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         paused=frozenset(),
         restriction=Restriction(),
         newcomers={},
+        faulty=(),
         bandwidth=1e9,
         refresh=lambda _: dict(threads),
         workers_of=lambda _: workers,
@@ -97,30 +100,33 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
     keys = [
         BlockKeys(b, (("X", b, 0), ("y", b), None, ("kept", b)), WHOLE) for b in range(N_BLOCKS)
     ]
-    blocks = SimpleNamespace(
-        placed={block: workers[block * N_WORKERS // N_BLOCKS] for block in range(N_BLOCKS)},
-        read_with_previous=frozenset(),
-        keys=lambda: keys,
-        load=lambda: None,
-        release=lambda: None,
-    )
+
+    class PlacedBlocks(execution.BlockManager):
+        def load(self) -> None:
+            for block in range(N_BLOCKS):
+                self.placed[block] = workers[block * N_WORKERS // N_BLOCKS]
+
+        def keys(self) -> list[BlockKeys]:
+            return keys
+
     monitor = SimpleNamespace(
         unavailable=frozenset(),
         is_watching=True,
         take_reports=list,
-        close=lambda: None,
         warn_of_refusal=lambda: None,
     )
     stand_ins = {
-        "WorkerRegistry": lambda *_: registry,
-        "BlockManager": lambda _: blocks,
+        "WorkerRegistry": lambda *_, **__: registry,
+        "BlockManager": PlacedBlocks,
         "claim_cluster": lambda *_: nullcontext(),
-        "shorten_batch_interval": nullcontext,
-        "measure_link": lambda _: Link(0.0),
         "straggler_limit_s": lambda *_: 600.0,
     }
     stack.enter_context(patch.multiple(execution, **stand_ins))
-    stack.enter_context(patch.object(execution.Scope, "open_monitor", lambda *_: monitor))
+    stack.enter_context(patch.object(context, "shorten_batch_interval", nullcontext))
+    stack.enter_context(patch.object(context, "measure_link", lambda _: Link(0.0)))
+    stack.enter_context(
+        patch.object(execution.Scope, "open_monitor", lambda *_: nullcontext(monitor))
+    )
     names = tuple(map(str, range(N_COLUMNS)))
     rows = np.zeros((N_BLOCKS, N_COLUMNS)), np.zeros(N_BLOCKS), None
     source = ArraySource(*rows, names, (1,) * N_BLOCKS)
@@ -134,8 +140,7 @@ def time_rounds(workers: list[str]) -> list[float]:
     with ExitStack() as stack:
         executor = open_executor(workers, stack)
         # The first round of a kind would go by tasks.
-        executor._rounds_s[request.label] = [0.01]
-        executor._busy_s[request.label] = [0.01]
+        executor._timings[request.label] = RoundTimings(undisturbed_s=[0.01], busy_s=[0.01])
         for _ in range(N_ROUNDS + 1):
             start_s = time.process_time()
             result = executor.run_round(request)

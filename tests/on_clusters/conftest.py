@@ -195,7 +195,7 @@ def unaudited(monkeypatch: pytest.MonkeyPatch) -> None:
     """Turn audits off, which do not count towards the limits on reads and transfers."""
     monkeypatch.setattr(
         "dask_dml._distributed.executor.ClusterAudits",
-        lambda executor, fraction: ClusterAudits(executor, 0.0),
+        lambda context, blocks, fraction: ClusterAudits(context, blocks, 0.0),
     )
 
 

@@ -18,6 +18,7 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed import streaming
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._distributed.memory import MemoryBudget
 from dask_dml._distributed.retries import RoundRecovery
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml.ensemble import HistGradientBoostingClassifier
@@ -34,8 +35,8 @@ each_model = pytest.mark.parametrize(
 
 @pytest.fixture
 def rows(client, tmp_path, monkeypatch):
-    monkeypatch.setattr(ClusterExecutor, "_fits_in_memory", lambda _: False)
-    monkeypatch.setattr(ClusterExecutor, "memory_for_blocks", lambda *_: {})
+    monkeypatch.setattr(MemoryBudget, "_fits_in_memory", lambda _: False)
+    monkeypatch.setattr(MemoryBudget, "compute_streaming_room", lambda *_: {})
     return CountedRows(tmp_path)
 
 
@@ -165,7 +166,7 @@ def test_streamed_states_are_shared_with_a_worker_that_returns(client, rows):
     source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=30)
     survivor = workers_of(client)[0]
     with closing(ClusterExecutor(client, source)) as executor:
-        placed = executor.choose_workers(dict.fromkeys(range(N_CHUNKS), (survivor,)))
+        placed = executor.placement.choose_workers(dict.fromkeys(range(N_CHUNKS), (survivor,)))
     assert [*placed.values()].count(survivor) == N_CHUNKS // 2
 
 
@@ -177,7 +178,9 @@ def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
     monkeypatch.setattr(WorkerRegistry, "bandwidth", 1e8)
     source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=state_row_bytes)
     with closing(ClusterExecutor(client, source)) as executor:
-        recovery = RoundRecovery(executor.policy, [3e8, 3e8], executor.takeover_bandwidth)
+        recovery = RoundRecovery(
+            executor.context.policy, [3e8, 3e8], executor.placement.takeover_bandwidth
+        )
     fast, _ = recovery.start([("fast", (0,)), ("late", (1,))], now_s=0.0)
     recovery.record_result(fast.key, now_s=0.5)
     assert len(recovery.plan_attempts(30.0, {"fast": 1, "late": 1}, ())) == n_duplicates

@@ -150,7 +150,7 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
     model = LogisticRegression(solver="block-newton")
     here = fit(model, local, dataset)
     for share in (0.0, 1e-12):
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", share)
+        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
         same_bits(fit(model, None, dataset), here)
 
 

@@ -162,7 +162,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         armed.set()
     else:
         # Blocks are read anew every round.
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
         callbacks.append(on_round(4, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)
@@ -183,7 +183,7 @@ def test_a_worker_that_joins_is_given_its_share(
     """Also if it is not ready when the fit first asks; it is reported once."""
     monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", answer_s)
     # The rounds that are left take less time than passes between two looks at a calm fleet.
-    monkeypatch.setattr("dask_dml._distributed.executor._REFRESH_S", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.rebalancer._REFRESH_S", 0.0)
 
     def join():
         cluster.scale(3)

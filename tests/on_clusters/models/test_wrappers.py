@@ -40,7 +40,7 @@ def expected(rows):
 def test_models_have_the_same_bits_in_and_beyond_the_workers_memory(
     expected, rows, share, monkeypatch
 ):
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", share)
+    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
     assert same_bits(learn(rows), expected)
 
 

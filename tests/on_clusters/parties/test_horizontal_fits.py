@@ -87,9 +87,9 @@ def test_no_row_leaves_its_owner(
     expected = type(model)(**model.get_params() | {"runtime": local}).fit(*whole(target))
     monkeypatch.setattr("dask_dml.linear_model._fit._MIN_VALUES", 0)
     if not fits_in_memory:
-        executor = "dask_dml._distributed.executor.ClusterExecutor"
-        monkeypatch.setattr(f"{executor}._fits_in_memory", lambda _: False)
-        monkeypatch.setattr(f"{executor}.memory_for_blocks", lambda *_: {})
+        budget = "dask_dml._distributed.memory.MemoryBudget"
+        monkeypatch.setattr(f"{budget}._fits_in_memory", lambda _: False)
+        monkeypatch.setattr(f"{budget}.compute_streaming_room", lambda *_: {})
     dataset = dml.open_dataset(stores[target], join="rows", owners=[*ROWS])
     look, count, look_away = observers
     client.run(look)

@@ -1,0 +1,112 @@
+"""The sizes of a fit's blocks, and how many of them the workers can keep in memory."""
+
+from __future__ import annotations
+
+import math
+
+from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._engine.residency import check_state_fits
+from dask_dml.errors import ClusterError
+
+# Fraction of a worker's memory that may be used to keep blocks. Dask spills to disk above 0.6.
+RESIDENT_FRACTION = 0.5
+# Baseline memory of a worker process that has loaded this package and its compiled kernels.
+PROCESS_BYTES = 450_000_000
+# Reading a partition of a table needs memory for this many copies of it: the file content, the
+# dataframe and the encoded features.
+COPIES_READ = 3
+
+
+class BlockLayout:
+    """The sizes and parties of a source's blocks. An empty block counts as one byte."""
+
+    def __init__(self, source: Source) -> None:
+        self.columns = source.columns
+        self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
+        self.column_block_nbytes = [max(nbytes, 1.0) for nbytes in source.column_block_nbytes]
+        self.n_blocks = len(self.block_nbytes)
+        self.n_rows = sum(source.row_chunks)
+        self.has_column_parts = self.columns.n_parts > 1
+        # The column blocks of each party. Those without a party are listed under "".
+        self.blocks_by_party: dict[str, list[int]] = {}
+        for number in range(len(self.column_block_nbytes)):
+            self.blocks_by_party.setdefault(self.columns.party(number), []).append(number)
+
+    def get_target_column_block(self, block: int) -> int:
+        """Return the column block that holds the target of a block of rows."""
+        return self.columns.in_block(block)[self.columns.target_part]
+
+
+class MemoryBudget:
+    """The workers' memory for blocks. ``is_resident`` says whether all blocks fit into it.
+
+    Raises `ClusterError` if they do not fit, and cannot be read in parts either.
+    """
+
+    def __init__(self, source: Source, layout: BlockLayout, workers: WorkerRegistry) -> None:
+        self._source = source
+        self._layout = layout
+        self._workers = workers
+        self._is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
+        self.is_resident = self._fits_in_memory()
+
+    @property
+    def has_streamed_state(self) -> bool:
+        """Whether the model keeps a state for each row of blocks that are not all in memory."""
+        return self._source.state_row_bytes > 0 and not self.is_resident
+
+    def compute_resident_room(self) -> dict[str, float]:
+        """Return how many bytes of blocks each worker may keep, if all blocks stay in memory.
+
+        The value is always at least 1, and is inf for a worker without a memory limit.
+        """
+        # Reserve memory for reading a partition of a table, which is larger before it is encoded.
+        read_nbytes = 0.0 if self._is_on_cluster else self._source.read_nbytes
+        reserved_bytes = PROCESS_BYTES + COPIES_READ * read_nbytes if read_nbytes else 0.0
+        room_bytes = {}
+        for worker, limit_bytes in self._workers.memory_limits().items():
+            free_bytes = min(RESIDENT_FRACTION * limit_bytes, limit_bytes - reserved_bytes)
+            room_bytes[worker] = max(free_bytes, 1.0) if limit_bytes else math.inf
+        return room_bytes
+
+    def compute_streaming_room(self, read_nbytes: float) -> dict[str, float]:
+        """Return how many bytes of blocks each worker may keep, if not all blocks fit in memory.
+
+        Memory is reserved for the remaining blocks, which are read again in every round.
+        ``read_nbytes`` is the size of the largest single read.
+        """
+        # The factor 2 is there because a prefetched block exists in both raw and encoded form, and
+        # freed memory is not returned to the system immediately.
+        bytes_per_thread = 2 * (READ_AHEAD + 1) * read_nbytes
+        room_bytes = {}
+        for worker, limit_bytes in self._workers.memory_limits().items():
+            if n_threads := self._workers.threads.get(worker):
+                usable_bytes = RESIDENT_FRACTION * (limit_bytes - PROCESS_BYTES)
+                room_bytes[worker] = max(usable_bytes - n_threads * bytes_per_thread, 0.0)
+        return room_bytes
+
+    def _fits_in_memory(self) -> bool:
+        if self._is_on_cluster:
+            return True
+        room_bytes = self.compute_resident_room()
+        for party, blocks in self._layout.blocks_by_party.items():
+            nbytes = sum(self._layout.column_block_nbytes[block] for block in blocks)
+            workers = self._workers.workers_of(party)
+            available_bytes = sum(room_bytes.get(worker, 0.0) for worker in workers)
+            if nbytes <= available_bytes:
+                continue
+            self._check_can_stream(nbytes, available_bytes)
+            return False
+        return True
+
+    def _check_can_stream(self, nbytes: float, available_bytes: float) -> None:
+        if isinstance(self._source, ArraySource):
+            raise ClusterError(
+                f"X has {nbytes / 1e9:.3g} GB in this process, but only "
+                f"{available_bytes / 1e9:.3g} GB of the workers' memory is available for blocks: "
+                "write it with dask_dml.write_dataset and fit on the dataset, which is read in "
+                "parts, or fit locally with Runtime(client='local')"
+            )
+        total_bytes = sum(self._workers.memory_limits().values())
+        check_state_fits(self._source, RESIDENT_FRACTION * total_bytes)

@@ -1,0 +1,229 @@
+"""Decides which worker holds which block, and which blocks share a task. It moves no data."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from dask_dml._distributed.load_balancer import (
+    WorkerSpeeds,
+    assign_blocks,
+    count_loads,
+    cut_shards,
+    limit_capacity,
+)
+from dask_dml._distributed.memory import BlockLayout, MemoryBudget
+from dask_dml._distributed.tasks import Shard, TaskRecord
+from dask_dml._distributed.worker_registry import WorkerRegistry
+
+# Maps the index of each column block (see `block_manager`) to the workers that hold its data.
+Holders = Mapping[int, Sequence[str]]
+
+# Limits the number of tasks when the data is partitioned vertically. Each task sends a gradient of
+# n_columns values, and this traffic should stay small compared with the n_rows raw predictions.
+# Each worker therefore gets at most n_rows / (_GRADIENT_ROWS * n_columns) tasks per round.
+_GRADIENT_ROWS = 5
+# The state of a streamed block cannot be sent. Another worker reads the source and replays the
+# training so far, at roughly this many bytes of the block per second.
+_REBUILD_BANDWIDTH = 5e6
+
+
+class BlockPlacement:
+    """Applies `load_balancer` to a fit, given its parties and its workers' speed and memory.
+
+    Blocks are only reassigned if moving them pays off within ``expected_rounds`` rounds.
+    """
+
+    def __init__(
+        self,
+        layout: BlockLayout,
+        memory: MemoryBudget,
+        workers: WorkerRegistry,
+        expected_rounds: int,
+    ) -> None:
+        self.layout = layout
+        self.memory = memory
+        self.placed: dict[int, str] = {}  # the worker of each column block
+        self.unusable = workers.paused  # workers that get no blocks as long as there are others
+        self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since
+        self._workers = workers
+        self._speeds = WorkerSpeeds(layout.column_block_nbytes, expected_rounds)
+        self._n_rounds_so_far = 0
+        self._evaluated_by: dict[int, str] = {}  # the latest worker of each column block
+        # The latest shards, and the placement and numbers of shards from which they were cut.
+        self._shards: list[Shard] = []
+        self._cut_from: tuple[dict[int, str], dict[str, int]] = ({}, {})
+
+    @property
+    def takeover_bandwidth(self) -> float:
+        """The bytes per second at which a worker can take over the blocks of another."""
+        return _REBUILD_BANDWIDTH if self.memory.has_streamed_state else self._workers.bandwidth
+
+    @property
+    def assigned_holders(self) -> Holders:
+        """The holders of all column blocks, supposing that each is on its assigned worker."""
+        return {block: (worker,) for block, worker in self.placed.items()}
+
+    def get_usable_threads(self) -> dict[str, int]:
+        """Return the thread count of each usable worker. If there is none, use all workers."""
+        threads = self._workers.threads
+        usable = {worker: n for worker, n in threads.items() if worker not in self.unusable}
+        return usable or threads
+
+    def count_blocks(self, worker: str) -> int:
+        """Count the blocks of rows that are assigned to a worker, wholly or in part."""
+        column_blocks = [number for number, holder in self.placed.items() if holder == worker]
+        return len({self.layout.columns.block(number) for number in column_blocks})
+
+    # -- workers ----------------------------------------------------------------------------
+
+    def reassign(self, holders: Holders) -> None:
+        """Adopt the choice of `choose_workers`."""
+        self.placed = self.choose_workers(holders)
+
+    def is_balanced(self) -> bool:
+        """Whether the load is balanced well enough that moving blocks would not pay off."""
+        if self.memory.has_streamed_state:
+            return True
+        if not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
+            return True
+        return self.choose_workers(self.assigned_holders) == self.placed
+
+    def choose_workers(self, holders: Holders) -> dict[int, str]:
+        """Choose a worker for each column block, preferring the ``holders`` that have it."""
+        capacity, worth = self._estimate_capacity()
+        placed: dict[int, str] = {}
+        for party, blocks in self.layout.blocks_by_party.items():
+            if party_capacity := self._select_party(capacity, party):
+                placed |= self._assign(blocks, party_capacity, holders, worth)
+            else:
+                # The party has no workers at the moment, and no one else may hold its blocks.
+                placed |= {block: self.placed[block] for block in blocks}
+        return placed
+
+    def _estimate_capacity(self) -> tuple[dict[str, float], float]:
+        """Return the arguments ``capacity`` and ``worth`` for `assign_blocks`."""
+        threads = self.get_usable_threads()
+        if self.memory.has_streamed_state:
+            # Memory alone decides, since a state without room is rebuilt in every round. A worker
+            # without a limit counts as the largest.
+            limits_bytes = self._workers.memory_limits()
+            largest_bytes = max([1, *limits_bytes.values()])
+            capacity = {
+                worker: float(limits_bytes.get(worker) or largest_bytes) for worker in threads
+            }
+            return capacity, math.inf
+        capacity = self._speeds.capacity(threads, self.placed)
+        return capacity, self._speeds.worth(self._n_rounds_so_far, self._workers.bandwidth)
+
+    def _select_party(self, capacity: dict[str, float], party: str) -> dict[str, float]:
+        """Return the capacities of a party's usable workers, or else equal ones for all it has."""
+        if not party:
+            return capacity
+        workers = self._workers.workers_of(party)
+        usable = {worker: capacity[worker] for worker in workers if worker in capacity}
+        return usable or dict.fromkeys(workers, 1.0)
+
+    def _assign(
+        self, blocks: Sequence[int], capacity: Mapping[str, float], holders: Holders, worth: float
+    ) -> dict[int, str]:
+        """Assign one party's column blocks by speed, as far as the workers' memory allows."""
+        # `assign_blocks` knows the blocks by their index in `blocks`.
+        nbytes = [self.layout.column_block_nbytes[block] for block in blocks]
+        holders_by_index = {i: holders[block] for i, block in enumerate(blocks) if block in holders}
+        assignment = assign_blocks(nbytes, capacity, holders_by_index, worth)
+
+        room_bytes = self.memory.compute_resident_room() if self.memory.is_resident else {}
+        is_room_known = all(worker in room_bytes for worker in capacity)
+        loads = count_loads(assignment, nbytes)
+        if is_room_known and any(load > room_bytes[worker] for worker, load in loads.items()):
+            limited = limit_capacity(capacity, room_bytes, sum(nbytes))
+            assignment = assign_blocks(nbytes, limited, holders_by_index)
+        return {blocks[i]: worker for i, worker in assignment.items()}
+
+    # -- shards -----------------------------------------------------------------------------
+
+    def get_shards(self, max_per_thread: int, read_with_previous: Collection[int]) -> list[Shard]:
+        """Divide each worker's blocks into shards, which are groups evaluated by one task each.
+
+        With vertical partitioning, a block of rows is spread over several workers. It then counts
+        as belonging to the worker that holds its target values.
+        """
+        counts = self._count_shards(max_per_thread)
+        if (self.placed, counts) == self._cut_from:
+            return self._shards
+
+        layout = self.layout
+        groups: Iterable[Sequence[int]]
+        if layout.has_column_parts:
+            groups = [range(layout.n_blocks)]
+        else:
+            # Blocks of different parties never share a shard, even on the same worker. If that
+            # worker died, there might be no other that may hold the data of both parties.
+            groups = layout.blocks_by_party.values()
+        shards: list[Shard] = []
+        for blocks in groups:
+            placed = {block: self.placed[layout.get_target_column_block(block)] for block in blocks}
+            shards += cut_shards(placed, layout.block_nbytes, counts, read_with_previous)
+        self._shards = shards
+        self._cut_from = (dict(self.placed), counts)
+        return shards
+
+    def _count_shards(self, max_per_thread: int) -> dict[str, int]:
+        """Return how many shards each worker gets."""
+        limits = self._workers.memory_limits() if self.memory.is_resident else None
+        counts = self._speeds.shards(self._workers.threads, self.placed, max_per_thread, limits)
+        if not self.layout.has_column_parts:
+            return counts
+        n_columns = self.layout.columns.edges[-1]
+        max_shards = max(self.layout.n_rows // (_GRADIENT_ROWS * n_columns), 1)
+        return {worker: min(n_shards, max_shards) for worker, n_shards in counts.items()}
+
+    # -- speeds -----------------------------------------------------------------------------
+
+    def note_round(self) -> None:
+        """Count a round. The longer a fit has run, the longer it is expected to go on."""
+        self._n_rounds_so_far += 1
+
+    def note_move(self) -> None:
+        """Record that blocks were moved, so that the load balance is checked again shortly."""
+        self._speeds.note_move()
+
+    def update_speeds(
+        self, records: Sequence[TaskRecord], overtaken: Sequence[tuple[str, float]]
+    ) -> dict[str, float]:
+        """Learn from a round's tasks, and return each worker's compute seconds per thread."""
+        busy_s = defaultdict[str, float](float)
+        for record in records:
+            busy_s[record.worker] += record.busy_s
+        self.lagging.difference_update(busy_s)
+        self.lagging.update(worker for worker, _ in overtaken)
+
+        threads = self._workers.threads
+        thread_s = {worker: seconds / threads.get(worker, 1) for worker, seconds in busy_s.items()}
+        busiest_s = max(thread_s.values(), default=0.0)
+        self._speeds.learn(self._measure_speeds(records), overtaken, threads, busiest_s)
+        return thread_s
+
+    def _measure_speeds(self, records: Sequence[TaskRecord]) -> dict[str, float]:
+        """Return the bytes of features that each worker has evaluated per second."""
+        block_nbytes = self.layout.column_block_nbytes
+        timed_s = defaultdict[str, float](float)
+        timed_bytes = defaultdict[str, float](float)
+        for record in records:
+            worker = record.worker
+            blocks = record.column_blocks
+            # A task that takes over blocks may have to read them first. Timing it would make each
+            # worker that receives blocks look slow, so that they would never stop moving.
+            is_takeover = any(self._evaluated_by.get(block, worker) != worker for block in blocks)
+            self._evaluated_by |= dict.fromkeys(blocks, worker)
+            if not is_takeover:
+                timed_s[worker] += record.busy_s
+                timed_bytes[worker] += sum(map(block_nbytes.__getitem__, blocks))
+        # A worker that has processed only target values has no speed.
+        return {
+            worker: nbytes / max(timed_s[worker], 1e-9)
+            for worker, nbytes in timed_bytes.items()
+            if nbytes
+        }

@@ -1,0 +1,139 @@
+"""Adapts a fit to changes in its cluster between two rounds, and reports those changes."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from dask_dml._compat.distributed import fetch_removal
+from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.round import ClusterRound
+from dask_dml._distributed.tasks import TaskRecord
+from dask_dml._distributed.timings import RoundTimings
+from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._utils.version import __version__
+
+# Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
+_REFRESH_S = 1.0
+
+
+class Rebalancer:
+    """Reassigns blocks if workers have left, joined, stopped responding or slowed down."""
+
+    def __init__(self, context: ClusterContext, blocks: BlockManager) -> None:
+        self._context = context
+        self._blocks = blocks
+        self._placement = blocks.placement
+        # Maps each BLAS library seen so far to one of the workers that use it.
+        self._blas_users: dict[str, str] = {}
+
+    def adapt(
+        self, round_: ClusterRound[Any], seconds: float, timings: RoundTimings
+    ) -> tuple[FaultEvent, ...]:
+        """Adapt after a round that took ``seconds``, and return the events since the previous one.
+
+        If nothing has disturbed the round, its duration is added to ``timings``.
+        """
+        workers = self._context.workers
+        log = self._context.log
+        # Read the set of unavailable workers before reading the fault events. In this order, every
+        # unavailable worker is sure to have an event that explains why.
+        unavailable = self._context.monitor.unavailable
+        log.read_monitor()
+        current = self._refresh_workers(round_.records)
+        previous = workers.threads
+        unusable = (unavailable | workers.paused).intersection(current)
+        has_same_workers = current == previous and unusable == self._placement.unusable
+        needs_moves = not (has_same_workers and self._placement.is_balanced())
+        is_undisturbed = log.is_empty and not needs_moves
+        if is_undisturbed or not current:
+            timings.undisturbed_s.append(seconds)
+            return log.take_events(extra_s=0.0, newcomers=workers.newcomers)
+
+        incompatible = workers.admit(current)
+        arrived = (workers.threads.keys() | incompatible.keys()) - previous.keys()
+        gone = [worker for worker in previous if worker not in current]
+        self._placement.unusable = unusable
+        # Departures are reported before rebalancing, while we still know each worker's blocks.
+        for worker in gone:
+            self._report_departure(worker, round_)
+
+        # A worker that is merely paused can still send its blocks to others.
+        avoided = unavailable.intersection(current)
+        n_moved = self._blocks.rebalance(avoided) if needs_moves else 0
+        if n_moved and not gone and not arrived:
+            self._report_moves(n_moved, unusable)
+        for worker in sorted(arrived):
+            self._report_arrival(worker, n_moved, incompatible)
+
+        if timings.undisturbed_s:
+            extra_s = max(seconds - statistics.median(timings.undisturbed_s), 0.0)
+        else:  # Without earlier timings, the delay is estimated from the fraction of workers lost.
+            extra_s = seconds * len(gone) / max(len(previous), 1)
+        return log.take_events(extra_s, workers.newcomers)
+
+    def compare_blas(self, records: Iterable[TaskRecord]) -> None:
+        """Report once if workers use different BLAS libraries, which breaks determinism."""
+        is_reported = len(self._blas_users) > 1
+        users = {record.blas: record.worker for record in records if record.blas} | self._blas_users
+        self._blas_users = users
+        if len(users) > 1 and not is_reported:
+            evidence = "; ".join(f"{blas} on {worker}" for blas, worker in sorted(users.items()))
+            action = (
+                "none: the last digits of this fit depend on which worker sums which block; start "
+                "all workers with the same OPENBLAS_CORETYPE in their environment"
+            )
+            self._context.log.report("blas-differs", worker="", evidence=evidence, action=action)
+
+    def _refresh_workers(self, records: Iterable[TaskRecord]) -> dict[str, int]:
+        """Return the thread count of each worker, from the cached list if it can be trusted."""
+        context = self._context
+        # If a worker was assigned blocks but returned no result, it may have died without the fault
+        # monitor having reported it yet.
+        contributors = {record.worker for record in records}
+        all_contributed = contributors.issuperset(self._placement.placed.values())
+        is_quiet = all_contributed and context.monitor.is_watching and context.log.is_empty
+        return context.workers.refresh(_REFRESH_S if is_quiet else 0.0)
+
+    def _report_moves(self, n_moved: int, unusable: Collection[str]) -> None:
+        names = ", ".join(sorted(unusable)) or "none"
+        self._context.log.report(
+            "blocks-placed",
+            worker="",
+            evidence=f"loads were uneven, or workers were silent or paused: {names}",
+            action=f"{n_moved} moved or recomputed",
+        )
+
+    def _report_arrival(self, worker: str, n_moved: int, incompatible: Mapping[str, str]) -> None:
+        if worker in incompatible:
+            action = f"given nothing: its dask_dml is {incompatible[worker]}, not {__version__}"
+        else:
+            n_blocks = self._placement.count_blocks(worker)
+            action = f"{n_blocks} blocks given to it ({n_moved} moved in all)"
+        self._context.log.report_worker(
+            "worker-joined", worker, "registered with the scheduler", action, recomputed_blocks=0
+        )
+
+    def _report_departure(self, worker: str, round_: ClusterRound[Any]) -> None:
+        """Report why a worker is gone, and how many blocks were lost with it."""
+        removal = fetch_removal(self._context.client, worker)
+        if removal is not None and removal.is_expected:
+            kind = "worker-left"
+            evidence = "retired or closed on request"
+        else:
+            kind = "worker-lost"
+            evidence = "no longer among the scheduler's running workers"
+
+        if removal is None:
+            n_lost = 0
+        elif self._blocks.is_resident:
+            n_lost = len(self._blocks.get_blocks_by_keys(removal.lost))
+        else:
+            n_lost = len(round_.get_blocks_by_keys(removal.processing))
+
+        n_blocks = self._placement.count_blocks(worker)
+        action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
+        action += f"; workers now: {len(self._placement.get_usable_threads())}"
+        self._context.log.report_worker(kind, worker, evidence, action, recomputed_blocks=n_lost)
