@@ -62,7 +62,8 @@ class DeathLog:
     def count_successive(self, block: int) -> int:
         """Count the deaths that a block may have caused. Simultaneous ones count once."""
         times_s = [-math.inf, *(death.time_s for death in self.list_on(block))]
-        return sum(later - earlier > _SIMULTANEOUS_S for earlier, later in pairwise(times_s))
+        gaps_s = [later - earlier for earlier, later in pairwise(times_s)]
+        return sum(1 for gap_s in gaps_s if gap_s > _SIMULTANEOUS_S)
 
     def is_only_suspect(self, block: int, since_s: float) -> bool:
         """Whether every worker that has died since the given time was working on the block."""

@@ -16,6 +16,7 @@ import math
 import statistics
 from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 
 from dask_dml._engine.residency import group_reads
@@ -76,48 +77,106 @@ def assign_blocks(
         raise ValueError(
             f"assign_blocks(capacity=...) needs workers of positive speed, got {capacity}"
         )
-    placed: dict[int, str] = {}
-    load = dict.fromkeys(capacity, 0.0)
+    assignment = _Assignment(block_nbytes, capacity)
+    assignment.keep_held_blocks(holders)
+    held = {block: holders[block] for block in assignment.placed}
+    assignment.spread_other_blocks()
+    return assignment.balance(held, worth)
 
-    def busy(worker: str, more: float = 0.0) -> float:
-        return (load[worker] + more) / capacity[worker]
 
-    # Blocks that few workers hold are assigned first, since they leave the least choice. Blocks
-    # that many workers hold can then even out the load.
-    held = {b for b in range(len(block_nbytes)) if set(holders.get(b, ())) & set(capacity)}
-    for block in sorted(held, key=lambda b: (len(holders[b]), b)):
-        candidates = [w for w in capacity if w in holders[block]]
-        placed[block] = min(candidates, key=lambda w: busy(w, block_nbytes[block]))
-        load[placed[block]] += block_nbytes[block]
-    fair = sum(block_nbytes) / sum(capacity.values())
-    quota = {worker: max(fair * capacity[worker] - load[worker], 0.0) for worker in capacity}
-    unassigned = {block: nbytes for block, nbytes in enumerate(block_nbytes) if block not in held}
-    for block, worker in _split_by_quota(unassigned, quota).items():
-        placed[block] = worker
-        load[worker] += block_nbytes[block]
+class _Assignment:
+    """The state of `assign_blocks`. A worker's *time* is its bytes divided by its capacity."""
 
-    start = max(map(busy, capacity))
-    sent = dict.fromkeys(capacity, 0.0)
-    best = dict(placed)
-    best_saving = 0.0
-    # A single move may save nothing, for example if two workers are equally busy. We therefore
-    # simulate a sequence of moves, and keep the assignment from the step that saved the most time.
-    while busy(busiest := max(capacity, key=busy)) > TOLERANCE * fair:
-        move = _find_best_move(block_nbytes, capacity, placed, load, busiest)
-        if move is None:
-            break
-        block, worker = move
-        load[busiest] -= block_nbytes[block]
-        load[worker] += block_nbytes[block]
-        placed[block] = worker
-        if block in held and worker not in holders[block]:
-            sent[busiest] += block_nbytes[block]
-            sent[worker] += block_nbytes[block]
-        saved = start - max(map(busy, capacity)) - max(sent.values()) / worth
-        if saved >= best_saving:
-            best = dict(placed)
-            best_saving = saved
-    return best
+    def __init__(self, block_nbytes: Sequence[float], capacity: Mapping[str, float]) -> None:
+        self.placed: dict[int, str] = {}
+        self._block_nbytes = block_nbytes
+        self._capacity = capacity
+        self._load_bytes = dict.fromkeys(capacity, 0.0)
+        self._fair_time = sum(block_nbytes) / sum(capacity.values())
+
+    def keep_held_blocks(self, holders: Mapping[int, Collection[str]]) -> None:
+        """Assign each block that a worker already holds to the least busy of its holders."""
+        workers = self._capacity.keys()
+        blocks = range(len(self._block_nbytes))
+        held = [block for block in blocks if not workers.isdisjoint(holders.get(block, ()))]
+        # Blocks that few workers hold are assigned first, since they leave the least choice. Blocks
+        # that many workers hold can then even out the load.
+        for block in sorted(held, key=lambda block: len(holders[block])):
+            candidates = [worker for worker in workers if worker in holders[block]]
+            time_with_block = partial(self._time, extra_bytes=self._block_nbytes[block])
+            self._place(block, min(candidates, key=time_with_block))
+
+    def spread_other_blocks(self) -> None:
+        """Give the unassigned blocks to the workers that have less than their fair load."""
+        quota = {
+            worker: max(self._fair_time * capacity - self._load_bytes[worker], 0.0)
+            for worker, capacity in self._capacity.items()
+        }
+        unassigned = {
+            block: nbytes
+            for block, nbytes in enumerate(self._block_nbytes)
+            if block not in self.placed
+        }
+        for block, worker in _split_by_quota(unassigned, quota).items():
+            self._place(block, worker)
+
+    def balance(self, holders: Mapping[int, Collection[str]], worth: float) -> dict[int, str]:
+        """Move blocks off the busiest workers, and return the best assignment on the way.
+
+        A single move may save nothing, for example if two workers are equally busy. We therefore
+        simulate a sequence of moves, and keep the step that saves most, net of its transfers.
+        """
+        busiest = max(self._capacity, key=self._time)
+        initial_time = self._time(busiest)
+        traffic_bytes = dict.fromkeys(self._capacity, 0.0)
+        best = dict(self.placed)
+        best_saving = 0.0
+        while self._time(busiest) > TOLERANCE * self._fair_time:
+            move = self._find_best_move(busiest)
+            if move is None:
+                break
+            block, receiver = move
+            nbytes = self._block_nbytes[block]
+            self._load_bytes[busiest] -= nbytes
+            self._place(block, receiver)
+            needs_transfer = block in holders and receiver not in holders[block]
+            if needs_transfer:
+                traffic_bytes[busiest] += nbytes
+                traffic_bytes[receiver] += nbytes
+
+            busiest = max(self._capacity, key=self._time)
+            transfer_time = max(traffic_bytes.values()) / worth
+            saving = initial_time - self._time(busiest) - transfer_time
+            if saving >= best_saving:
+                best = dict(self.placed)
+                best_saving = saving
+        return best
+
+    def _find_best_move(self, busiest: str) -> tuple[int, str] | None:
+        """Search for the best block to move off the busiest worker, and for its receiver.
+
+        The best move minimizes the larger of the two workers' times. Returns None if no move helps.
+        """
+        blocks = [block for block, worker in self.placed.items() if worker == busiest]
+        receivers = [worker for worker in self._capacity if worker != busiest]
+        best_move = None
+        best_time = self._time(busiest) * (1.0 - 1e-9)  # A gain must exceed the rounding error.
+        for block in blocks:
+            nbytes = self._block_nbytes[block]
+            sender_time = self._time(busiest, -nbytes)
+            for receiver in receivers:
+                time_after = max(sender_time, self._time(receiver, nbytes))
+                if time_after < best_time:
+                    best_move = (block, receiver)
+                    best_time = time_after
+        return best_move
+
+    def _time(self, worker: str, extra_bytes: float = 0.0) -> float:
+        return (self._load_bytes[worker] + extra_bytes) / self._capacity[worker]
+
+    def _place(self, block: int, worker: str) -> None:
+        self.placed[block] = worker
+        self._load_bytes[worker] += self._block_nbytes[block]
 
 
 def count_loads(placed: Mapping[int, str], block_nbytes: Sequence[float]) -> dict[str, float]:
@@ -137,15 +196,20 @@ def limit_capacity(
     a slow worker. If total memory is insufficient, blocks are assigned in proportion to memory.
     """
     overfill = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
-    others = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
-    full: dict[str, float] = {}  # bytes assigned to each worker that is limited by its memory
+    # Workers fill up in this order. What a full worker cannot take is shared among the rest.
+    unfilled = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
+    full_bytes: dict[str, float] = {}
     while True:
-        left_bytes = total_bytes - sum(full.values())
-        bytes_per_capacity = left_bytes / sum(capacity[worker] for worker in others)
-        max_bytes = overfill * room_bytes[others[0]]
-        if len(others) == 1 or bytes_per_capacity * capacity[others[0]] <= max_bytes:
-            return {**capacity, **{w: nbytes / bytes_per_capacity for w, nbytes in full.items()}}
-        full[others.pop(0)] = max_bytes
+        left_bytes = total_bytes - sum(full_bytes.values())
+        bytes_per_capacity = left_bytes / sum(capacity[worker] for worker in unfilled)
+        tightest = unfilled.pop(0)
+        max_bytes = overfill * room_bytes[tightest]
+        fits = bytes_per_capacity * capacity[tightest] <= max_bytes
+        if fits or not unfilled:
+            break
+        full_bytes[tightest] = max_bytes
+    lowered = {worker: nbytes / bytes_per_capacity for worker, nbytes in full_bytes.items()}
+    return {**capacity, **lowered}
 
 
 def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> dict[int, str]:
@@ -158,37 +222,14 @@ def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> 
     boundaries = list(accumulate(quota.values()))
     scale = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
     placed = {}
-    done = 0.0
+    done_bytes = 0.0
     for block, size in nbytes.items():
         # Picture the blocks laid end to end, and that line divided into one interval per worker.
         # Each block goes to the worker whose interval contains the block's midpoint.
-        middle = scale * (done + size / 2)
+        middle = scale * (done_bytes + size / 2)
         placed[block] = workers[min(bisect_left(boundaries, middle), len(workers) - 1)]
-        done += size
+        done_bytes += size
     return placed
-
-
-def _find_best_move(
-    block_nbytes: Sequence[float],
-    capacity: Mapping[str, float],
-    placed: Mapping[int, str],
-    load: Mapping[str, float],
-    busiest: str,
-) -> tuple[int, str] | None:
-    """Search for the best block to move off the busiest worker, and for its destination.
-
-    The best move minimizes the larger of the two workers' run times. Returns None if no move helps.
-    """
-    moves = [(b, w) for b, at in placed.items() if at == busiest for w in capacity if w != busiest]
-
-    def busier(move: tuple[int, str]) -> float:
-        block, worker = move
-        here = (load[busiest] - block_nbytes[block]) / capacity[busiest]
-        return max(here, (load[worker] + block_nbytes[block]) / capacity[worker])
-
-    best = min(moves, key=busier, default=None)
-    now = load[busiest] / capacity[busiest] * (1.0 - 1e-9)
-    return best if best is not None and busier(best) < now else None
 
 
 def cut_shards(
@@ -211,18 +252,21 @@ def cut_shards(
         by_worker.setdefault(placed[block], []).append(block)
     shards = []
     for worker, blocks in by_worker.items():
-        target = sum(block_nbytes[b] for b in blocks) / per_worker[worker]
+        shard_bytes = sum(block_nbytes[block] for block in blocks) / per_worker[worker]
         shard: list[int] = []
-        done = 0.0
+        done_bytes = 0.0
         n_cut = 0
         for group in group_reads(blocks, read_with_previous):
             nbytes = sum(block_nbytes[block] for block in group)
-            if shard and done + nbytes / 2 > target * (n_cut + 1):
+            # A group belongs to the shard in which its midpoint lies.
+            midpoint = done_bytes + nbytes / 2
+            shard_end = shard_bytes * (n_cut + 1)
+            if shard and midpoint > shard_end:
                 shards.append((worker, tuple(shard)))
                 shard = []
                 n_cut += 1
             shard.extend(group)
-            done += nbytes
+            done_bytes += nbytes
         shards.append((worker, tuple(shard)))
     return shards
 
@@ -260,9 +304,11 @@ class WorkerSpeeds:
           first, each with an upper bound on its speed.
         - ``workers``: all current workers.
         """
-        typical = self._typical(workers, 0.0)
+        typical = self._median_speed(workers, default=0.0)
         late = {worker for worker, _ in overtaken}
-        for worker in self._speed.keys() - measured.keys() - late:
+        # An idle worker's estimate creeps up to the median, so that it gets another chance.
+        idle = self._speed.keys() - measured.keys() - late
+        for worker in idle:
             speed = self._speed[worker]
             self._speed[worker] = max(speed, min(speed * _IDLE_SPEED_GROWTH, typical))
         # A worker's first task includes imports and data loading, so its first measured speed is
@@ -275,7 +321,8 @@ class WorkerSpeeds:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
         self._tried |= untried
         self._has_mean_speeds = False
-        if busy_s < UNEVEN_S and self._review_in_s < math.inf:
+        is_review_pending = self._review_in_s < math.inf
+        if is_review_pending and busy_s < UNEVEN_S:
             self._review(measured, busy_s)
 
     def note_move(self) -> None:
@@ -287,6 +334,7 @@ class WorkerSpeeds:
             self._review_in_s = _REVIEW_S
 
     def _review(self, measured: Mapping[str, float], busy_s: float) -> None:
+        """Collect the speeds of a short round, and adopt their means once there are enough."""
         for worker, speed in measured.items():
             self._since_move.setdefault(worker, []).append(speed)
         self._review_in_s -= busy_s
@@ -299,14 +347,15 @@ class WorkerSpeeds:
 
     def capacity(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> dict[str, float]:
         """Estimate the relative speed of each eligible worker, for `assign_blocks`."""
-        typical = self._typical(threads, 1.0)
+        typical = self._median_speed(threads, default=1.0)
         is_short = self._busiest_s(threads, placed) < UNEVEN_S and not self._has_mean_speeds
         max_ratio = _MAX_RATIO_SHORT if is_short else _MAX_RATIO
-        return {
-            worker: n_threads
-            * min(max(self._speed.get(worker, typical) / typical, 1.0 / max_ratio), max_ratio)
-            for worker, n_threads in threads.items()
-        }
+        capacity = {}
+        for worker, n_threads in threads.items():
+            ratio = self._speed.get(worker, typical) / typical
+            clipped_ratio = min(max(ratio, 1.0 / max_ratio), max_ratio)
+            capacity[worker] = n_threads * clipped_ratio
+        return capacity
 
     def worth(self, n_rounds_so_far: int, bandwidth: float) -> float:
         """Return how many bytes are worth transferring to take one byte of load off a worker.
@@ -314,7 +363,7 @@ class WorkerSpeeds:
         A block is transferred once, at ``bandwidth`` bytes per second, but the time saved by moving
         it recurs in every remaining round. The result is the ``worth`` argument of `assign_blocks`.
         """
-        typical = self._typical(self._speed, _INITIAL_SPEED)
+        typical = self._median_speed(self._speed, _INITIAL_SPEED)
         return max(n_rounds_so_far, self._expected_rounds) * bandwidth / typical
 
     def shards(
@@ -335,39 +384,46 @@ class WorkerSpeeds:
             n_threads = threads.get(worker, 1)
             speed = self._speed.get(worker, math.inf)
             thread_s = load / (speed * n_threads)
-            n_shards = n_threads * min(max(round(thread_s / _SHARD_S), 1), max_per_thread)
-            limit = (memory_bytes or {}).get(worker, 0)
-            n_fitting = math.ceil(load / (_SHARD_MEMORY * limit)) if limit else 1
-            counts[worker] = max(n_shards, n_fitting)
+            n_per_thread = min(max(round(thread_s / _SHARD_S), 1), max_per_thread)
+            limit_bytes = memory_bytes.get(worker) if memory_bytes else None
+            n_for_memory = math.ceil(load / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
+            counts[worker] = max(n_threads * n_per_thread, n_for_memory)
         return counts
 
     def is_uneven(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
         """Whether rebalancing may pay off, because a worker is overloaded or a fast one is idle."""
-        n_blocks = len(self._block_nbytes)
-        busiest_s = self._busiest_s(threads, placed)
-        if 1 < len(threads) < n_blocks and (busiest_s >= UNEVEN_S or self._has_mean_speeds):
-            speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
-            threshold = _UNEVEN_REVIEWED if self._has_mean_speeds else _UNEVEN
-            if busiest_s * speed > threshold * sum(self._block_nbytes):
-                return True
-        min_speed = self._typical(self._speed, 1.0) / _MAX_RATIO_SHORT
-        idle = threads.keys() - set(placed.values())
-        return len(threads) <= n_blocks and any(
-            self._speed.get(w, math.inf) > min_speed for w in idle
-        )
+        return self._is_any_overloaded(threads, placed) or self._is_any_underused(threads, placed)
 
-    def _typical(self, workers: Collection[str], default: float) -> float:
+    def _is_any_overloaded(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
+        """Whether a round takes much longer than it would with perfectly balanced loads."""
+        can_move_blocks = 1 < len(threads) < len(self._block_nbytes)
+        busiest_s = self._busiest_s(threads, placed)
+        are_speeds_reliable = busiest_s >= UNEVEN_S or self._has_mean_speeds
+        if not (can_move_blocks and are_speeds_reliable):
+            return False
+        total_speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
+        achievable_bytes = busiest_s * total_speed
+        threshold = _UNEVEN_REVIEWED if self._has_mean_speeds else _UNEVEN
+        return achievable_bytes > threshold * sum(self._block_nbytes)
+
+    def _is_any_underused(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
+        """Whether a worker that is not known to be slow has no block, although there are enough."""
+        if len(threads) > len(self._block_nbytes):
+            return False
+        min_speed = self._median_speed(self._speed, default=1.0) / _MAX_RATIO_SHORT
+        idle = threads.keys() - set(placed.values())
+        return any(self._speed.get(worker, math.inf) > min_speed for worker in idle)
+
+    def _median_speed(self, workers: Collection[str], default: float) -> float:
         """Return the median speed of the given workers, or ``default`` if none is known."""
-        known = [speed for worker, speed in self._speed.items() if worker in workers]
-        return statistics.median(known) if known else default
+        speeds = [speed for worker, speed in self._speed.items() if worker in workers]
+        return statistics.median(speeds) if speeds else default
 
     def _busiest_s(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> float:
         """Estimate the busiest worker's seconds per round, or 0 while speeds are unknown."""
-        return max(
-            (
-                load / (self._speed.get(worker, math.inf) * threads[worker])
-                for worker, load in count_loads(placed, self._block_nbytes).items()
-                if worker in threads
-            ),
-            default=0.0,
-        )
+        busiest_s = 0.0
+        for worker, load_bytes in count_loads(placed, self._block_nbytes).items():
+            if worker in threads:
+                speed = self._speed.get(worker, math.inf) * threads[worker]
+                busiest_s = max(busiest_s, load_bytes / speed)
+        return busiest_s

@@ -100,13 +100,21 @@ def load_into_this_process(source: Source) -> Source | None:
         return None
     if client is None or client.asynchronous or sum(source.block_nbytes) > limit_bytes:
         return None
-    lazy = source.arrays if isinstance(source, DaskSource) and not source.is_on_cluster else ()
-    if Restriction.current() != Restriction() or annotations_of(lazy):
-        return None  # the caller has chosen workers
+    if _has_chosen_workers(source):
+        return None
     if not isinstance(source, DaskSource):
         return source
     with using_cluster(client):
         return _fetch_source(source, client)
+
+
+def _has_chosen_workers(source: Source) -> bool:
+    """Whether `dask.annotate` restricts the fit, or the tasks that compute its data."""
+    if Restriction.current() != Restriction():
+        return True
+    if isinstance(source, DaskSource) and not source.is_on_cluster:
+        return bool(annotations_of(source.arrays))
+    return False
 
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:
@@ -124,8 +132,9 @@ def _fetch_source(source: DaskSource, client: Client) -> Source | None:
     finally:
         for future in futures:
             future.release()
-    column = iter(values)
-    fetched = [make_raw_block([next(column) for _ in chunk]) for chunk in chunks]
+    # The values come as one flat list, which is regrouped into the X, y and weights of each chunk.
+    remaining = iter(values)
+    fetched = [make_raw_block([next(remaining) for _ in chunk]) for chunk in chunks]
     blocks = [slice_block(fetched[cut.chunk], cut.rows) for cut in source.chunk_slices]
     return FetchedSource(blocks, source.feature_names, source.row_chunks, source.block_nbytes)
 
@@ -161,40 +170,43 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     ``needs_rows`` names the method that requires whole rows, for use in messages. It is empty if
     whole rows are optional.
     """
-    shape = describe_grid(source)
-    is_persisted = source.is_on_cluster
+    grid = describe_grid(source)
     n_row_chunks = len(source.row_chunks)
-    n_column_parts = source.columns.n_parts
     nbytes = sum(source.block_nbytes)
-    row_nbytes = max(source.block_nbytes)
-    can_stream = row_nbytes <= _READ_FRACTION * fleet.memory_bytes
-    is_recut = n_row_chunks < max(MIN_PARTS, fleet.n_workers)
-    is_read_in_parallel = n_row_chunks >= fleet.n_workers and not is_persisted
-    fits = nbytes <= _RESIDENT_FRACTION * fleet.n_workers * fleet.memory_bytes
-    if not (fits or (can_stream and not is_persisted)):
-        if needs_rows:
-            raise IncompatibleError(
-                f"{needs_rows} needs whole rows, but one row of {shape} takes "
-                f"{row_nbytes / 1e9:.3g} GB and a worker has "
-                f"{fleet.memory_bytes / 1e9:.3g} GB: "
-                f"{advise_rechunking(nbytes / sum(source.row_chunks))}. Most linear models also "
-                "work on column chunks, with solver='lbfgs'"
-            )
-        return Arrangement(False, False, f"{shape} whose rows are too large to be brought together")
+    largest_nbytes = max(source.block_nbytes)
+    fits_in_memory = nbytes <= _RESIDENT_FRACTION * fleet.n_workers * fleet.memory_bytes
+    can_stream = not source.is_on_cluster and largest_nbytes <= _READ_FRACTION * fleet.memory_bytes
+    can_join = fits_in_memory or can_stream
+    has_few_chunks = n_row_chunks < max(MIN_PARTS, fleet.n_workers)
+
+    if needs_rows and not can_join:
+        raise IncompatibleError(
+            f"{needs_rows} needs whole rows, but one row of {grid} takes "
+            f"{largest_nbytes / 1e9:.3g} GB and a worker has {fleet.memory_bytes / 1e9:.3g} GB: "
+            f"{advise_rechunking(nbytes / sum(source.row_chunks))}. Most linear models also "
+            "work on column chunks, with solver='lbfgs'"
+        )
     if needs_rows:
-        why = f"{shape}: rows are brought together, as {needs_rows} needs"
-        return Arrangement(True, fits and is_recut, why)
-    if is_read_in_parallel and can_stream:
-        return Arrangement(True, False, f"{shape} is read row by row, which moves nothing")
-    moved = nbytes * (1.0 - 1.0 / fleet.n_workers)
-    parts = min(n_column_parts, fleet.n_workers)
-    sent = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (parts - 1)
-    costs = (
-        f"moving it sends {moved / 1e9:.2g} GB and {_ROUNDS} rounds of scores {sent / 1e9:.2g} GB"
+        why = f"{grid}: rows are brought together, as {needs_rows} needs"
+        return Arrangement(is_together=True, is_recut=fits_in_memory and has_few_chunks, why=why)
+    if not can_join:
+        why = f"{grid} whose rows are too large to be brought together"
+        return Arrangement(is_together=False, is_recut=False, why=why)
+    if can_stream and n_row_chunks >= fleet.n_workers:
+        why = f"{grid} is read row by row, which moves nothing"
+        return Arrangement(is_together=True, is_recut=False, why=why)
+
+    # Both ways are open, so the one with less traffic wins.
+    joining_bytes = nbytes * (1.0 - 1.0 / fleet.n_workers)
+    n_workers_per_row = min(source.columns.n_parts, fleet.n_workers)
+    scores_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (n_workers_per_row - 1)
+    is_together = joining_bytes <= scores_bytes
+    decision = "rows are brought together" if is_together else "columns stay where they are"
+    why = (
+        f"{grid}: moving it sends {joining_bytes / 1e9:.2g} GB and {_ROUNDS} rounds of scores "
+        f"{scores_bytes / 1e9:.2g} GB, so {decision}"
     )
-    is_together = moved <= sent
-    where = "rows are brought together" if is_together else "columns stay where they are"
-    return Arrangement(is_together, is_recut, f"{shape}: {costs}, so {where}")
+    return Arrangement(is_together=is_together, is_recut=has_few_chunks, why=why)
 
 
 def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> Fleet:
@@ -203,7 +215,7 @@ def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> 
     If ``client`` is None, this process counts as the only worker, and its free memory as the limit.
     """
     if client is None:
-        return Fleet(1, float(free_memory_bytes()))
+        return Fleet(n_workers=1, memory_bytes=float(free_memory_bytes()))
     workers = WorkerRegistry(client, patience_s)
     limits = [float(limit) for limit in workers.memory_limits().values() if limit]
     return Fleet(len(workers.threads), min(limits, default=math.inf))

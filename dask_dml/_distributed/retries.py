@@ -10,7 +10,7 @@ worker. `RoundRecovery` schedules another attempt on a different worker when
 - the first worker has died. `FaultPolicy.retries` limits the number of these attempts.
 
 The first result for a block is used, and later ones are discarded. After the round,
-`ClusterExecutor._redistribute` permanently reassigns the blocks of lost workers.
+`Rebalancer` permanently reassigns the blocks of lost workers.
 
 A *poison block* kills any worker that evaluates it, for example by using too much memory. To
 identify such a block, a shard is split once two workers have died on it, and each of its blocks is
@@ -63,6 +63,7 @@ SETTLE_S = 0.1
 # After this many workers have died on the same group of blocks, each block is retried separately to
 # find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
+_MAX_LISTED_BLOCKS = 8
 
 # Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
 AttemptKey = tuple[int, int]
@@ -90,6 +91,11 @@ class Attempt:
     def key(self) -> AttemptKey:
         """The shard and attempt numbers, which form the end of the Dask task key."""
         return self.shard, self.number
+
+    @property
+    def is_retry_or_copy(self) -> bool:
+        """Whether the attempt was planned during the round, and not at its start."""
+        return bool(self.kind)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +131,10 @@ class _Shard:
     # Whether a worker died while running this shard, but something else may have been the cause.
     is_in_doubt: bool = False
 
+    @property
+    def workers(self) -> set[str]:
+        return {attempt.worker for attempt in self.live.values()}
+
 
 class RoundRecovery:
     """Decides which shards (groups of blocks) of a round are retried, when, and on which worker.
@@ -149,7 +159,8 @@ class RoundRecovery:
         self._policy = policy
         self._is_collective = is_collective
         self._bandwidth = bandwidth
-        self._weights = [max(nbytes, 1.0) for nbytes in block_nbytes]
+        self._block_nbytes = [max(nbytes, 1.0) for nbytes in block_nbytes]
+        self._n_blocks = len(block_nbytes)
         # Shards that have no result yet. Each block belongs to at most one of them.
         self._open: dict[int, _Shard] = {}
         self._numbers = count()
@@ -174,7 +185,7 @@ class RoundRecovery:
     @property
     def missing(self) -> tuple[int, ...]:
         """Blocks without a result."""
-        return tuple(sorted(b for shard in self._open.values() for b in shard.blocks))
+        return tuple(sorted(block for shard in self._open.values() for block in shard.blocks))
 
     @property
     def has_isolated(self) -> bool:
@@ -184,7 +195,9 @@ class RoundRecovery:
     @property
     def live(self) -> dict[AttemptKey, Attempt]:
         """Attempts that are running or queued."""
-        return {a.key: a for shard in self._open.values() for a in shard.live.values()}
+        return {
+            attempt.key: attempt for shard in self._open.values() for attempt in shard.live.values()
+        }
 
     def start(self, shards: Iterable[tuple[str, tuple[int, ...]]], now_s: float) -> list[Attempt]:
         """Create the first attempt for each shard, given as a worker and its blocks."""
@@ -202,14 +215,15 @@ class RoundRecovery:
         Returns whether its result should be used, which is the case only for the first result of
         each shard, and the keys of the shard's other attempts, which can now be cancelled.
         """
-        shard = self._open.get(key[0])
-        if shard is None or key[1] not in shard.live:
+        shard_number, attempt_number = key
+        shard = self._open.get(shard_number)
+        if shard is None or attempt_number not in shard.live:
             return False, []
-        attempt = shard.live.pop(key[1])
+        attempt = shard.live.pop(attempt_number)
         attempt.ended_s = now_s
         self._frozen_replacements.clear()
         self._finished.setdefault(attempt.worker, []).append(attempt)
-        del self._open[key[0]]
+        del self._open[shard_number]
         return True, [other.key for other in shard.live.values()]
 
     def record_death(self, worker: str, keys: Collection[AttemptKey], now_s: float) -> None:
@@ -220,18 +234,21 @@ class RoundRecovery:
         """
         missing = set(self.missing)
         attempts = [self.attempts[key] for key in keys if key in self.attempts]
-        attempts = [attempt for attempt in attempts if missing.issuperset(attempt.blocks)]
-        shards_here = {attempt.shard for attempt in attempts}
-        shards_here |= {attempt.shard for attempt in self.live.values() if attempt.worker == worker}
-        blocks = frozenset(block for attempt in attempts for block in attempt.blocks)
+        suspects = [attempt for attempt in attempts if missing.issuperset(attempt.blocks)]
+        blocks = frozenset(block for attempt in suspects for block in attempt.blocks)
         self._deaths.record_death(worker, blocks, now_s)
-        for attempt in attempts:
+
+        # An isolated block is blamed only if the worker had no other shard.
+        assigned = [attempt for attempt in self.live.values() if attempt.worker == worker]
+        shards_on_worker = {attempt.shard for attempt in suspects + assigned}
+        for attempt in suspects:
             shard = self._open.get(attempt.shard)
-            if shard is not None and shard.is_isolated:
-                if len(shards_here) == 1:
-                    shard.has_killed = True
-                else:
-                    shard.is_in_doubt = True
+            if shard is None or not shard.is_isolated:
+                continue
+            if len(shards_on_worker) == 1:
+                shard.has_killed = True
+            else:
+                shard.is_in_doubt = True
 
     def record_eviction(self, worker: str) -> None:
         """Record that a frozen worker was removed. Dask then repeats its tasks, however often."""
@@ -246,22 +263,26 @@ class RoundRecovery:
     def withdraw(self, attempt: Attempt) -> None:
         """Forget an attempt that could not be submitted, without counting it as a retry."""
         shard = self._open[attempt.shard]
-        del shard.live[attempt.number], self.attempts[attempt.key]
+        del shard.live[attempt.number]
+        del self.attempts[attempt.key]
         shard.n_attempts -= 1
 
     def record_failure(
         self, key: AttemptKey, now_s: float, reason: str = "its worker died"
     ) -> None:
         """Record that an attempt failed for a possibly transient reason, so it can be retried."""
-        shard = self._open.get(key[0])
-        if shard is not None and shard.live.pop(key[1], None) is not None:
-            # Duplicates fail together if the task that loads their block does. That is one failure.
-            if now_s >= shard.not_before_s:
-                shard.n_failed += 1
-            shard.failure = reason
-            shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
-            if shard.is_isolated:
-                self._held_since_s = now_s
+        shard_number, attempt_number = key
+        shard = self._open.get(shard_number)
+        if shard is None or attempt_number not in shard.live:
+            return
+        del shard.live[attempt_number]
+        # Duplicates fail together if the task that loads their block does. That is one failure.
+        if now_s >= shard.not_before_s:
+            shard.n_failed += 1
+        shard.failure = reason
+        shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
+        if shard.is_isolated:
+            self._held_since_s = now_s
 
     def plan_attempts(
         self,
@@ -287,40 +308,67 @@ class RoundRecovery:
             return [self._blame_workers()]
         if len(self._frozen_replacements) > self._policy.retries:
             return [self._blame_freezes()]
-        loads = _WorkerLoads(healthy or threads)
-        for attempt in self.live.values():
-            is_isolated = self._open[attempt.shard].is_isolated
-            loads.add(attempt.worker, self._count_bytes(attempt.blocks), is_isolated)
-        # The median time per byte is infinite until the first shard has finished.
-        unit_s = self._median_unit_s(threads)
-        is_late = self._count_bytes(self.missing) <= (1.0 - _QUORUM) * sum(self._weights)
+
+        loads = self._count_loads(healthy or threads)
+        s_per_byte = self._median_s_per_byte(threads)
+        has_quorum = self._count_bytes(self.missing) <= (1.0 - _QUORUM) * sum(self._block_nbytes)
         actions: list[Action] = []
         for number, shard in list(self._open.items()):
             if not shard.live:
                 actions += self._retry(number, now_s, loads)
                 continue
-            weight = self._count_bytes(shard.blocks)
-            workers = {attempt.worker for attempt in shard.live.values()}
-            reason = ""
-            if workers <= set(unavailable):
-                reason = f"{', '.join(sorted(workers))} is suspect, paused or about to be lost"
-            elif len(shard.live) == 1 and not shard.is_isolated:
-                (last,) = shard.live.values()
-                if last.key in computed:
+            if all(worker in unavailable for worker in shard.workers):
+                names = ", ".join(sorted(shard.workers))
+                reason = f"{names} is suspect, paused or about to be lost"
+            else:
+                reason = self._explain_straggling(shard, now_s, s_per_byte, computed)
+                should_speculate = bool(reason) and (has_quorum or loads.has_idle)
+                if not should_speculate:
                     continue
-                # Time spent queued behind the worker's previous attempt is not counted.
-                before = self._finished.get(last.worker, [])[-1:]
-                taken_s = now_s - max([last.started_s, *(attempt.ended_s for attempt in before)])
-                usual_s = unit_s * weight
-                # We allow for two transfers: one to the first worker and one to the second.
-                travel_s = 2.0 * weight / self._bandwidth
-                limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
-                if taken_s > limit_s and (is_late or loads.n_idle):
-                    reason = f"{taken_s:.2f} s instead of the usual {usual_s:.2f} s"
-            if reason and healthy and (other := loads.select_least_busy(workers)):
-                actions.append(self._add_attempt(number, other, now_s, "work-duplicated", reason))
-                loads.add(other, weight, shard.is_isolated)
+            if healthy:
+                actions += self._duplicate(number, now_s, loads, reason)
         return actions
+
+    def _count_loads(self, threads: Mapping[str, int]) -> _WorkerLoads:
+        loads = _WorkerLoads(threads)
+        for attempt in self.live.values():
+            is_isolated = self._open[attempt.shard].is_isolated
+            loads.add(attempt.worker, self._count_bytes(attempt.blocks), is_isolated)
+        return loads
+
+    def _explain_straggling(
+        self, shard: _Shard, now_s: float, s_per_byte: float, computed: Collection[AttemptKey]
+    ) -> str:
+        """Say how late a running shard is if it deserves a speculative copy, or else return ""."""
+        if len(shard.live) > 1 or shard.is_isolated:
+            return ""
+        (attempt,) = shard.live.values()
+        if attempt.key in computed:
+            return ""
+
+        # Time spent queued behind the worker's previous attempt is not counted.
+        started_s = attempt.started_s
+        if finished := self._finished.get(attempt.worker):
+            started_s = max(started_s, finished[-1].ended_s)
+        taken_s = now_s - started_s
+
+        nbytes = self._count_bytes(shard.blocks)
+        usual_s = s_per_byte * nbytes
+        # We allow for two transfers: one to the first worker and one to the second.
+        travel_s = 2.0 * nbytes / self._bandwidth
+        limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
+        return f"{taken_s:.2f} s instead of the usual {usual_s:.2f} s" if taken_s > limit_s else ""
+
+    def _duplicate(
+        self, number: int, now_s: float, loads: _WorkerLoads, reason: str
+    ) -> list[Action]:
+        """Start a copy of a running shard, if there is a worker that does not have it yet."""
+        shard = self._open[number]
+        worker = loads.select_least_busy(excluded=shard.workers)
+        if not worker:
+            return []
+        loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
+        return [self._add_attempt(number, worker, now_s, kind="work-duplicated", reason=reason)]
 
     def _retry(self, number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
         """Resubmit a shard that has no running attempt, unless it has to wait.
@@ -333,30 +381,36 @@ class RoundRecovery:
         is_resting = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
         if now_s < shard.not_before_s or (is_resting and not is_overdue):
             return []
+
         self._weigh_last_death(shard)
-        if (stop := self._check_poison(shard) or self._check_retries(shard)) is not None:
+        stop = self._check_poison(shard) or self._check_retries(shard)
+        if stop is not None:
             shard.not_before_s = math.inf
             return [stop]
         if self._should_split(shard):
             self._split(number, now_s)
             return []
+
         if shard.is_isolated:
+            # A death is conclusive only on an idle worker of a calm cluster.
             is_calm = now_s >= self._deaths.calm_since_s + CALM_S
             is_held = self._needs_calm and not (is_calm or is_overdue)
-            if is_held or not loads.n_idle or self._must_take_turns(shard):
+            if is_held or not loads.has_idle or self._must_take_turns(shard):
                 return []
             shard.calm_start_s = now_s if is_calm else None
-        if not (worker := loads.select_least_busy(())):
+
+        worker = loads.select_least_busy(excluded=())
+        if not worker:
             return []
         loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
         reason = f"attempt {shard.n_attempts + 1}: {shard.failure}"
-        return [self._add_attempt(number, worker, now_s, "work-resubmitted", reason)]
+        return [self._add_attempt(number, worker, now_s, kind="work-resubmitted", reason=reason)]
 
     def _should_split(self, shard: _Shard) -> bool:
         if shard.is_isolated or self._is_collective:
             return False
-        split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
-        return any(len(self._deaths.list_on(block)) >= split_from for block in shard.blocks)
+        min_deaths = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
+        return any(len(self._deaths.list_on(block)) >= min_deaths for block in shard.blocks)
 
     def _split(self, number: int, now_s: float) -> None:
         """Replace a shard with an isolated shard for each of its blocks."""
@@ -372,7 +426,7 @@ class RoundRecovery:
     def _must_take_turns(self, shard: _Shard) -> bool:
         """Whether another suspected block is running, and it is unclear which one kills workers."""
         running = [other for other in self._open.values() if other.is_isolated and other.live]
-        return bool(running) and any(each.is_in_doubt for each in (shard, *running))
+        return bool(running) and any(suspect.is_in_doubt for suspect in (shard, *running))
 
     def _is_close_to_verdict(self, shard: _Shard) -> bool:
         """Whether a shard lacks only the conclusive deaths to be declared poison."""
@@ -400,7 +454,7 @@ class RoundRecovery:
             return None
         workers = tuple(death.worker for death in self._deaths.list_on(block))
         reason = (
-            f"block {block} of {len(self._weights)} is poison: {len(workers)} workers died one "
+            f"block {block} of {self._n_blocks} is poison: {len(workers)} workers died one "
             f"after the other while evaluating it ({', '.join(workers)}), even when they ran "
             "nothing else, and the deaths stopped while it was held back. Check its rows, the code "
             "that produces them, and how much memory they need"
@@ -422,10 +476,11 @@ class RoundRecovery:
             return False  # That worker may be large enough to finish the round.
         if all(self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacements):
             return True
+        # Larger workers are blamed if they die on different blocks, without finishing any.
         futile = [death for death in replacements if death.worker not in self._finished]
         suspects = [death.blocks for death in futile if death.blocks]
         blocks_differ = any(one.isdisjoint(other) for one, other in combinations(suspects, 2))
-        most_are_missing = 2 * len(self.missing) > len(self._weights)
+        most_are_missing = 2 * len(self.missing) > self._n_blocks
         return blocks_differ and most_are_missing
 
     def _blame_workers(self) -> Stop:
@@ -437,7 +492,7 @@ class RoundRecovery:
         workers = tuple(self._frozen_replacements)
         reason = (
             f"{len(workers)} new workers froze one after the other, and blocks "
-            f"{list_blocks(self.missing)} of {len(self._weights)} still have no result "
+            f"{list_blocks(self.missing)} of {self._n_blocks} still have no result "
             f"(FaultPolicy(retries={self._policy.retries})). Check the code that produces them, "
             "and the workers' logs"
         )
@@ -446,7 +501,7 @@ class RoundRecovery:
     def _check_retries(self, shard: _Shard) -> Stop | None:
         """Return a `Stop` if the shard is out of retries."""
         blocks = shard.blocks
-        n_blocks = len(self._weights)
+        n_blocks = self._n_blocks
         if shard.n_failed <= self._policy.retries:
             return None
         reason = (
@@ -454,21 +509,30 @@ class RoundRecovery:
             "failed each time, because their workers died or ran out of memory "
             f"(FaultPolicy(retries={self._policy.retries}))"
         )
-        return Stop("retries-exhausted", blocks, (), reason)
+        return Stop("retries-exhausted", blocks, workers=(), reason=reason)
 
     def _add_attempt(
         self, number: int, worker: str, now_s: float, kind: str = "", reason: str = ""
     ) -> Attempt:
         shard = self._open[number]
-        attempt = Attempt(number, shard.n_attempts, shard.blocks, worker, now_s, kind, reason)
+        attempt = Attempt(
+            shard=number,
+            number=shard.n_attempts,
+            blocks=shard.blocks,
+            worker=worker,
+            started_s=now_s,
+            kind=kind,
+            reason=reason,
+        )
         shard.n_attempts += 1
-        shard.live[attempt.number] = self.attempts[attempt.key] = attempt
+        shard.live[attempt.number] = attempt
+        self.attempts[attempt.key] = attempt
         return attempt
 
     def _count_bytes(self, blocks: Iterable[int]) -> float:
-        return sum(self._weights[block] for block in blocks)
+        return sum(self._block_nbytes[block] for block in blocks)
 
-    def _median_unit_s(self, threads: Mapping[str, int]) -> float:
+    def _median_s_per_byte(self, threads: Mapping[str, int]) -> float:
         """Return the median seconds per byte per thread, or inf until a shard has finished."""
         times = []
         for worker, attempts in self._finished.items():
@@ -482,28 +546,35 @@ class RoundRecovery:
         return statistics.median(times) if times else math.inf
 
 
+@dataclass(order=True, slots=True)
+class _Load:
+    """A worker's outstanding work. An isolated block outweighs any number of bytes."""
+
+    has_isolated: bool = False
+    bytes_per_thread: float = 0.0
+
+
 class _WorkerLoads:
     """The amount of outstanding work on each worker in the current round."""
 
     def __init__(self, threads: Mapping[str, int]) -> None:
         self._threads = threads
-        # Maps each worker to a pair: whether it is running a block that is suspected of killing
-        # workers, and how many bytes of blocks it still has to evaluate per thread.
-        self._loads = dict.fromkeys(sorted(threads), (False, 0.0))
+        self._loads = {worker: _Load() for worker in sorted(threads)}
 
     @property
-    def n_idle(self) -> int:
-        return [*self._loads.values()].count((False, 0.0))
+    def has_idle(self) -> bool:
+        return any(load.bytes_per_thread == 0.0 for load in self._loads.values())
 
     def select_least_busy(self, excluded: Collection[str]) -> str:
         """Return the worker with the least work, or "" if all workers are excluded."""
         others = [worker for worker in self._loads if worker not in excluded]
         return min(others, key=self._loads.__getitem__, default="")
 
-    def add(self, worker: str, weight: float, is_isolated: bool) -> None:
+    def add(self, worker: str, nbytes: float, is_isolated: bool) -> None:
         if worker in self._loads:
-            was_isolated, load = self._loads[worker]
-            self._loads[worker] = was_isolated or is_isolated, load + weight / self._threads[worker]
+            load = self._loads[worker]
+            load.has_isolated |= is_isolated
+            load.bytes_per_thread += nbytes / self._threads[worker]
 
 
 def straggler_limit_s(usual_s: float, factor: float) -> float:
@@ -513,5 +584,6 @@ def straggler_limit_s(usual_s: float, factor: float) -> float:
 
 def list_blocks(blocks: Sequence[int]) -> str:
     """Format block numbers for a message, showing at most eight of them."""
-    shown = ", ".join(str(block) for block in blocks[:8])
-    return shown + (f" and {len(blocks) - 8} more" if len(blocks) > 8 else "")
+    shown = ", ".join(str(block) for block in blocks[:_MAX_LISTED_BLOCKS])
+    n_hidden = len(blocks) - _MAX_LISTED_BLOCKS
+    return f"{shown} and {n_hidden} more" if n_hidden > 0 else shown
