@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import statistics
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
@@ -77,6 +78,8 @@ SubmitTask = Callable[..., Future[Any]]
 RECOMPUTE_S = 10.0
 # All chunks may have this many tasks in common, such as an encoder, and still be read singly.
 _SHARED_TASKS = 8
+# A chunk with more ancestors than this comes from a shuffle, so no single worker holds its inputs.
+_MAX_ANCESTORS = 64
 
 
 class _BlockData(NamedTuple):
@@ -90,20 +93,33 @@ class _BlockData(NamedTuple):
     ``y`` and ``kept``.
     """
 
-    X: Any
-    y: Any = None
-    sample_weight: Any = None
+    X: Future[Any] | BlockLoader | None
+    y: Future[Any] | None = None
+    sample_weight: Future[Any] | None = None
     # A future of the dict of values cached with the block, one for each `Step` applied so far.
-    kept: Any = None
+    kept: Future[Any] | None = None
     rows: RowRange = WHOLE
 
     @property
     def futures(self) -> tuple[Future[Any], ...]:
-        return tuple(part for part in self[:4] if isinstance(part, Future))
+        parts = (self.X, self.y, self.sample_weight, self.kept)
+        return tuple(part for part in parts if isinstance(part, Future))
 
     @property
     def keys(self) -> tuple[Hashable | None, ...]:
-        return tuple(part.key if isinstance(part, Future) else None for part in self[:4])
+        parts = (self.X, self.y, self.sample_weight, self.kept)
+        return tuple(part.key if isinstance(part, Future) else None for part in parts)
+
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether any part of the column block stays on a worker between rounds."""
+        return bool(self.futures)
+
+    def cut_out(self, submit_cut: Callable[[object, RowRange], Future[Any]]) -> _BlockData:
+        """Replace the chunks of X, y and the weights by tasks that take just this block's rows."""
+        chunks = (self.X, self.y, self.sample_weight)
+        X, y, weight = (None if chunk is None else submit_cut(chunk, self.rows) for chunk in chunks)
+        return _BlockData(X, y, weight, self.kept)
 
 
 class BlockManager:
@@ -141,12 +157,13 @@ class BlockManager:
         # memory. The list is empty if all blocks fit.
         self._readers: list[BlockLoader] = []
         self._stream: StreamReaders | None = None
-        self._cuts = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
+        # The chunk in which each column block lies, and its rows in that chunk.
+        self._slices = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         if isinstance(source, DaskSource):
-            self._cuts = source.chunk_slices
+            self._slices = source.chunk_slices
             if not self.is_resident:
                 self._stream = StreamReaders(source, cache)
-                self._readers = [*map(self._stream.get_standalone, range(len(self._cuts)))]
+                self._readers = [self._stream.get_standalone(n) for n in range(len(self._slices))]
         # Whether the data is too large for memory and is not partitioned vertically, so that some
         # blocks are read again in every round, with all their columns.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
@@ -173,6 +190,9 @@ class BlockManager:
     def _list_column_blocks(self, blocks: Iterable[int]) -> list[int]:
         return [column_block for block in blocks for column_block in self._columns.in_block(block)]
 
+    def _chunk_of(self, column_block: int) -> int:
+        return self._slices[column_block].chunk
+
     def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
         """Choose a worker for the column block ``number``, preferring ``worker``.
 
@@ -180,12 +200,16 @@ class BlockManager:
         the party's worker with the fewest blocks instead. A party's workers that are in ``avoided``
         are only used if it has no others.
         """
-        if not (party := self._columns.party(number)):
+        party = self._columns.party(number)
+        if not party:
             return worker
-        candidates = self._workers_of(party)
-        candidates = [other for other in candidates if other not in avoided] or candidates
-        busy = list(self.placed.values())
-        return worker if worker in candidates else min(candidates, key=busy.count, default=worker)
+        party_workers = self._workers_of(party)
+        preferred = [other for other in party_workers if other not in avoided]
+        candidates = preferred or party_workers
+        if worker in candidates or not candidates:
+            return worker
+        n_blocks = Counter(self.placed.values())
+        return min(candidates, key=lambda candidate: n_blocks[candidate])
 
     def is_stranded(self, blocks: Collection[int]) -> bool:
         """Whether any of the blocks has lost its worker and may only move to certain workers.
@@ -205,45 +229,59 @@ class BlockManager:
         if isinstance(self.source, DaskSource):
             self._load_chunks(self.source)
             return
-        self.placement.reassign({})
+        self.placement.reassign(holders={})
         self._data = [
             self._send(block, loader()) for block, loader in enumerate(self.source.loaders())
         ]
 
     def _load_chunks(self, source: DaskSource) -> None:
-        chunks = source.chunks()
-        self._chunks = chunks
-        cuts = self._cuts
+        self._chunks = source.chunks()
         self._register_inputs(source)
-        graph = merge_graphs([chunk[:1] for chunk in chunks])
-        origins = [find_persisted_ancestor(graph, chunk[0].key, self._inputs) for chunk in chunks]
-        at_origin = {b: o for b, cut in enumerate(cuts) if (o := origins[cut.chunk])}
-        self._update_placement(self._get_holders(at_origin))
-        self._streamed_chunks = {cuts[b].chunk for b in self._choose_streamed(source)}
-        self._data = [_BlockData(None)] * len(cuts)
+        self._replicate_scattered_inputs()
+        self._update_placement(self._get_holders(self._find_origins()))
+        self._streamed_chunks = set(map(self._chunk_of, self._choose_streamed(source)))
+        self._data = [_BlockData(X=None)] * len(self._slices)
         if self._columns.is_owned:
             self._load_sealed(self.placed)
             return
+
+        # Each chunk is loaded on one worker, from which its blocks then move to their own.
+        column_blocks = range(len(self._slices))
         chunk_workers = self._choose_chunk_workers(self.placed)
-        missing: dict[str, list[Delayed]] = {}
+        futures = self._inputs | self._persist_chunks(chunk_workers)
+        self._set_data(column_blocks, futures)
+        loaded_at = {number: (chunk_workers[self._chunk_of(number)],) for number in column_blocks}
+        persisted_by_user = {
+            number: data.X
+            for number, data in enumerate(self._data)
+            if isinstance(data.X, Future) and data.X.key in self._inputs
+        }
+        self._move(loaded_at | self._get_holders(persisted_by_user))
+
+    def _find_origins(self) -> dict[int, Future[Any]]:
+        """Map column blocks to the data on the cluster from which their X is computed, if any."""
+        X_chunks = [X for X, *_ in self._chunks]
+        graph = merge_graphs([(X,) for X in X_chunks])
+        ancestors = [find_persisted_ancestor(graph, X.key, self._inputs) for X in X_chunks]
+        origins = {}
+        for column_block in range(len(self._slices)):
+            ancestor = ancestors[self._chunk_of(column_block)]
+            if ancestor is not None:
+                origins[column_block] = ancestor
+        return origins
+
+    def _persist_chunks(self, chunk_workers: Mapping[int, str]) -> dict[Hashable, Future[Any]]:
+        """Load chunks on their workers, and return the futures of their parts by key."""
+        parts_by_worker: dict[str, list[Delayed]] = {}
         for chunk, worker in chunk_workers.items():
-            if absent := self._list_parts_to_load(chunk):
-                missing.setdefault(worker, []).extend(absent)
-        futures = dict(self._inputs)
-        for worker, absent in missing.items():
-            new_futures = self._tasks.persist(absent, worker)
-            self._run_futures.update(new_futures)
-            futures |= {future.key: future for future in new_futures}
-        self._set_data(range(len(cuts)), futures)
-        persisted = {
-            column_block: held.X
-            for column_block, held in enumerate(self._data)
-            if isinstance(held.X, Future) and held.X.key in self._inputs
-        }
-        loaded_at = {
-            column_block: (chunk_workers[cut.chunk],) for column_block, cut in enumerate(cuts)
-        }
-        self._move(loaded_at | self._get_holders(persisted))
+            for part in self._list_parts_to_load(chunk):
+                parts_by_worker.setdefault(worker, []).append(part)
+        futures: dict[Hashable, Future[Any]] = {}
+        for worker, parts in parts_by_worker.items():
+            for future in self._tasks.persist(parts, worker):
+                self._run_futures.add(future)
+                futures[future.key] = future
+        return futures
 
     def _load_sealed(self, column_blocks: Collection[int]) -> None:
         """Have the workers read their column blocks of federated data from the parties' stores.
@@ -253,13 +291,12 @@ class BlockManager:
         by_worker: dict[str, list[int]] = {}
         for column_block in sorted(column_blocks):
             by_worker.setdefault(self.placed[column_block], []).append(column_block)
-        graph = PartyGraph(
-            part for b in column_blocks for part in self._chunks[self._cuts[b].chunk]
-        )
+        chunks = [self._chunks[self._chunk_of(number)] for number in column_blocks]
+        graph = PartyGraph(part for chunk in chunks for part in chunk)
         for worker, assigned in by_worker.items():
             keys_by_block: dict[int, list[Key]] = {}
             for column_block in assigned:
-                for part in self._list_parts_to_load(self._cuts[column_block].chunk):
+                for part in self._list_parts_to_load(self._chunk_of(column_block)):
                     keys_by_block.setdefault(self._columns.block(column_block), []).append(part.key)
             futures = self._tasks.persist_sealed(graph, keys_by_block, worker)
             self._run_futures.update(futures.values())
@@ -270,14 +307,15 @@ class BlockManager:
 
     def _trim_chunks(self, loaded: Sequence[int]) -> None:
         """Keep only the rows of the ``loaded`` column blocks, if their chunks hold others too."""
-        others = set(range(len(self._cuts))).difference(loaded)
-        shared_chunks = {self._cuts[b].chunk for b in others}
+        others = set(range(len(self._slices))).difference(loaded)
+        shared_chunks = set(map(self._chunk_of, others))
         for column_block in loaded:
-            held = self._data[column_block]
-            if isinstance(held.X, Future) and self._cuts[column_block].chunk in shared_chunks:
-                cut = partial(self._persist, _copy_rows, name="cut", column_block=column_block)
-                X, y, weight = (None if part is None else cut(part, held.rows) for part in held[:3])
-                self._data[column_block] = _BlockData(X, y, weight)
+            data = self._data[column_block]
+            if isinstance(data.X, Future) and self._chunk_of(column_block) in shared_chunks:
+                submit_cut = partial(
+                    self._persist, _copy_rows, name="cut", column_block=column_block
+                )
+                self._data[column_block] = data.cut_out(submit_cut)
 
     def _list_parts_to_load(self, chunk: int) -> list[Delayed]:
         """Return those of a chunk's X, y and weights that belong in memory and are not there."""
@@ -291,10 +329,13 @@ class BlockManager:
     def _set_data(self, column_blocks: Iterable[int], futures: Mapping[Any, Future[Any]]) -> None:
         """Record where the data of column blocks is, given the futures of their chunks by key."""
         for column_block in column_blocks:
-            chunk, rows = self._cuts[column_block]
-            X, y, weight = make_raw_block([futures.get(part.key) for part in self._chunks[chunk]])
-            X = self._readers[column_block] if X is None else X
-            self._data[column_block] = _BlockData(X, y, weight, rows=rows)
+            chunk, rows = self._slices[column_block]
+            parts: Sequence[Any] = make_raw_block(
+                [futures.get(part.key) for part in self._chunks[chunk]]
+            )
+            X, y, weight = parts
+            X_or_reader = self._readers[column_block] if X is None else X
+            self._data[column_block] = _BlockData(X_or_reader, y, weight, rows=rows)
         self._keys = []
 
     def _update_placement(self, holders: Holders) -> None:
@@ -309,31 +350,31 @@ class BlockManager:
         nbytes = source.column_block_nbytes
         together = self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
-        largest = max(sum(nbytes[block] for block in read) for read in reads)
+        largest_nbytes = max(sum(nbytes[block] for block in read) for read in reads)
         memory_bytes = self.placement.memory.compute_streaming_room(
-            max(largest, source.read_nbytes)
+            max(largest_nbytes, source.read_nbytes)
         )
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
         self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
         room_bytes = dict(memory_bytes)
         for block, n_rows in enumerate(source.row_chunks):
-            if (worker := self.placed[self.layout.get_target_column_block(block)]) in room_bytes:
+            worker = self.placed[self.layout.get_target_column_block(block)]
+            if worker in room_bytes:
                 room_bytes[worker] -= source.state_row_bytes * n_rows
         resident = choose_resident(nbytes, self.placed, room_bytes, together)
         return set(range(len(nbytes))) - resident
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
         """Map each chunk to the worker that is assigned the most column blocks from that chunk."""
-        placed: dict[int, list[str]] = {}
+        workers_by_chunk: dict[int, list[str]] = {}
         for column_block in column_blocks:
-            placed.setdefault(self._cuts[column_block].chunk, []).append(self.placed[column_block])
-        return {chunk: statistics.mode(workers) for chunk, workers in placed.items()}
+            workers_by_chunk.setdefault(self._chunk_of(column_block), []).append(
+                self.placed[column_block]
+            )
+        return {chunk: statistics.mode(workers) for chunk, workers in workers_by_chunk.items()}
 
     def _register_inputs(self, source: DaskSource) -> None:
-        """Record the futures of input data that is already on the cluster.
-
-        Scattered data cannot be recomputed, so it is replicated if `FaultPolicy.replicas` > 1.
-        """
+        """Record the futures of input data that is already on the cluster."""
         self._inputs = {future.key: future for future in futures_of(source.arrays)}
         here = address_of(self._client)
         elsewhere = {address_of(future.client) for future in self._inputs.values()} - {here}
@@ -342,6 +383,9 @@ class BlockManager:
                 f"the data is held by the cluster at {', '.join(sorted(elsewhere))} but the fit "
                 f"runs at {here}: pass the client that persisted the data as Runtime(client=...)"
             )
+
+    def _replicate_scattered_inputs(self) -> None:
+        """Keep `FaultPolicy.replicas` copies of scattered data, since it cannot be recomputed."""
         n_replicas = self._context.policy.replicas
         monitor = self._context.monitor
         if n_replicas == 1 or not self._inputs:
@@ -352,7 +396,7 @@ class BlockManager:
             # The fault monitor must be told to keep the replicas before they are created. Otherwise
             # Dask's active memory manager would drop them as redundant.
             monitor.keep(scattered, n_replicas)
-            workers = list(self._workers_of(""))
+            workers = list(self._workers_of(party=""))
             self._client.replicate(list(scattered.values()), n=n_replicas, workers=workers)
 
     def _send(self, block: int, raw: RawBlock) -> _BlockData:
@@ -364,7 +408,7 @@ class BlockManager:
     def _persist(
         self,
         function: Callable[..., Any],
-        *arguments: Any,
+        *arguments: object,
         name: str,
         column_block: int,
         worker: str = "",
@@ -394,10 +438,18 @@ class BlockManager:
         such a block each time it is read.
         """
         column_block = self.layout.get_target_column_block(block)
-        for step in steps if self._data[column_block].futures else ():
+        if not self._data[column_block].is_in_memory:
+            return
+        for step in steps:
             parts = self._select_parts(block, step.reads | {"kept"})
-            arguments = step.for_block(block), block, *parts
-            kept = self._persist(_apply_step, *arguments, name=step.name, column_block=column_block)
+            kept = self._persist(
+                _apply_step,
+                step.for_block(block),
+                block,
+                *parts,
+                name=step.name,
+                column_block=column_block,
+            )
             self._data[column_block] = self._data[column_block]._replace(kept=kept)
 
     def _repeat_steps(self, column_block: int) -> None:
@@ -411,29 +463,31 @@ class BlockManager:
 
         ``reads`` names the fields that the caller needs. The others, except ``rows``, are None.
         """
-        held = self._data[self.layout.get_target_column_block(block)]
-        names = held._fields[:4]
-        X, y, weight, kept = (getattr(held, name) if name in reads else None for name in names)
-        return X, y, weight, held.rows, kept
+        data = self._data[self.layout.get_target_column_block(block)]
+        return (
+            data.X if "X" in reads else None,
+            data.y if "y" in reads else None,
+            data.sample_weight if "sample_weight" in reads else None,
+            data.rows,
+            data.kept if "kept" in reads else None,
+        )
 
     # -- moving and recomputing -------------------------------------------------------------
 
     def rebalance(self, avoided: Collection[str]) -> int:
         """Reassign column blocks to workers, and return how many were moved or recomputed."""
         if self._streams_rows:
-            resident = {b: (self.placed[b],) for b, held in enumerate(self._data) if held.futures}
+            previous = dict(self.placed)
             # Streamed blocks prefer their workers too, which have them on disk.
-            self._update_placement({b: (worker,) for b, worker in self.placed.items()})
-            return len(
-                self._recompute_column_blocks(
-                    [b for b, at in resident.items() if self.placed[b] not in at]
-                )
-            )
+            self._update_placement(self.placement.assigned_holders)
+            reassigned = [block for block in previous if self.placed[block] != previous[block]]
+            return len(self._stream_from_now_on(reassigned))
         missing, holders = self._list_missing(self.placed, avoided)
         self.placement.reassign(holders)
         recomputed = self._recompute_column_blocks(missing)
-        moved = self._move({b: where for b, where in holders.items() if b not in recomputed})
-        return len(recomputed) + moved
+        intact = {number: holders[number] for number in holders if number not in recomputed}
+        n_moved = self._move(intact)
+        return len(recomputed) + n_moved
 
     def recompute(
         self, blocks: Collection[int], worker: str, avoided: Collection[str]
@@ -444,15 +498,19 @@ class BlockManager:
         avoided workers.
         """
         column_blocks = self._list_column_blocks(blocks)
-        parties = set(filter(None, map(self._columns.party, column_blocks)))
-        if not all(set(self._workers_of(party)) - set(avoided) for party in parties):
-            return None
+        parties = {self._columns.party(number) for number in column_blocks} - {""}
+        for party in parties:
+            if all(party_worker in avoided for party_worker in self._workers_of(party)):
+                return None
+
         # Also recompute any other lost blocks from the same chunks, so each chunk is loaded once.
-        chunks = {self._cuts[column_block].chunk for column_block in column_blocks}
-        related = [b for b, cut in enumerate(self._cuts) if cut.chunk in chunks]
+        chunks = set(map(self._chunk_of, column_blocks))
+        related = [number for number, (chunk, _) in enumerate(self._slices) if chunk in chunks]
         missing, _ = self._list_missing(related, avoided)
-        lost = {self._cuts[b].chunk for b in missing if b in column_blocks}
-        if not parties and len(self._get_loaders(lost)) < len(lost):
+        lost_chunks = {self._chunk_of(number) for number in missing if number in column_blocks}
+        # Parties can always read their stores again.
+        can_reload = bool(parties) or self._get_loaders(lost_chunks).keys() == lost_chunks
+        if not can_reload:
             return None
         for column_block in missing:
             self.placed[column_block] = self.choose_worker(column_block, worker, avoided)
@@ -461,12 +519,14 @@ class BlockManager:
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
         """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""
         missing, holders = self._list_missing(self._list_column_blocks(blocks), avoided)
-        sole_holders = {
-            worker
-            for column_block in missing
-            for worker in holders.get(column_block) or (self.placed[column_block],)
-        }
-        return min(sole_holders & set(avoided), default="")
+        sole_holders: set[str] = set()
+        for column_block in missing:
+            sole_holders.update(self._locate(column_block, holders))
+        return min(sole_holders.intersection(avoided), default="")
+
+    def _locate(self, column_block: int, holders: Holders) -> Sequence[str]:
+        """Return the holders of a column block, or its assigned worker if nobody holds it yet."""
+        return holders.get(column_block) or (self.placed[column_block],)
 
     def _list_missing(
         self, column_blocks: Collection[int], avoided: Collection[str]
@@ -477,13 +537,14 @@ class BlockManager:
         it, or if it has lost its worker and Dask may not relocate it (see `is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
-        others = [b for b in column_blocks if b not in stranded]
+        others = [number for number in column_blocks if number not in stranded]
         holders: Holders
         if self._columns.is_owned:
             # Copies elsewhere are mere recipes, and Dask may recompute the block only here.
-            holders = {b: (self.placed[b],) for b in others}
+            holders = {number: (self.placed[number],) for number in others}
         else:
-            resident = {b: X for b in others if isinstance(X := self._data[b].X, Future)}
+            X_by_block = {number: self._data[number].X for number in others}
+            resident = {number: X for number, X in X_by_block.items() if isinstance(X, Future)}
             holders = self._get_holders(resident, avoided)
 
         def is_missing(column_block: int) -> bool:
@@ -492,73 +553,93 @@ class BlockManager:
                 return True
             if self._streams_rows and not futures:
                 return False  # This block is not kept in memory, and any worker can read it.
-            return set(holders.get(column_block) or (self.placed[column_block],)) <= set(avoided)
+            return all(worker in avoided for worker in self._locate(column_block, holders))
 
         return list(filter(is_missing, column_blocks)), holders
 
     def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
         """Recompute column blocks where possible, and return the ones that were recomputed."""
         if self._streams_rows:
-            # The remaining workers have no memory to spare, so from now on these blocks are read
-            # again in every round.
-            recomputed = {b for b in column_blocks if self._data[b].futures}
-            for block in recomputed:
-                self._data[block] = _BlockData(self._readers[block])
-            return recomputed
+            return self._stream_from_now_on(column_blocks)
         if self._columns.is_owned:
-            recomputed = {b for b in column_blocks if not self._is_stranded(b)}
-            self._load_sealed(recomputed)
-            return recomputed
+            loadable = {number for number in column_blocks if not self._is_stranded(number)}
+            self._load_sealed(loadable)
+            return loadable
+        return self._reload_chunks(column_blocks)
+
+    def _stream_from_now_on(self, blocks: Iterable[int]) -> set[int]:
+        """Stop keeping blocks in memory, which their new workers cannot spare.
+
+        Returns those of the blocks that were in memory.
+        """
+        dropped = {block for block in blocks if self._data[block].is_in_memory}
+        for block in dropped:
+            self._data[block] = _BlockData(self._readers[block])
+        return dropped
+
+    def _reload_chunks(self, column_blocks: Sequence[int]) -> set[int]:
+        """Load the chunks of column blocks again, once each, and return the restored blocks."""
         chunk_workers = self._choose_chunk_workers(column_blocks)
         loaders = self._get_loaders(chunk_workers)
-        reloaded: dict[int, _BlockData] = {}
-        recomputed = {
-            b for b in column_blocks if self._cuts[b].chunk in loaders and not self._is_stranded(b)
-        }
-        for column_block in sorted(recomputed):
-            chunk, rows = self._cuts[column_block]
-            if chunk not in reloaded:
-                reloaded[chunk] = self._reload(loaders[chunk], column_block, chunk_workers[chunk])
-            self._data[column_block] = reloaded[chunk]._replace(rows=rows)
-            if self.placed[column_block] != chunk_workers[chunk]:
-                self._copy(column_block, chunk_workers[chunk])
+        reloaded_chunks: dict[int, _BlockData] = {}
+        restored = set()
+        for column_block in sorted(column_blocks):
+            chunk, rows = self._slices[column_block]
+            if chunk not in loaders or self._is_stranded(column_block):
+                continue
+            chunk_worker = chunk_workers[chunk]
+            if chunk not in reloaded_chunks:
+                reloaded_chunks[chunk] = self._reload(loaders[chunk], column_block, chunk_worker)
+            self._data[column_block] = reloaded_chunks[chunk]._replace(rows=rows)
+            if self.placed[column_block] != chunk_worker:
+                self._copy(column_block, chunk_worker)
             self._repeat_steps(column_block)
-        return recomputed
+            restored.add(column_block)
+        return restored
 
     def _get_loaders(self, chunks: Collection[int]) -> dict[int, BlockLoader]:
         """Return a loader for each chunk, omitting chunks that cannot be recomputed."""
-        source = self.source
         unknown = [chunk for chunk in chunks if chunk not in self._loaders]
-        if not unknown:
-            pass
-        elif not isinstance(source, DaskSource):
-            self._loaders = dict(enumerate(source.loaders()))
-        elif not source.is_on_cluster:
-            self._loaders = dict(enumerate(source.chunk_loaders()))
-        elif not source.mixes_all_chunks:  # Only Dask can rebuild such chunks in a single pass.
-            parts = source.chunks()
-            recipes = self._context.monitor.recipe(self._inputs)
-            graph = merge_graphs(parts)
-            for chunk in unknown:
-                keys = tuple(part.key for part in parts[chunk])
-                if (subgraph := join_graphs(graph, keys, recipes)) is not None:
-                    self._loaders[chunk] = GraphLoader(subgraph, keys)
+        if unknown:
+            self._loaders |= self._make_loaders(unknown)
         return {chunk: self._loaders[chunk] for chunk in chunks if chunk in self._loaders}
+
+    def _make_loaders(self, chunks: Iterable[int]) -> dict[int, BlockLoader]:
+        """Make loaders for the chunks that can be recomputed, and for all if that is as cheap."""
+        source = self.source
+        if not isinstance(source, DaskSource):
+            return dict(enumerate(source.loaders()))
+        if not source.is_on_cluster:
+            return dict(enumerate(source.chunk_loaders()))
+        if source.mixes_all_chunks:
+            return {}  # Only Dask can rebuild such chunks in a single pass.
+
+        parts = source.chunks()
+        recipes = self._context.monitor.recipe(self._inputs)
+        graph = merge_graphs(parts)
+        loaders: dict[int, BlockLoader] = {}
+        for chunk in chunks:
+            keys = tuple(part.key for part in parts[chunk])
+            subgraph = join_graphs(graph, keys, recipes)
+            if subgraph is not None:
+                loaders[chunk] = GraphLoader(subgraph, keys)
+        return loaders
 
     def _reload(self, loader: BlockLoader, column_block: int, worker: str) -> _BlockData:
         """Reload the chunk that contains a column block."""
         if not isinstance(self.source, DaskSource):
             return self._send(column_block, loader())
-        held = self._data[column_block]
-        if not held.futures:
-            return held
-        raw = self._persist(loader, name="load", column_block=column_block, worker=worker)
-        extract = partial(self._persist, name="made", column_block=column_block, worker=worker)
-        X, y, weight = (
-            extract(itemgetter(i), raw) if isinstance(part, Future) else part
-            for i, part in enumerate(held[:3])
-        )
-        return _BlockData(X, y, weight)
+        data = self._data[column_block]
+        if not data.is_in_memory:
+            return data
+        persist = partial(self._persist, column_block=column_block, worker=worker)
+        raw_block = persist(loader, name="load")
+        # Each part that was in memory is taken out of the `RawBlock` by a task of its own.
+        reloaded: dict[str, Any] = {}
+        for index, field in enumerate(RawBlock._fields):
+            if isinstance(getattr(data, field), Future):
+                reloaded[field] = persist(itemgetter(index), raw_block, name="made")
+        return _BlockData(data.X)._replace(**reloaded)
 
     def _get_holders(
         self, column_blocks: Mapping[int, Future[Any]], avoided: Collection[str] = ()
@@ -572,11 +653,15 @@ class BlockManager:
             # lost, the next round fails with an error that names them.
             wait_for_futures(self._client, futures, RECOMPUTE_S)
         who_has = self._client.who_has(futures)
-        return {b: who_has.get(future.key, ()) for b, future in column_blocks.items()}
+        return {number: who_has.get(future.key, ()) for number, future in column_blocks.items()}
 
     def _move(self, holders: Holders) -> int:
         """Copy column blocks to their assigned workers if needed, and return how many moved."""
-        misplaced = [b for b, where in holders.items() if where and self.placed[b] not in where]
+        misplaced = [
+            number
+            for number, workers in holders.items()
+            if workers and self.placed[number] not in workers
+        ]
         if self._columns.is_owned:
             return len(self._recompute_column_blocks(misplaced))
         for column_block in misplaced:
@@ -585,19 +670,16 @@ class BlockManager:
 
     def _copy(self, column_block: int, worker: str) -> None:
         """Copy a column block from ``worker``, which holds its chunk, to its assigned worker."""
-        held = self._data[column_block]
-        if not isinstance(held.X, Future):
+        data = self._data[column_block]
+        if not isinstance(data.X, Future):
             return
-        X, y, weight, kept, rows = held
-        if rows != WHOLE:
-            cut = partial(self._persist, name="cut", column_block=column_block, worker=worker)
-            X, y, weight = (
-                None if part is None else cut(slice_rows, part, rows) for part in held[:3]
-            )
-        move = partial(self._persist, keep_value, name="move", column_block=column_block)
-        self._data[column_block] = _BlockData(
-            move(X), y, weight, None if kept is None else move(kept)
-        )
+        persist = partial(self._persist, column_block=column_block)
+        if data.rows != WHOLE:
+            # The rows are cut out at the source, so that the rest of the chunk is not sent.
+            data = data.cut_out(partial(persist, slice_rows, name="cut", worker=worker))
+        X = persist(keep_value, data.X, name="move")
+        kept = None if data.kept is None else persist(keep_value, data.kept, name="move")
+        self._data[column_block] = data._replace(X=X, kept=kept)
 
     # -- audits -----------------------------------------------------------------------------
 
@@ -609,20 +691,24 @@ class BlockManager:
         self, query: Query[Any], receipts: Sequence[Receipt]
     ) -> list[tuple[Receipt, Computation]]:
         """Pair the receipts of the round that has just ended with what the workers computed."""
-        kept = query._snapshot() if receipts else query
+        if not receipts:
+            return []
+        snapshot = query._snapshot()
         steps = tuple(self._steps)
-        return [(receipt, Computation(kept, receipt.block, steps)) for receipt in receipts]
+        return [(receipt, Computation(snapshot, receipt.block, steps)) for receipt in receipts]
 
     def get_source_loader(self, column_block: int) -> BlockLoader | None:
         """Return a function that reads a column block, or None if it cannot be read singly."""
-        if not (graph := self._source_graph):
+        graph = self._source_graph
+        if not graph:
             return None
-        cut = self._cuts[column_block]
-        loader = GraphLoader(graph, tuple(part.key for part in self._chunks[cut.chunk])).culled()
+        chunk_slice = self._slices[column_block]
+        keys = tuple(part.key for part in self._chunks[chunk_slice.chunk])
+        loader = GraphLoader(graph, keys).culled()
         # After a shuffle, each chunk depends on most of the graph.
         tasks_per_chunk = len(graph) / len(self._chunks)
         needs_other_chunks = len(loader.graph) > 2 * tasks_per_chunk + _SHARED_TASKS
-        return None if needs_other_chunks else slice_loader(loader, cut)
+        return None if needs_other_chunks else slice_loader(loader, chunk_slice)
 
     @cached_property
     def _source_graph(self) -> Mapping[Any, Any]:
@@ -645,7 +731,7 @@ class BlockManager:
         self,
         numbers: Sequence[int],
         query: Query[Any],
-        payload: Any,
+        payload: Query[Any] | Future[Query[Any]],
         submit: SubmitTask,
         receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
@@ -653,20 +739,32 @@ class BlockManager:
 
         ``payload`` is the query itself, or a future of it if many tasks share it.
         """
-        held: dict[int, Any] = {}
+        inputs: dict[int, Any] = {}
         steps: dict[int, list[Step]] = {}
         for number in numbers:
-            if self._data[number].futures:
-                held[number] = self._select_parts(number, query.reads)
+            if self._data[number].is_in_memory:
+                inputs[number] = self._select_parts(number, query.reads)
             else:
-                held[number] = self._choose_reader(number, may_miss=not query.is_collective)
+                inputs[number] = self._choose_reader(number, may_miss=not query.is_collective)
                 steps[number] = [step.for_block(number) for step in self._steps]
         context = self._describe_stream(self.placed[numbers[0]])
-        arguments = payload, self._n_blocks, held, steps, context, receipt_request
-        return [submit(_evaluate_shard, *arguments, is_owned=self.has_owned_rows)]
+        future = submit(
+            _evaluate_shard,
+            payload,
+            self._n_blocks,
+            inputs,
+            steps,
+            context,
+            receipt_request,
+            is_owned=self.has_owned_rows,
+        )
+        return [future]
 
     def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
-        """Return a streamed block's loader; ``may_miss`` if its task can be repeated by itself."""
+        """Return a streamed block's loader.
+
+        ``may_miss`` allows a loader that relies on the cache. Its task is repeated after a miss.
+        """
         assert self._stream is not None
         if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
             return self._stream.get_cache_only(column_block)
@@ -677,14 +775,14 @@ class BlockManager:
         return self._stream.get_complete(column_block, persist)
 
     def _describe_stream(self, worker: str) -> StreamContext:
-        cache = self.cache
-        has_states = self._streams_rows and any(step.is_stateful for step in self._steps)
-        placed = self.placed.items() if has_states else ()
+        stateful_blocks = []
+        if self._streams_rows and any(step.is_stateful for step in self._steps):
+            stateful_blocks = [block for block, holder in self.placed.items() if holder == worker]
         return StreamContext(
             n_ahead=self._n_ahead,
-            get_store=None if cache is None else cache.get_store,
+            get_store=None if self.cache is None else self.cache.get_store,
             worker=worker,
-            assigned=frozenset(block for block, at in placed if at == worker),
+            assigned=frozenset(stateful_blocks),
         )
 
     def prepare_retry(self, blocks: Iterable[int]) -> None:
@@ -702,15 +800,15 @@ class BlockManager:
         """
         (result,) = results
         record = TaskRecord(
-            result.worker,
-            tuple(numbers),
-            result.busy_s,
-            result.blas,
-            result.cache_problem,
-            result.receipts,
+            worker=result.worker,
+            column_blocks=tuple(numbers),
+            busy_s=result.busy_s,
+            blas=result.blas,
+            cache_problem=result.cache_problem,
+            receipts=result.receipts,
         )
         if self._stream is not None:
-            streamed = [number for number in numbers if not self._data[number].futures]
+            streamed = [number for number in numbers if not self._data[number].is_in_memory]
             self._stream.record_read(streamed, result.worker)
         return result.nodes, [record], result.nbytes
 
@@ -724,14 +822,17 @@ class BlockManager:
         """Return the Dask keys and row range of each block. Not for vertically partitioned data."""
         # The list is reused until a block moves, because the RPC client caches by its identity.
         if not self._keys:
-            self._keys = [BlockKeys(n, held.keys, held.rows) for n, held in enumerate(self._data)]
+            self._keys = [BlockKeys(n, data.keys, data.rows) for n, data in enumerate(self._data)]
         return self._keys
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks whose data is stored under any of the given Dask keys."""
-        placed = enumerate(self._data)
-        keys = set(keys)
-        return {self._columns.block(b) for b, held in placed if not keys.isdisjoint(held.keys)}
+        key_set = set(keys)
+        return {
+            self._columns.block(column_block)
+            for column_block, data in enumerate(self._data)
+            if not key_set.isdisjoint(data.keys)
+        }
 
     def release(self) -> None:
         """Release all futures of this run. Data that is referenced elsewhere is unaffected."""
@@ -760,20 +861,20 @@ def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
 def _evaluate_shard(
     query: Query[Any],
     n_blocks: int,
-    held: Mapping[int, Any],
+    inputs: Mapping[int, Any],
     steps: Mapping[int, Sequence[Step]],
     context: StreamContext,
     receipt_request: ReceiptRequest | None,
 ) -> ShardResult[Any] | None:
     """Evaluate a query on a shard, which is the group of blocks that one task processes.
 
-    If block b is in memory, ``held[b]`` contains its arguments for `cut_block`. Otherwise
-    ``held[b]`` is a function that reads the block, and ``steps[b]`` is applied after reading it.
+    If block b is in memory, ``inputs[b]`` contains its arguments for `cut_block`. Otherwise
+    ``inputs[b]`` is a function that reads the block, and ``steps[b]`` is applied after reading it.
     Returns None if the task has to be repeated in full; see `StaleBlockError`.
     """
     sources = {
         number: source if callable(source) else cut_block(number, *source)
-        for number, source in held.items()
+        for number, source in inputs.items()
     }
     blocks = BlockStream(
         sources, steps, context.open_states(), context.n_ahead, context.request_room
@@ -784,7 +885,8 @@ def _evaluate_shard(
         )
     except StaleBlockError:
         return None
-    if context.get_store is not None or any(map(callable, held.values())):
+    may_have_read_files = context.get_store is not None or any(map(callable, inputs.values()))
+    if may_have_read_files:
         release_arrow_memory()
     if query.is_kept_on_worker:
         return result
@@ -796,9 +898,7 @@ def find_persisted_ancestor(
 ) -> Future[Any] | None:
     """Search a task and its ancestors for data already on the cluster, and return its future."""
     pending = [key]
-    # At most 64 tasks are searched. A chunk with more ancestors than that comes from a shuffle, so
-    # no single worker holds its inputs.
-    for _ in range(64):
+    for _ in range(_MAX_ANCESTORS):
         if not pending:
             return None
         key = pending.pop()

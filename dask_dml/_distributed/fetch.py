@@ -25,8 +25,8 @@ def start_fetch(
     If ``keep_remote`` is true, the results stay on the workers. The background job then only
     waits for the tasks to finish, and returns their futures.
     """
-    # Results bypass the scheduler if the workers are near this process.
-    is_direct = context.link.is_near or None
+    # Results bypass the scheduler if the workers are near this process. None lets Dask decide.
+    is_direct = True if context.link.is_near else None
     client = context.client
 
     async def fetch() -> Outcome:
@@ -34,7 +34,7 @@ def start_fetch(
         if (error := await _wait_for_error(client, futures)) is not None:
             return error
         if keep_remote:
-            return [*futures]
+            return list(futures)
         try:
             return await gather_shielded(client, futures, is_direct)
         except Exception:

@@ -43,7 +43,8 @@ class TargetQuery(Query[TargetResult]):
     what = "loss, on the column block with the target"
 
     def __call__(self, block: Block) -> TargetResult:
-        rows = block._replace(number=block.number // self.n_parts, X=None).after(self.steps)
+        row_block_number = block.number // self.n_parts
+        rows = block._replace(number=row_block_number, X=None).after(self.steps)
         scores: TreeSum[Array] = TreeSum(self.n_parts)
         for partial_scores in self.scored:
             scores.update(partial_scores.nodes.get(rows.number, ()))
@@ -61,8 +62,8 @@ class SumsQuery(Query[Any]):
     what = "sums of a column block"
 
     def __call__(self, block: Block) -> Any:
-        number = block.number // self.n_parts
-        return self.phase(number, block.X, self.targets.row_values[number])
+        row_block_number = block.number // self.n_parts
+        return self.phase(row_block_number, block.X, self.targets.row_values[row_block_number])
 
 
 class PhaseRunner:

@@ -48,6 +48,7 @@ A = TypeVar("A", bound=Summable)
 
 # A query larger than this is uploaded to one worker only, and the others fetch it from there.
 _INLINE_BYTES = 64 * 1024
+# A query larger than this is sent in full only after its delta has failed in a task.
 _LARGE_QUERY_BYTES = 4_000_000
 # Polling intervals for the status of tasks and for the list of workers, in seconds.
 _TASKS_S = 0.1
@@ -109,8 +110,8 @@ class ClusterRound(Generic[A]):
         self._query = query
         self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
-        self._request: Any = query
-        self._request_nbytes = 0
+        self._payload: Query[A] | Future[Query[A]] = query
+        self._payload_nbytes = 0
         self._serial = serial
         self._number = number
         self._is_large = is_large
@@ -125,7 +126,7 @@ class ClusterRound(Generic[A]):
         # Finished attempts whose large results remain on the workers, keyed by their blocks.
         self._stored: dict[tuple[int, ...], AttemptKey] = {}
         # Every attempt that has been in `_stored`, including those that a later result replaced.
-        self._seen: set[AttemptKey] = set()
+        self._ever_stored: set[AttemptKey] = set()
         self._threads = context.workers.threads
         self._checked_s = time.monotonic()
         self._shortage_timer = ShortageTimer(context.policy.wait_for_workers_s, context.log.add)
@@ -163,12 +164,12 @@ class ClusterRound(Generic[A]):
         Raises `FitError` if a block keeps killing its workers or runs out of retries, if the
         workers are too small, or if the cluster has no workers for too long.
         """
-        context = self._context
         started_s = time.monotonic()
-        require_connection(context.client)
+        require_connection(self._context.client)
         done = set() if rpc is None else self._run_by_rpc(rpc, shards)
         if len(done) == len(shards):
             return
+
         attempts = []
         for attempt in self._recovery.start(shards, started_s):
             if attempt.shard in done:
@@ -177,27 +178,35 @@ class ClusterRound(Generic[A]):
                 attempts.append(attempt)
         if rpc is not None:
             self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
-        is_whole = not self._blocks.has_column_parts
-        # If the RPC missed a shard, the delta may have been the reason. It may also just have been
-        # slow, so a second try is better than sending a large query for nothing.
-        tries_delta = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
-        if is_repeated and is_whole and tries_delta:
-            self._request = self._query.delta
-        self._request_nbytes = self._request.nbytes
-        if is_whole and self._request_nbytes > _INLINE_BYTES:
-            key = context.tasks.key("request", self._serial)
-            worker = attempts[0].worker
-            self._request = context.tasks.submit(keep_value, self._request, key=key, worker=worker)
+
+        if not self._blocks.has_column_parts:  # Column parts are sent their `Phases` instead.
+            # If the RPC missed a shard, the delta may have been the reason. It may also just have
+            # been slow, so a second try is better than sending a large query for nothing.
+            is_delta_worth_trying = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
+            query = self._query.delta if is_repeated and is_delta_worth_trying else self._query
+            self._set_payload(query, attempts[0].worker)
         self._execute(attempts)
+        self._wait_for_tasks(poll)
+
+    def _set_payload(self, query: Query[A], worker: str) -> None:
+        """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
+        self._payload = query
+        self._payload_nbytes = query.nbytes
+        if self._payload_nbytes > _INLINE_BYTES:
+            key = self._context.tasks.key("request", self._serial)
+            self._payload = self._context.tasks.submit(keep_value, query, key=key, worker=worker)
+
+    def _wait_for_tasks(self, poll: Callable[[], None]) -> None:
+        """Collect results and start retries until every block has a result."""
+        context = self._context
         while not self._recovery.is_complete:
             poll()
             require_connection(context.client)
             self._check_workers()
             unavailable = context.monitor.unavailable | context.workers.paused
-            computed = {key for key, t in self._tasks.items() if t.statuses == {"finished"}}
-            self._execute(
-                self._recovery.plan_attempts(time.monotonic(), self._threads, unavailable, computed)
-            )
+            computed = {key for key, tasks in self._tasks.items() if tasks.statuses == {"finished"}}
+            now_s = time.monotonic()
+            self._execute(self._recovery.plan_attempts(now_s, self._threads, unavailable, computed))
             if self._is_large and self._recovery.has_isolated:
                 # A worker does not count as idle until its results have been fetched.
                 self._fetch_separately()
@@ -206,11 +215,12 @@ class ClusterRound(Generic[A]):
 
     def close(self) -> None:
         """Cancel tasks that are still running, for example after Ctrl-C, to free the cluster."""
-        if "_recovery" not in vars(self):
+        has_used_tasks = "_recovery" in vars(self)  # The cached property is created on first use.
+        if not has_used_tasks:
             return
         client = self._context.client
         live = self._recovery.live
-        self._release([*self._tasks])
+        self._release(list(self._tasks))
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
@@ -220,7 +230,7 @@ class ClusterRound(Generic[A]):
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks that the given tasks of this round were meant to evaluate."""
-        attempts = map(self._recovery.attempts.__getitem__, self._get_attempts_by_keys(keys))
+        attempts = [self._recovery.attempts[key] for key in self._get_attempts_by_keys(keys)]
         return {block for attempt in attempts for block in attempt.blocks}
 
     # -- results ----------------------------------------------------------------------------
@@ -228,17 +238,18 @@ class ClusterRound(Generic[A]):
     def _run_by_rpc(self, rpc: Callable[[], RPCResult], shards: Sequence[Shard]) -> set[int]:
         """Call the workers directly, and return the numbers of the shards that they evaluated."""
         result = rpc()
-        self.records += [
-            TaskRecord(worker, shards[number][1], busy_s, blas)
-            for worker, number, busy_s, blas in result.done
-        ]
+        done = set()
+        for worker, number, busy_s, blas in result.done:
+            _, blocks = shards[number]
+            self.records.append(TaskRecord(worker, blocks, busy_s, blas))
+            done.add(number)
         self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
         n_workers = len({record.worker for record in self.records})
         self.nbytes += n_workers * (self._query.delta.nbytes + sum_nbytes)
-        return {number for _, number, _, _ in result.done}
+        return done
 
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
@@ -247,7 +258,9 @@ class ClusterRound(Generic[A]):
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
-        pending = {tasks.fetch: key for key, tasks in self._tasks.items() if key not in self._seen}
+        pending = {
+            tasks.fetch: key for key, tasks in self._tasks.items() if key not in self._ever_stored
+        }
         if not pending:
             time.sleep(_TASKS_S)  # nothing is running, since all shards are waiting for workers
         for fetch in wait(pending, _TASKS_S, "FIRST_COMPLETED").done:
@@ -259,7 +272,8 @@ class ClusterRound(Generic[A]):
             if isinstance(outcome, BaseException):
                 self._handle_failure(key, outcome)
             elif key == _SUM:
-                for stored_key, result in zip(self._stop_adding(), outcome[0], strict=True):
+                (shard_results,) = outcome  # see `add_shards`
+                for stored_key, result in zip(self._stop_adding(), shard_results, strict=True):
                     self._record_result(stored_key, [result])
             elif self._is_large:
                 self._add_on_workers(key)
@@ -271,60 +285,74 @@ class ClusterRound(Generic[A]):
 
         The result is discarded if another attempt at these blocks has already finished.
         """
-        if results[0] is None:  # See `StaleBlockError`.
+        needs_full_query = results[0] is None  # see `StaleBlockError`
+        if needs_full_query:
             self._release([key])
             if key in self._recovery.live:
                 self._submit(self._recovery.attempts[key], is_second_try=True)
             return
         now_s = time.monotonic()
         is_first, redundant = self._recovery.record_result(key, now_s)
-        if is_first and self._query.is_kept_on_worker:
-            # A new future keeps the result alive, since the task's own future is released below.
-            self.remote_result = Future(results[0].key, self._context.client)
-        elif is_first:
-            blocks = self._recovery.attempts[key].blocks
-            read_results = self._blocks.read_results
-            nodes, records, nbytes = read_results(blocks, self._query, results)
-            self.receipts += (receipt for record in records for receipt in record.receipts)
-            self.total.update(nodes)
-            self.records += records
-            self.nbytes += nbytes
-        for attempt in map(self._recovery.attempts.__getitem__, redundant):
-            if attempt.number == 0:
-                size = sum(self._blocks.layout.block_nbytes[block] for block in attempt.blocks)
-                self.overtaken.append((attempt.worker, size / (now_s - attempt.started_s)))
+        if is_first:
+            self._accept(self._recovery.attempts[key].blocks, results)
+        for redundant_key in redundant:
+            attempt = self._recovery.attempts[redundant_key]
+            if attempt.number == 0:  # A copy has overtaken the original.
+                nbytes = sum(self._blocks.layout.block_nbytes[block] for block in attempt.blocks)
+                max_speed = nbytes / (now_s - attempt.started_s)
+                self.overtaken.append((attempt.worker, max_speed))
         self._release([key, *redundant])
+
+    def _accept(self, blocks: Sequence[int], results: Sequence[Any]) -> None:
+        """Make the results of some blocks a part of the round's result."""
+        if self._query.is_kept_on_worker:
+            # A new future keeps the result alive, since the task's own future will be released.
+            self.remote_result = Future(results[0].key, self._context.client)
+            return
+        nodes, records, nbytes = self._blocks.read_results(blocks, self._query, results)
+        for record in records:
+            self.receipts.extend(record.receipts)
+        self.total.update(nodes)
+        self.records += records
+        self.nbytes += nbytes
 
     def _add_on_workers(self, key: AttemptKey) -> None:
         """Once every block has a result, sum the results on the workers and fetch the total."""
         # If two attempts at the same blocks have finished, we keep the later result. It comes from
         # a speculative copy, which means that the original worker may be unresponsive. The blocks
         # of two attempts never overlap partially.
-        attempts = self._recovery.attempts
-        self._stored[attempts[key].blocks] = key
-        self._seen.add(key)
-        if sum(map(len, self._stored)) < len(self._recovery.missing):
-            return
+        self._stored[self._recovery.attempts[key].blocks] = key
+        self._ever_stored.add(key)
+        n_stored_blocks = sum(len(blocks) for blocks in self._stored)
+        if n_stored_blocks >= len(self._recovery.missing):
+            self._submit_sum()
+
+    def _submit_sum(self) -> None:
+        """Sum the stored results along a tree of workers, and start fetching the total."""
         # The driver's own worker, if any, is the root of the tree, since it needs the total.
-        by_worker: dict[str, list[AttemptKey]] = {self._context.host: []}
-        for _, stored in sorted(self._stored.items()):
-            by_worker.setdefault(attempts[stored].worker, []).append(stored)
-        self._stored = {attempts[one].blocks: one for keys in by_worker.values() for one in keys}
-        results = [
-            (worker, [self._tasks[one].futures[0] for one in keys])
-            for worker, keys in by_worker.items()
-            if keys
-        ]
+        by_worker: dict[str, list[Attempt]] = {self._context.host: []}
+        for blocks in sorted(self._stored):
+            attempt = self._recovery.attempts[self._stored[blocks]]
+            by_worker.setdefault(attempt.worker, []).append(attempt)
+
+        # `_stored` is rebuilt in the order in which the sum will list the shards.
+        self._stored = {}
+        results = []
+        for worker, attempts in by_worker.items():
+            self._stored |= {attempt.blocks: attempt.key for attempt in attempts}
+            futures = [self._tasks[attempt.key].futures[0] for attempt in attempts]
+            if futures:
+                results.append((worker, futures))
         add = partial(add_shards, self._blocks.layout.n_blocks)
         self._release([_SUM])
         self._tasks[_SUM] = self._start_fetch([self._context.tasks.add_up(add, results)])
 
     def _stop_adding(self) -> list[AttemptKey]:
         """Fetch all further results one by one, and return the attempts that were being summed."""
-        stored = [*self._stored.values()]
+        stored = list(self._stored.values())
         self._stored = {}
         self._is_large = False
-        self._seen.clear()
+        self._ever_stored.clear()
         self._release([_SUM])
         for key, tasks in self._tasks.items():
             if key not in stored:
@@ -368,7 +396,7 @@ class ClusterRound(Generic[A]):
                 # Tasks that only restore finished blocks must not hide the one that was running.
                 needed = [key for key in report.processing if self._get_attempts_by_keys([key])]
                 running = self._get_attempts_by_keys(needed[: report.threads])
-                called = [key for key, at in self._rpc_workers.items() if at == worker]
+                called = [key for key, callee in self._rpc_workers.items() if callee == worker]
                 self._recovery.record_death(worker, [*running, *called], time.monotonic())
         self._recovery.record_out_of_memory(self._context.monitor.out_of_memory)
 
@@ -378,32 +406,38 @@ class ClusterRound(Generic[A]):
         if now_s - self._checked_s < _WORKERS_S:
             return
         self._checked_s = now_s
-        context = self._context
-        blocks = self._blocks
-        live = self._recovery.live
-        shortage = context.workers.shortage()
-        unavailable = context.monitor.unavailable
-        self._threads = context.workers.refresh(_WORKERS_S)
-        # Workers that the fault monitor suspects of failure also appear as paused. They will soon
-        # either recover or be removed, so they are no reason to report a shortage of workers.
-        is_paused = shortage is not None and shortage.kind == "workers-paused"
-        if shortage is not None and not (is_paused and context.workers.paused <= unavailable):
-            self._time_shortage(shortage)
-            return
+        workers = self._context.workers
+        shortage = workers.shortage()
+        unavailable = self._context.monitor.unavailable
+        self._threads = workers.refresh(_WORKERS_S)
+        if shortage is not None:
+            # Workers that the fault monitor suspects of failure also appear as paused. They will
+            # soon either recover or be removed, so they are no reason to report a shortage.
+            are_only_suspects = shortage.kind == "workers-paused" and workers.paused <= unavailable
+            if not are_only_suspects:
+                self._time_shortage(shortage)
+                return
         # There are workers, but the tasks that compute the blocks may be restricted to others.
-        self._time_shortage(context.monitor.fetch_shortage())
+        self._time_shortage(self._context.monitor.fetch_shortage())
+        self._locate_attempts(unavailable, now_s)
+
+    def _locate_attempts(self, unavailable: Collection[str], now_s: float) -> None:
+        """Fail the attempts whose blocks are stranded, and update the worker of the others."""
+        live = self._recovery.live
         for key, attempt in live.items():
-            if blocks.is_stranded(attempt.blocks):
+            if self._blocks.is_stranded(attempt.blocks):
                 self._release([key])
                 self._recovery.record_failure(key, now_s)
-        for worker, keys in context.client.processing().items():
-            for key in self._get_attempts_by_keys(keys):
+        for worker, task_keys in self._context.client.processing().items():
+            for key in self._get_attempts_by_keys(task_keys):
                 self._recovery.attempts[key].worker = worker
-        for attempt in live.values() if unavailable else ():
+        if not unavailable:
+            return
+        for attempt in live.values():
             # If an attempt is waiting for data from an unavailable worker, treat it as running on
             # that worker. `RoundRecovery` will then start a speculative copy of it elsewhere.
-            if at := blocks.get_blocking_worker(attempt.blocks, unavailable):
-                attempt.worker = at
+            if blocking_worker := self._blocks.get_blocking_worker(attempt.blocks, unavailable):
+                attempt.worker = blocking_worker
 
     def _time_shortage(self, shortage: Shortage | None) -> None:
         """Report once that the round is waiting for workers, and raise an error on timeout."""
@@ -432,33 +466,43 @@ class ClusterRound(Generic[A]):
         only unavailable workers can provide its blocks. A second try sends the full query to blocks
         that could not use its delta.
         """
-        context = self._context
         blocks = self._blocks
-        if context.workers.absent_parties:
+        if self._context.workers.absent_parties:
             self._recovery.withdraw(attempt)
             return
-        if attempt.kind:
+        if attempt.is_retry_or_copy:
             recomputed = self._recompute_blocks(attempt)
             if recomputed is None and attempt.kind == "work-duplicated":
                 self._recovery.withdraw(attempt)
                 return
             self._revive_state()
-            action = f"blocks {list_blocks(attempt.blocks)} given to {attempt.worker}"
-            context.log.report(
-                attempt.kind, attempt.worker, attempt.reason, action, len(recomputed or ())
+            self._context.log.report(
+                attempt.kind,
+                attempt.worker,
+                evidence=attempt.reason,
+                action=f"blocks {list_blocks(attempt.blocks)} given to {attempt.worker}",
+                recomputed_blocks=len(recomputed or ()),
             )
+
         # A retry carries its own copy of the query, because the worker that holds the shared copy
         # may be the unresponsive one.
-        is_full = bool(attempt.kind) or is_second_try
-        if is_full:
+        sends_full_query = attempt.is_retry_or_copy or is_second_try
+        if sends_full_query:
             blocks.prepare_retry(attempt.blocks)
-        payload = self._query if is_full else self._request
+        payload = self._query if sends_full_query else self._payload
         if not blocks.has_column_parts:
-            self.nbytes += self._query.nbytes if is_full else self._request_nbytes
+            self.nbytes += self._query.nbytes if sends_full_query else self._payload_nbytes
+
         # A second try needs a task key of its own.
         submit_task = partial(self._submit_task, attempt, name=(1,) if is_second_try else ())
         receipt_request = self._request_receipts(attempt)
-        futures = blocks.submit(attempt.blocks, self._query, payload, submit_task, receipt_request)
+        futures = blocks.submit(
+            attempt.blocks,
+            self._query,
+            payload,
+            submit=submit_task,
+            receipt_request=receipt_request,
+        )
         keep_remote = self._is_large or self._query.is_kept_on_worker
         self._tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
@@ -467,16 +511,17 @@ class ClusterRound(Generic[A]):
 
     def _request_receipts(self, attempt: Attempt) -> ReceiptRequest | None:
         """Narrow the round's request for receipts to the blocks of an attempt."""
-        if (request := self._receipt_request) is None:
+        request = self._receipt_request
+        if request is None:
             return None
-        in_block = self._blocks.source.columns.in_block
-        own = [column_block for block in attempt.blocks for column_block in in_block(block)]
-        blocks = set(own).intersection(request.blocks)
+        columns = self._blocks.layout.columns
+        evaluated = {number for block in attempt.blocks for number in columns.in_block(block)}
+        audited = evaluated.intersection(request.blocks)
         # Any task may end up on a worker that would otherwise write no receipt.
-        is_retry_or_copy = bool(attempt.kind)
-        if not blocks and (request.blocks or is_retry_or_copy):
-            blocks = set(in_block(attempt.blocks[0]))
-        return request._replace(blocks=blocks)
+        needs_receipt = bool(request.blocks) or attempt.is_retry_or_copy
+        if needs_receipt and not audited:
+            audited = set(columns.in_block(attempt.blocks[0]))
+        return request._replace(blocks=audited)
 
     def _revive_state(self) -> None:
         """Have Dask compute a chain's lost state again, if it gave up because more workers died."""
@@ -498,29 +543,28 @@ class ClusterRound(Generic[A]):
             for other in self._recovery.live.values()
             if other is not attempt and set(attempt.blocks) & set(other.blocks)
         }
-        choices = [unavailable | stragglers, unavailable]
+        avoided = unavailable | stragglers
         if blocks.has_owned_rows:
             # For data owned by parties, always avoid the slow workers. Otherwise a party's only
             # worker could be asked to run a speculative copy of its own task.
-            choices.pop()
-        for avoided in dict.fromkeys(choices):
-            if blocks.has_owned_rows:
-                attempt.worker = blocks.choose_worker(attempt.blocks[0], attempt.worker, avoided)
-            recomputed = blocks.recompute(attempt.blocks, attempt.worker, avoided)
-            if recomputed is not None:
-                return recomputed
-        return None
+            attempt.worker = blocks.choose_worker(attempt.blocks[0], attempt.worker, avoided)
+            return blocks.recompute(attempt.blocks, attempt.worker, avoided)
+        recomputed = blocks.recompute(attempt.blocks, attempt.worker, avoided)
+        if recomputed is None and avoided != unavailable:
+            recomputed = blocks.recompute(attempt.blocks, attempt.worker, unavailable)
+        return recomputed
 
     def _submit_task(
         self,
         attempt: Attempt,
         function: Callable[..., Any],
-        *arguments: Any,
+        *arguments: object,
         name: tuple[int, ...] = (),
         worker: str = "",
         is_owned: bool = False,
         nbytes: int = 0,
     ) -> Future[Any]:
+        """Submit one task of an attempt; `SubmitTask` explains the keyword arguments."""
         self.nbytes += nbytes
         key = (*self._key, *attempt.key, *name)
         future = self._context.tasks.submit(
@@ -547,21 +591,25 @@ class ClusterRound(Generic[A]):
         for key in keys:
             if not isinstance(key, tuple | list):
                 continue
-            if tuple(key[:2]) == self._key:
-                if (attempt := attempt_of(tuple(key))) in self._recovery.attempts:
-                    attempt_keys.append(attempt)
-            elif (block := block_of(self._context.run_id, key)) is not None:
-                attempt_keys += [key for key, attempt in live.items() if block in attempt.blocks]
+            is_of_this_round = tuple(key[: len(self._key)]) == self._key
+            if is_of_this_round:
+                attempt_key = attempt_of(tuple(key))
+                if attempt_key in self._recovery.attempts:
+                    attempt_keys.append(attempt_key)
+                continue
+            block = block_of(self._context.run_id, key)
+            if block is not None:
+                attempt_keys += [
+                    attempt.key for attempt in live.values() if block in attempt.blocks
+                ]
         return attempt_keys
 
     def explain_error(self, error: Exception) -> FitError:
         """Wrap an exception in an error that names the run, the round and the failed blocks."""
-        failed = {
-            block
-            for key, attempt in self._recovery.live.items()
-            if key in self._tasks and self._tasks[key].statuses & {"error", "cancelled"}
-            for block in attempt.blocks
-        }
+        failed: set[int] = set()
+        for key, attempt in self._recovery.live.items():
+            if key in self._tasks and self._tasks[key].statuses & {"error", "cancelled"}:
+                failed.update(attempt.blocks)
         blocks = sorted(failed)
         what = f"{type(error).__name__}: {error}"
         if blocks:
@@ -576,12 +624,17 @@ class ClusterRound(Generic[A]):
         return self._make_error(what, blocks)
 
     def _make_error(self, what: str, blocks: Sequence[int], worker: str = "") -> FitError:
-        name = f"round {self._number}"
-        if self._number < 0:
-            name = "the data summary" if self._serial == 0 else "a pass before or after the rounds"
+        if self._number >= 0:
+            name = f"round {self._number}"
+        elif self._serial == 0:
+            name = "the data summary"
+        else:
+            name = "a pass before or after the rounds"
         run_id = self._context.run_id
         message = f"{name} of run {run_id} could not be finished: {what}"
-        return FitError(message, run_id, self._number, tuple(blocks), worker or None)
+        return FitError(
+            message, run=run_id, round=self._number, blocks=tuple(blocks), worker=worker or None
+        )
 
 
 def add_shards(
@@ -593,9 +646,16 @@ def add_shards(
     holds the whole sum in ``nodes``, and the others have empty ``nodes``. None stands for a shard
     that has no result, and is kept in its place.
     """
-    flat = list(chain.from_iterable(s if isinstance(s, list) else [s] for s in shards))
+    results: list[ShardResult[A] | None] = []
+    for item in shards:
+        results.extend(item if isinstance(item, list) else [item])
+    answered = {i: result for i, result in enumerate(results) if result is not None}
+
     total: TreeSum[A] = TreeSum(n_blocks)
-    for result in filter(None, flat):
+    for result in answered.values():
         total.update(result.nodes)
-    sums = iter([total.nodes])
-    return [result and replace(result, nodes=next(sums, [])) for result in flat]
+
+    first = min(answered, default=None)
+    for i, result in answered.items():
+        results[i] = replace(result, nodes=total.nodes if i == first else [])
+    return results

@@ -86,7 +86,12 @@ class RPCResult:
     undone: Sequence[tuple[str, str]]  # (worker, reason) for each failure
     receipts: Sequence[tuple[Any, ...]] = ()  # as plain tuples, whose pickles are shorter
 
-    def pack(self) -> Any:
+    @classmethod
+    def failed(cls, worker: str, reason: str) -> RPCResult:
+        """Return the result of a worker that has evaluated nothing."""
+        return cls(nodes=[], done=[], undone=[(worker, reason)])
+
+    def pack(self) -> object:
         """Return the result in the form in which a handler sends it."""
         # Pickling is faster for small arrays, but it copies them, so large arrays bypass it.
         is_small = count_bytes([value for _, value in self.nodes]) < _LARGE_BYTES
@@ -109,7 +114,8 @@ class RPCClient:
         self._host = host
         self._backoff_until_s = 0.0
         # The latest shards and block locations, and each worker's part of them in pickled form.
-        self._layout: tuple[Sequence[Shard], Sequence[BlockKeys]] = (), ()
+        self._shards: Sequence[Shard] = ()
+        self._keys: Sequence[BlockKeys] = ()
         self._subtree: dict[str, bytes] = {}
 
     def is_suitable(self, query_nbytes: int, busy_s: float) -> bool:
@@ -132,11 +138,11 @@ class RPCClient:
         """
         subtree = self._pickle_shards(shards, keys)
         request = RoundRequest(
-            dumps(query),
-            self._n_blocks,
-            limit_s,
-            is_bulky,
-            subtree,
+            query=dumps(query),
+            n_blocks=self._n_blocks,
+            limit_s=limit_s,
+            is_bulky=is_bulky,
+            subtree=subtree,
             receipt_request=receipt_request,
         )
         # The driver's worker is made the root of the tree, so that its machine gets each sum once.
@@ -158,7 +164,7 @@ class RPCClient:
         run_id = self._run_id
 
         # This is a local function, so that it is pickled by value for workers without the package.
-        def stop_serving(dask_worker: Any) -> None:
+        def stop_serving(dask_worker: Worker) -> None:
             runs = getattr(dask_worker.handlers.get("dml_call"), "runs", set[str]())
             if runs == {run_id}:
                 del dask_worker.handlers["dml_call"]
@@ -176,12 +182,17 @@ class RPCClient:
         self, shards: Sequence[Shard], keys: Sequence[BlockKeys]
     ) -> Mapping[str, bytes]:
         """Return each worker's pickled `Shards`, with the driver's own worker first."""
-        if shards is not self._layout[0] or keys is not self._layout[1]:
-            by_worker: dict[str, list[tuple[int, list[BlockKeys]]]] = {self._host: []}
-            for number, (worker, blocks) in enumerate(shards):
-                by_worker.setdefault(worker, []).append((number, [keys[b] for b in blocks]))
-            self._subtree = {worker: pickle.dumps(own) for worker, own in by_worker.items() if own}
-            self._layout = shards, keys
+        if shards is self._shards and keys is self._keys:
+            return self._subtree
+        by_worker: dict[str, list[tuple[int, list[BlockKeys]]]] = {self._host: []}
+        for number, (worker, blocks) in enumerate(shards):
+            block_keys = [keys[block] for block in blocks]
+            by_worker.setdefault(worker, []).append((number, block_keys))
+        self._subtree = {
+            worker: pickle.dumps(assigned) for worker, assigned in by_worker.items() if assigned
+        }
+        self._shards = shards
+        self._keys = keys
         return self._subtree
 
 
@@ -193,16 +204,17 @@ async def forward_rpc(
 
     async def forward(branch: Sequence[tuple[str, bytes]]) -> RPCResult:
         (worker, shards), *subtree = branch
-        limit_s = request.limit_s + STEP_S * (1 + math.log(len(branch), child_fan_out))
+        n_levels = 1 + math.log(len(branch), child_fan_out)
+        limit_s = request.limit_s + STEP_S * n_levels
         child_request = request._replace(subtree=dict(subtree), shards=shards)
         reply = await call_handler(pool, worker, "dml_call", limit_s, call=child_request)
         result = loads(reply) if isinstance(reply, bytes) else reply
         if isinstance(result, RPCResult):
             return result
         reason = "does not accept RPCs" if reply is None else repr(reply)
-        return RPCResult([], [], [(worker, reason)])
+        return RPCResult.failed(worker, reason)
 
-    branches = split_branches([*request.subtree.items()], fan_out or child_fan_out)
+    branches = split_branches(list(request.subtree.items()), fan_out or child_fan_out)
     return list(await asyncio.gather(*map(forward, branches)))
 
 
@@ -213,10 +225,10 @@ def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
     for result in results:
         total.update(result.nodes)
     return RPCResult(
-        total.nodes,
-        [shard for result in results for shard in result.done],
-        [reason for result in results for reason in result.undone],
-        [receipt for result in results for receipt in result.receipts],
+        nodes=total.nodes,
+        done=[shard for result in results for shard in result.done],
+        undone=[failure for result in results for failure in result.undone],
+        receipts=[receipt for result in results for receipt in result.receipts],
     )
 
 
@@ -234,10 +246,11 @@ class BlockKeys(NamedTuple):
 
     def open(self, data: Mapping[Any, Any], reads: Collection[str]) -> Block:
         """Build the block from the worker's ``data``. Fields not named in ``reads`` are None."""
-        named = zip(("X", "y", "sample_weight", "kept"), self.parts, strict=True)
-        X, y, sample_weight, kept = (
-            None if key is None or name not in reads else unseal(data[key]) for name, key in named
-        )
+
+        def read(name: str, key: Hashable | None) -> Any:
+            return unseal(data[key]) if key is not None and name in reads else None
+
+        X, y, sample_weight, kept = map(read, ("X", "y", "sample_weight", "kept"), self.parts)
         return cut_block(self.number, X, y, sample_weight, self.rows, kept)
 
 
@@ -248,28 +261,29 @@ Shards: TypeAlias = Sequence[tuple[int, Sequence[BlockKeys]]]
 def serve_rpcs(worker: Worker, run_id: str) -> None:
     """Make a worker answer RPCs, until all runs that asked for it have called `RPCClient.close`."""
 
-    async def dml_call(call: tuple[Any, ...]) -> Any:
+    async def dml_call(call: tuple[Any, ...]) -> object:
         return await handle_rpc(worker, RoundRequest(*call))
 
     handler = worker.handlers.setdefault("dml_call", dml_call)
+    # The runs are recorded on the handler, where `RPCClient.close` finds them without an import.
     vars(handler).setdefault("runs", set()).add(run_id)
 
 
-async def handle_rpc(worker: Worker, request: RoundRequest) -> Any:
+async def handle_rpc(worker: Worker, request: RoundRequest) -> object:
     """Evaluate this worker's shards, and add the results of the workers below it."""
     if not request.subtree:
         return (await evaluate_resident(worker, request)).pack()
-    below, own = await asyncio.gather(
+    branch_results, local_result = await asyncio.gather(
         forward_rpc(worker.rpc, request), evaluate_resident(worker, request)
     )
-    return merge_rpc_results([own, *below], request.n_blocks).pack()
+    return merge_rpc_results([local_result, *branch_results], request.n_blocks).pack()
 
 
 async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
     """Evaluate a worker's shards in its task threads, and sum those that succeed in time."""
     address = worker.address
     if worker.status != Status.running:
-        return RPCResult([], [], [(address, f"is {worker.status.name}")])
+        return RPCResult.failed(address, f"is {worker.status.name}")
     shards: Shards = loads(request.shards)
     receipt_request = ReceiptRequest(*request.receipt_request) if request.receipt_request else None
     pool, n_threads = task_pool(worker)
@@ -279,20 +293,35 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
 
     def evaluate(batch: Shards) -> ShardResult[Any]:
         query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
+        locations = [location for _, shard_locations in batch for location in shard_locations]
         with granting_access(worker):
-            blocks = [each.open(worker.data, query.reads) for _, keys in batch for each in keys]
+            blocks = [location.open(worker.data, query.reads) for location in locations]
         return evaluate_with_receipts(query, request.n_blocks, blocks, address, receipt_request)
 
     loop = asyncio.get_running_loop()
     started = [loop.run_in_executor(pool, evaluate, batch) for batch in batches]
     await asyncio.wait(started, timeout=request.limit_s)
-    results = []
-    for future, batch in zip(started, batches, strict=True):
-        # Cancelling also keeps a batch from starting if it is still queued.
-        if error := (TimeoutError() if future.cancel() else future.exception()):
-            results.append(RPCResult([], [], [(address, repr(error))]))
-            continue
-        result = future.result()
-        done = [(address, number, result.busy_s / len(batch), result.blas) for number, _ in batch]
-        results.append(RPCResult(result.nodes, done, [], [*map(tuple, result.receipts)]))
+    results = [
+        _collect_batch(future, batch, address)
+        for future, batch in zip(started, batches, strict=True)
+    ]
     return results[0] if len(results) == 1 else merge_rpc_results(results, request.n_blocks)
+
+
+def _collect_batch(
+    future: asyncio.Future[ShardResult[Any]], batch: Shards, worker: str
+) -> RPCResult:
+    """Return the result of a batch whose time is up, or the reason why it has none."""
+    # Cancelling also keeps a batch from starting if it is still queued.
+    was_unfinished = future.cancel()
+    error = TimeoutError() if was_unfinished else future.exception()
+    if error is not None:
+        return RPCResult.failed(worker, repr(error))
+    result = future.result()
+    shard_s = result.busy_s / len(batch)
+    return RPCResult(
+        nodes=result.nodes,
+        done=[(worker, number, shard_s, result.blas) for number, _ in batch],
+        undone=[],
+        receipts=[tuple(receipt) for receipt in result.receipts],
+    )

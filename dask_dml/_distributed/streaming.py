@@ -41,7 +41,7 @@ class StreamReaders:
     """Makes the loaders of a source's column blocks."""
 
     def __init__(self, source: DaskSource, cache: FitCache | None) -> None:
-        self._cuts = source.chunk_slices
+        self._slices = source.chunk_slices
         self._cache = cache
         self._whole_graphs = make_graph_loaders(source.chunks())
         self._shared: GraphLoader | None = None  # the tasks that run once for all chunks
@@ -55,7 +55,7 @@ class StreamReaders:
 
     def get_standalone(self, number: int) -> BlockLoader:
         """Return a loader that depends on no other worker."""
-        return self._wrap(number, self._whole_graphs[self._cuts[number].chunk])
+        return self._wrap(number, self._whole_graphs[self._slices[number].chunk])
 
     def get_complete(self, number: int, persist: Callable[..., Future[Any]]) -> BlockLoader:
         """Return a loader that can read the source; ``persist(function)`` runs the shared tasks."""
@@ -64,8 +64,8 @@ class StreamReaders:
         if self._shared_results is None or self._shared_results.status == "error":
             self._shared_results = persist(self._shared.run_tasks)
         self._being_read.add(number)
-        own = self._whole_graphs[self._cuts[number].chunk].without(self._shared)
-        return self._wrap(number, replace(own, inputs=self._shared_results))
+        unshared = self._whole_graphs[self._slices[number].chunk].without(self._shared)
+        return self._wrap(number, replace(unshared, inputs=self._shared_results))
 
     def get_cache_only(self, number: int) -> BlockLoader:
         """Return a small loader, which raises `StaleBlockError` if the block is not cached."""
@@ -91,12 +91,13 @@ class StreamReaders:
             self._is_cache_reliable = False  # Otherwise, every round would be tried twice.
 
     def _wrap(self, number: int, load_chunk: BlockLoader) -> BlockLoader:
-        cut = self._cuts[number]
+        """Turn the loader of a chunk into that of one column block, which tries the cache first."""
+        chunk_slice = self._slices[number]
         if self._cache is not None:
             get_store = self._cache.open()
             read_source = partial(_make_room_and_load, load_chunk, get_store)
-            load_chunk = CachedLoader(read_source, get_store, cut.chunk)
-        return slice_loader(load_chunk, cut)
+            load_chunk = CachedLoader(read_source, get_store, chunk_slice.chunk)
+        return slice_loader(load_chunk, chunk_slice)
 
 
 def _make_room_and_load(load: BlockLoader, get_store: GetStore) -> RawBlock:
@@ -107,7 +108,9 @@ def _make_room_and_load(load: BlockLoader, get_store: GetStore) -> RawBlock:
 
 
 def _is_memory_below(pause_fraction: float) -> bool:
-    return psutil.Process().memory_info().rss < pause_fraction * get_pause_bytes(get_worker())
+    """Whether this process uses less than a fraction of the memory at which Dask would pause it."""
+    used_bytes = psutil.Process().memory_info().rss
+    return used_bytes < pause_fraction * get_pause_bytes(get_worker())
 
 
 def _report_miss() -> NoReturn:

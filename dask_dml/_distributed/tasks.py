@@ -72,12 +72,18 @@ def is_dml_key(key: Hashable) -> bool:
 
 def task_kind_of(key: Any) -> str:
     """Return the kind of a fit's task, which is its name without the run identifier."""
-    return str(key[0]).rpartition("-")[0]
+    kind, _, _run_id = str(key[0]).rpartition("-")
+    return kind
 
 
 def attempt_of(key: Any) -> tuple[int, int] | None:
     """Return the shard and attempt numbers of a task that evaluates blocks, or else None."""
-    return (int(key[2]), int(key[3])) if is_dml_key(key) and len(key) >= 4 else None
+    if not is_dml_key(key):
+        return None
+    match key:
+        case (_name, _round, shard, attempt, *_):
+            return int(shard), int(attempt)
+    return None
 
 
 def block_of(run_id: str, key: Sequence[Any]) -> int | None:
@@ -121,7 +127,7 @@ class TaskSubmitter:
     def submit(
         self,
         function: Callable[..., T],
-        *arguments: Any,
+        *arguments: object,
         key: Hashable,
         worker: str,
         is_owned: bool = False,
@@ -132,19 +138,21 @@ class TaskSubmitter:
         certain workers, or ``is_owned`` is true. Set ``is_owned`` if the task uses federated data,
         which must not leave the workers of its party. The task's result may leave them.
         """
-        call = pack_call(function, arguments, Future, CALL_AND_REVEAL if is_owned else CALL_PACKED)
-        with self._restrict(worker, is_owned), _allow_large_task(len(call[2])):
+        caller = CALL_AND_REVEAL if is_owned else CALL_PACKED
+        call = pack_call(function, arguments, Future, caller)
+        _, _, pickled, _ = call
+        with self._restrict(worker, is_owned), _allow_large_task(len(pickled)):
             future: Future[T] = self._client.submit(*call, key=key, pure=False)
         return future
 
     def submit_pinned(
-        self, function: Callable[..., T], *arguments: Any, key: Hashable, worker: str
+        self, function: Callable[..., T], *arguments: object, key: Hashable, worker: str
     ) -> Future[T]:
         """Submit a task that no other worker may run. It may read its party's data."""
         return self.submit(function, *arguments, key=key, worker=worker, is_owned=True)
 
     def submit_sealed(
-        self, function: Callable[..., object], *arguments: Any, key: Hashable, worker: str
+        self, function: Callable[..., object], *arguments: object, key: Hashable, worker: str
     ) -> Future[Sealed]:
         """Submit a task on federated data whose result must stay with the party too."""
         call = pack_call(function, arguments, Future, CALL_AND_SEAL)
@@ -160,10 +168,10 @@ class TaskSubmitter:
         ``results`` lists each worker with its futures. Every worker runs one task, which adds its
         own results and then the sums of the workers below it, so the order of the list is kept.
         """
-        (worker, own), *others = results
-        below = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
+        (worker, local_results), *others = results
+        branch_sums = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
         key = self.key("sum", next(self._n_sums))
-        return self.submit(add, [*own, *below], key=key, worker=worker)
+        return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 
     def persist(self, parts: Sequence[Delayed], worker: str) -> list[Future[Any]]:
         """Persist delayed values on a worker."""

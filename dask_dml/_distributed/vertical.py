@@ -46,6 +46,11 @@ ColumnBlock = tuple[int, int]
 # Sums are keyed by the number of their column part. Sums that belong to no columns, such as the
 # loss, use this key instead.
 _TARGET = -1
+# These numbers tell the tasks of one attempt apart in their keys.
+_SCORES_TASK = 0
+_TARGETS_TASK = 1
+_SUMS_TASK = 2
+_DROP_TASK = 3
 
 
 @dataclass
@@ -90,88 +95,109 @@ class VerticalBlockManager(BlockManager):
         self,
         numbers: Sequence[int],
         query: Query[Any],
-        payload: Any,
+        payload: Query[Any] | Future[Query[Any]],
         submit: SubmitTask,
         receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
         phases: Phases[Any] = query.phases(self._columns.edges)
-        by_worker: dict[str, list[ColumnBlock]] = {}
-        for block in numbers:
-            for part, number in enumerate(self._columns.in_block(block)):
-                by_worker.setdefault(self.placed[number], []).append((block, part))
+        by_worker = self._group_by_worker(numbers)
         inputs = _PhaseInputs()
-        scored = inputs.scored
-        for number, assignment in enumerate(by_worker.items() if phases.has_scores else ()):
-            task, options = self._prepare(*assignment, phases.scores_phase)
-            inputs.scores_phases |= task.phases
-            scored.append(
-                submit(evaluate_scores, task, receipt_request, name=(0, number), **options)
-            )
-        target_phase = phases.target_phase()
+
+        # 1. Every worker computes its columns' part of the scores.
+        if phases.has_scores:
+            for index, (worker, column_blocks) in enumerate(by_worker.items()):
+                task, options = self._prepare(worker, column_blocks, phases.scores_phase)
+                inputs.scores_phases |= task.phases
+                name = (_SCORES_TASK, index)
+                scores = submit(evaluate_scores, task, receipt_request, name=name, **options)
+                inputs.scored.append(scores)
+
+        # 2. The worker with the targets evaluates the loss.
+        inputs.target_phase = phases.target_phase()
+        get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
-        result = submit(
+        targets = {get_target(block): self._select_parts(block, reads) for block in numbers}
+        attempt_index = len(self._attempts)
+        inputs.result = submit(
             evaluate_targets,
-            TargetQuery(target_phase, scored, self._columns.n_parts),
-            {self.layout.get_target_column_block(b): self._select_parts(b, reads) for b in numbers},
+            TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts),
+            targets,
             self._n_blocks,
             receipt_request,
-            len(self._attempts),
-            name=(1, 0),
-            worker=self.placed[self.layout.get_target_column_block(numbers[0])],
+            attempt_index,
+            name=(_TARGETS_TASK, 0),
+            worker=self.placed[get_target(numbers[0])],
             is_owned=bool(self._columns.parties[self._columns.target_part]),
-            nbytes=target_phase.nbytes,
+            nbytes=inputs.target_phase.nbytes,
         )
         if receipt_request is not None:
-            inputs.target_phase = target_phase
-            inputs.result = result
             self._attempts.append(inputs)
-            self._run_futures.update([*scored, result])
+            self._run_futures.update([*inputs.scored, inputs.result])
+
+        # 3. Every worker computes its columns' sums.
         futures = []
-        for number, assignment in enumerate(by_worker.items()):
-            task, options = self._prepare(*assignment, phases.sums_phase)
+        for index, (worker, column_blocks) in enumerate(by_worker.items()):
+            task, options = self._prepare(worker, column_blocks, phases.sums_phase)
             inputs.sums_phases |= task.phases
+            with_target = index == 0
+            name = (_SUMS_TASK, index)
             sums = submit(
                 evaluate_sums,
                 task,
-                result,
-                number == 0,
+                inputs.result,
+                with_target,
                 receipt_request,
-                name=(2, number),
+                name=name,
                 **options,
             )
             if query.keeps_parts:
                 self._submitted[sums.key] = sums
                 self._run_futures.add(sums)
-                options["nbytes"] = 0
-                sums = submit(drop_part_sums, sums, sums.key, name=(3, number), **options)
+                options["nbytes"] = 0  # This task is sent no phases.
+                sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
             futures.append(sums)
         return futures
+
+    def _group_by_worker(self, blocks: Sequence[int]) -> dict[str, list[ColumnBlock]]:
+        by_worker: dict[str, list[ColumnBlock]] = {}
+        for block in blocks:
+            for part, number in enumerate(self._columns.in_block(block)):
+                by_worker.setdefault(self.placed[number], []).append((block, part))
+        return by_worker
 
     def _prepare(
         self, worker: str, column_blocks: Sequence[ColumnBlock], phase_of: Callable[[int], Any]
     ) -> tuple[ColumnTask, dict[str, Any]]:
         """Build the task for one worker's column blocks, and the options for submitting it."""
-        phases = {part: phase_of(part) for part in sorted({part for _, part in column_blocks})}
+        parts = sorted({part for _, part in column_blocks})
+        phases = {part: phase_of(part) for part in parts}
         nbytes = sum(phase.nbytes for phase in phases.values())
-        for part, phase in phases.items():
-            if phase.own_field:
-                if self._is_value_lost:
-                    raise PreconditionerLostError(
-                        "the values computed from a party's columns were lost with its worker"
-                    )
-                phases[part] = replace(phase, **{phase.own_field: self._values[part]})
-        X = []
-        for block, part in column_blocks:
-            number = self._columns.in_block(block)[part]
-            held = self._data[number].X
-            X.append(self._choose_reader(number, may_miss=False) if callable(held) else held)
-        n_parts = self._columns.n_parts
-        parties = self._columns.parties
+        filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
         task = ColumnTask(
-            tuple(column_blocks), X, phases, n_parts, self._n_blocks, self._describe_stream(worker)
+            column_blocks=tuple(column_blocks),
+            X=[self._get_future_or_reader(block, part) for block, part in column_blocks],
+            phases=filled_phases,
+            n_parts=self._columns.n_parts,
+            n_blocks=self._n_blocks,
+            context=self._describe_stream(worker),
         )
-        is_owned = any(parties[part] for part in phases)
+        is_owned = any(self._columns.parties[part] for part in parts)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
+
+    def _fill_in_value(self, part: int, phase: Any) -> Any:
+        """Give a phase the future of its part's result of `reduce_parts`, if it asks for that."""
+        if not phase.own_field:
+            return phase
+        if self._is_value_lost:
+            raise PreconditionerLostError(
+                "the values computed from a party's columns were lost with its worker"
+            )
+        return replace(phase, **{phase.own_field: self._values[part]})
+
+    def _get_future_or_reader(self, block: int, part: int) -> object:
+        number = self._columns.in_block(block)[part]
+        X = self._data[number].X
+        return self._choose_reader(number, may_miss=False) if callable(X) else X
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
@@ -183,26 +209,30 @@ class VerticalBlockManager(BlockManager):
         records = [record for result in results for record in result.records]
         holders = frozenset(record.worker for record in records)
         for result in results:
-            for kind, receipt in result.receipts:
-                phase_query = self._rebuild_query(
-                    kind, receipt.block, self._attempts[result.attempt]
-                )
-                computation = Computation(
-                    phase_query,
-                    receipt.block,
-                    steps=(),
-                    input_holders=holders,
-                    is_confidential=self._columns.is_owned,
-                )
-                self._answers.append((receipt, computation))
+            self._keep_receipts(result, holders)
         return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
 
-    def _rebuild_query(self, kind: type, column_block: int, inputs: _PhaseInputs) -> Query[Any]:
+    def _keep_receipts(self, result: PhaseResult, input_holders: frozenset[str]) -> None:
+        """Pair each receipt of a result with the computation that an audit would repeat."""
+        for query_class, receipt in result.receipts:
+            inputs = self._attempts[result.attempt]
+            computation = Computation(
+                self._rebuild_query(query_class, receipt.block, inputs),
+                receipt.block,
+                steps=(),
+                input_holders=input_holders,
+                is_confidential=self._columns.is_owned,
+            )
+            self._answers.append((receipt, computation))
+
+    def _rebuild_query(
+        self, query_class: type, column_block: int, inputs: _PhaseInputs
+    ) -> Query[Any]:
         n_parts = self._columns.n_parts
         block, part = divmod(column_block, n_parts)
-        if kind is ScoresQuery:
+        if query_class is ScoresQuery:
             return ScoresQuery(inputs.scores_phases[part])
-        if kind is SumsQuery:
+        if query_class is SumsQuery:
             return SumsQuery(inputs.sums_phases[part], inputs.result, n_parts)
         steps = [step.for_block(block) for step in self._steps]
         return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
@@ -230,17 +260,20 @@ class VerticalBlockManager(BlockManager):
         """
         self._values = {}
         for part, kept in sorted(self._sums.items()):
-            column_block = self._columns.in_block(0)[part]
-            arguments = part, self._n_blocks, kept, functions[part]
+            first_column_block = self._columns.in_block(0)[part]
+            worker = self.placed[first_column_block]
             self._values[part] = self._tasks.submit(
                 reduce_part,
-                *arguments,
+                part,
+                self._n_blocks,
+                kept,
+                functions[part],
                 key=self._tasks.key("value", part, next(self._serial)),
-                worker=self.placed[column_block],
+                worker=worker,
                 is_owned=self._columns.is_owned,
             )
             self._run_futures.add(self._values[part])
-            self._value_workers[part] = self.placed[column_block]
+            self._value_workers[part] = worker
         self._name = name
         self._submitted = {}
         self._sums = {}
@@ -254,10 +287,11 @@ class VerticalBlockManager(BlockManager):
     @property
     def _is_value_lost(self) -> bool:
         """Whether a worker that held a party's `reduce_parts` result has left."""
-        return any(
-            (party := self._columns.parties[part]) and worker not in self._workers_of(party)
-            for part, worker in self._value_workers.items()
-        )
+        for part, worker in self._value_workers.items():
+            party = self._columns.parties[part]
+            if party and worker not in self._workers_of(party):
+                return True
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,18 +306,22 @@ class ColumnTask:
     n_blocks: int
     context: StreamContext
 
+    def number_of(self, block: int, part: int) -> int:
+        """Return the row-major index of a column block."""
+        return block * self.n_parts + part
+
     def read(self) -> Iterator[tuple[int, int, Any, Any]]:
         """Yield (block, part, function, values) for each column block, loading it if needed."""
         raw = (x if callable(x) else make_raw_block([x]) for x in self.X)
         blocks: Iterator[Any] = read_ahead(raw, self.context.n_ahead)
         for block, part in self.column_blocks:
             # Binding the values to a variable would keep them in memory during the next read.
-            yield block, part, self.phases[part], next(blocks)[0]
+            yield block, part, self.phases[part], next(blocks).X
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseResult:
-    """The result of a `evaluate_scores`, `evaluate_targets` or `evaluate_sums` task."""
+    """The result of an `evaluate_scores`, `evaluate_targets` or `evaluate_sums` task."""
 
     # Partial sums, as `TreeSum` nodes. Raw predictions are summed over column parts, and their key
     # is the block number. Everything else is summed over blocks, and its key is the number of the
@@ -301,6 +339,11 @@ class PhaseResult:
     attempt: int = 0
 
     @property
+    def worker(self) -> str:
+        """The worker that computed this result. Its record precedes those of earlier phases."""
+        return self.records[0].worker
+
+    @property
     def nbytes(self) -> int:
         """Total size of all arrays in bytes."""
         return count_bytes([self.nodes, self.records, self.row_values, self.kept])
@@ -314,13 +357,13 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
     """Compute the contribution of this worker's columns to each row's raw prediction."""
     watch = Stopwatch()
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
-    added: dict[int, TreeSum[Array]] = {}
+    totals: dict[int, TreeSum[Array]] = {}
     for block, part, phase, columns in task.read():
-        scores = runner.run(ScoresQuery(phase), Block(block * task.n_parts + part, columns))
-        added.setdefault(block, TreeSum(task.n_parts)).add((0, part), scores)
+        scores = runner.run(ScoresQuery(phase), Block(task.number_of(block, part), columns))
+        totals.setdefault(block, TreeSum(task.n_parts)).add((0, part), scores)
         del columns  # free the memory before the next column block is read
-    nodes = {block: total.nodes for block, total in added.items()}
-    records = [TaskRecord(get_worker().address, (), watch.seconds, "")]
+    nodes = {block: total.nodes for block, total in totals.items()}
+    records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=watch.seconds, blas="")]
     return PhaseResult(nodes, records, receipts=runner.receipts)
 
 
@@ -349,17 +392,18 @@ def evaluate_targets(
         sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
         total.add((0, block), sums)
     receipts = runner.receipts
-    records = [TaskRecord(address, (), watch.seconds, "")]
+    records = [TaskRecord(address, column_blocks=(), busy_s=watch.seconds, blas="")]
     moved_nbytes = 0
     for partial_scores in query.scored:
         receipts += partial_scores.receipts
         records += partial_scores.records
-        moved_nbytes += 0 if partial_scores.records[0].worker == address else partial_scores.nbytes
+        if partial_scores.worker != address:
+            moved_nbytes += partial_scores.nbytes
     return PhaseResult(
-        {_TARGET: total.nodes},
-        records,
-        moved_nbytes,
-        row_values,
+        nodes={_TARGET: total.nodes},
+        records=records,
+        moved_nbytes=moved_nbytes,
+        row_values=row_values,
         receipts=receipts,
         attempt=attempt,
     )
@@ -381,13 +425,16 @@ def evaluate_sums(
     for block, part, phase, columns in task.read():
         total = totals.setdefault(part, TreeSum(task.n_blocks))
         query = SumsQuery(phase, result, task.n_parts)
-        total.add((0, block), runner.run(query, Block(block * task.n_parts + part, columns)))
+        number = task.number_of(block, part)
+        total.add((0, block), runner.run(query, Block(number, columns)))
         del columns  # free the memory before the next column block is read
     nodes = {part: total.nodes for part, total in totals.items()}
-    numbers = tuple(block * task.n_parts + part for block, part in task.column_blocks)
-    records = [TaskRecord(address, numbers, watch.seconds, "", get_problem(task.context.get_store))]
+
+    numbers = tuple(task.number_of(block, part) for block, part in task.column_blocks)
+    problem = get_problem(task.context.get_store)
+    records = [TaskRecord(address, numbers, watch.seconds, blas="", cache_problem=problem)]
     moved_nbytes = 0
-    if result.records[0].worker != address:
+    if result.worker != address:
         blocks = {block for block, _ in task.column_blocks}
         moved_nbytes = count_bytes([result.row_values[block] for block in blocks])
     receipts = runner.receipts
@@ -404,9 +451,9 @@ def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:
 
     The full result stays on the worker under the Dask key ``key``, which the copy records.
     """
-    of_target = {part: nodes for part, nodes in sums.nodes.items() if part == _TARGET}
-    kept = dict.fromkeys(sums.nodes.keys() - of_target.keys(), key)
-    return replace(sums, nodes=of_target, kept=kept)
+    target_nodes = {part: nodes for part, nodes in sums.nodes.items() if part == _TARGET}
+    kept = {part: key for part in sums.nodes if part != _TARGET}
+    return replace(sums, nodes=target_nodes, kept=kept)
 
 
 def reduce_part(
@@ -427,6 +474,11 @@ def join_sums(
     for result in results:
         for part, nodes in result.nodes.items():
             totals.setdefault(part, TreeSum(n_blocks)).update(nodes)
-    of_target = totals.pop(_TARGET).nodes
-    parts = [dict(totals[part].nodes) for part in sorted(totals)]
-    return [(node, phases.merge(sums, [part[node] for part in parts])) for node, sums in of_target]
+    target_nodes = totals.pop(_TARGET).nodes
+    # All parts cover the same blocks, so their trees have the same nodes.
+    nodes_by_part = [dict(totals[part].nodes) for part in sorted(totals)]
+    joined = []
+    for node, target_sums in target_nodes:
+        part_sums = [part_nodes[node] for part_nodes in nodes_by_part]
+        joined.append((node, phases.merge(target_sums, part_sums)))
+    return joined
