@@ -58,8 +58,10 @@ class _RerunTask(NamedTuple):
 
 @dataclass
 class _OpenRequest:
+    """A `RerunRequest` in progress. Its workers are asked in turn, until one of them answers."""
+
     computations: Sequence[Computation]
-    untried: list[str]
+    untried: list[str]  # the workers that have not been asked yet
     may_fall_back_to_copies: bool
     tasks: list[_RerunTask] = field(default_factory=list)
     failed_readers: list[str] = field(default_factory=list)
@@ -68,14 +70,18 @@ class _OpenRequest:
     @classmethod
     def open(cls, request: RerunRequest) -> _OpenRequest:
         return cls(
-            computations=_for_blocks(request.computations),
-            untried=[*request.workers[:_MAX_WORKERS]],
+            computations=[_narrow_steps(computation) for computation in request.computations],
+            untried=list(request.workers[:_MAX_WORKERS]),
             may_fall_back_to_copies=request.may_fall_back_to_copies,
         )
 
     @property
     def input_holders(self) -> set[str]:
-        return {worker for each in self.computations for worker in each.input_holders}
+        return {worker for computation in self.computations for worker in computation.input_holders}
+
+    def drop(self, task: _RerunTask) -> None:
+        self.tasks.remove(task)
+        task.release()
 
     def close(self) -> None:
         self.untried.clear()
@@ -85,7 +91,7 @@ class _OpenRequest:
 
 
 class AuditTasks:
-    """Runs reruns on a cluster, and never waits for a lost worker; see `Workers`."""
+    """Has workers compute answers again, and never waits for a lost one; see `Workers`."""
 
     def __init__(self, context: ClusterContext, blocks: BlockManager) -> None:
         self._context = context
@@ -110,6 +116,7 @@ class AuditTasks:
         return self._workers_of[party]
 
     def await_workers(self, block: int, n_workers: int) -> None:
+        """Wait for ``n_workers`` that may hold a block, or for as many as there usually are."""
         party = self._blocks.source.columns.party(block)
         watch = Stopwatch()
         n_expected = min(n_workers, self._usual_workers[party])
@@ -117,7 +124,9 @@ class AuditTasks:
             time.sleep(_TASKS_S)
             self.refresh()
         n_present = len(self.list_workers(block))
-        if n_present < n_expected or n_present > self._usual_workers[party]:
+        has_shrunk = n_present < n_expected
+        has_grown = n_present > self._usual_workers[party]
+        if has_shrunk or has_grown:
             self._usual_workers[party] = n_present
 
     def count_copied_bytes(self, block: int) -> float:
@@ -141,42 +150,48 @@ class AuditTasks:
     ) -> Sequence[Sequence[Rerun]]:
         opened = [_OpenRequest.open(request) for request in requests]
         durations_s: list[float] = []
-        first_limit_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
+        limit_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
         try:
             while True:
                 responsive = self.refresh()
                 for request in opened:
-                    durations_s += self._collect(request, responsive)
-                limit_s = (
-                    _LATE_S + _LATE_FACTOR * max(durations_s) if durations_s else first_limit_s
-                )
+                    duration_s = self._collect(request, responsive)
+                    if duration_s is not None:
+                        durations_s.append(duration_s)
+                if durations_s:
+                    limit_s = _LATE_S + _LATE_FACTOR * max(durations_s)
                 for request in opened:
                     self._fall_back_to_copies(request)
                     self._ask_next(function, request, responsive, limit_s)
-                if not (fetches := [task.fetch for each in opened for task in each.tasks]):
+                fetches = [task.fetch for request in opened for task in request.tasks]
+                if not fetches:
                     return [request.reruns for request in opened]
                 wait(fetches, _TASKS_S, "FIRST_COMPLETED")
         finally:
             for request in opened:
                 request.close()
 
-    def _collect(self, request: _OpenRequest, responsive: set[str]) -> list[float]:
-        """Take a request's result and return its duration, or drop its hopeless tasks."""
-        for task in [*request.tasks]:
-            if task.fetch.done():
-                outcome = _get_outcome(task.fetch)
-                if isinstance(outcome, list):
-                    request.reruns = outcome[0]
-                    request.close()
-                    return [task.watch.seconds]
-                logger.info("%s could not do an audit: %r", task.worker, outcome)
-                if not task.copy_holders:
-                    request.failed_readers.append(task.worker)
-            elif responsive.issuperset([task.worker, *task.copy_holders, *request.input_holders]):
+    def _collect(self, request: _OpenRequest, responsive: set[str]) -> float | None:
+        """If a task has answered a request, store the result and return the task's duration.
+
+        Tasks that have failed, or that depend on an unresponsive worker, are dropped.
+        """
+        for task in list(request.tasks):
+            if not task.fetch.done():
+                needed_workers = {task.worker, *task.copy_holders, *request.input_holders}
+                if not needed_workers.issubset(responsive):
+                    request.drop(task)
                 continue
-            request.tasks.remove(task)
-            task.release()
-        return []
+            outcome = _get_outcome(task.fetch)
+            if isinstance(outcome, list):
+                request.reruns = outcome[0]
+                request.close()
+                return task.watch.seconds
+            logger.info("%s could not do an audit: %r", task.worker, outcome)
+            if not task.copy_holders:
+                request.failed_readers.append(task.worker)
+            request.drop(task)
+        return None
 
     def _fall_back_to_copies(self, request: _OpenRequest) -> None:
         """If no worker could read the blocks, arrange to ask the same workers with copies."""
@@ -190,22 +205,22 @@ class AuditTasks:
         self, function: RerunFunction, request: _OpenRequest, responsive: set[str], limit_s: float
     ) -> None:
         """Turn to the next worker if all that were asked are late or lost, or else give up."""
-
-        def are_late_by(extra_s: float) -> bool:
-            lagging = self._blocks.placement.lagging
-            return all(
-                task.watch.seconds > extra_s + (_LATE_S if task.worker in lagging else limit_s)
-                for task in request.tasks
-            )
-
-        while request.untried and are_late_by(0.0):
+        while request.untried and self._are_all_late(request, limit_s):
             worker = request.untried.pop(0)
             if worker == DRIVER:
                 request.reruns = self._run_here(function, request.computations)
             elif responsive >= {worker, *request.input_holders}:
                 request.tasks.append(self._submit(function, request.computations, worker))
-        if are_late_by(_PATIENCE_S):
+        if self._are_all_late(request, limit_s, extra_s=_PATIENCE_S):
             request.close()
+
+    def _are_all_late(self, request: _OpenRequest, limit_s: float, extra_s: float = 0.0) -> bool:
+        """Whether no task of a request is still within its time limit, plus ``extra_s``."""
+        for task in request.tasks:
+            allowed_s = _LATE_S if task.worker in self._blocks.placement.lagging else limit_s
+            if task.watch.seconds <= extra_s + allowed_s:
+                return False
+        return True
 
     def _locate(self, computations: Sequence[Computation]) -> dict[int, Any]:
         """Return the loader of each block, or else the future of a copy."""
@@ -213,7 +228,7 @@ class AuditTasks:
         sources: dict[int, Any] = {}
         for block in dict.fromkeys(computation.block for computation in computations):
             loader = None if block in self.unreadable else blocks.get_source_loader(block)
-            sources[block] = loader or blocks.submit_copy(block)
+            sources[block] = blocks.submit_copy(block) if loader is None else loader
         return sources
 
     def _submit(
@@ -244,7 +259,7 @@ class AuditTasks:
         copies = _select_copies(sources)
         if not copies:
             return sources
-        fetch = start_fetch(self._context, [*copies.values()])
+        fetch = start_fetch(self._context, list(copies.values()))
         try:
             outcome = fetch.result(_COPY_S)
         finally:
@@ -258,6 +273,7 @@ class AuditTasks:
     def _run_here(
         self, function: RerunFunction, computations: Sequence[Computation]
     ) -> Sequence[Rerun]:
+        """Rerun in the driver, unless it shares a worker's process or may not see the data."""
         context = self._context
         is_on_worker = context.host in {*context.workers.threads, *context.workers.faulty}
         if is_on_worker or self._blocks.source.columns.is_owned:
@@ -269,19 +285,21 @@ class AuditTasks:
             logger.info("the driver could not do an audit: %r", error)
             return ()
         # A function that needs a worker fails here, which must not count as a third opinion.
-        return () if any(each.has_failed for each in reruns) else reruns
+        return () if any(rerun.has_failed for rerun in reruns) else reruns
 
 
 def _select_copies(sources: dict[int, Any]) -> dict[int, Future[Any]]:
-    return {block: each for block, each in sources.items() if isinstance(each, Future)}
+    return {block: source for block, source in sources.items() if isinstance(source, Future)}
 
 
-def _for_blocks(computations: Sequence[Computation]) -> list[Computation]:
-    return [
-        each._replace(steps=[step.for_block(each.block) for step in each.steps])
-        for each in computations
-    ]
+def _narrow_steps(computation: Computation) -> Computation:
+    """Drop from a computation's steps whatever concerns other blocks."""
+    steps = [step.for_block(computation.block) for step in computation.steps]
+    return computation._replace(steps=steps)
 
 
 def _get_outcome(fetch: ThreadFuture[Outcome]) -> Outcome | None:
-    return None if fetch.cancelled() else fetch.exception() or fetch.result()
+    if fetch.cancelled():
+        return None
+    error = fetch.exception()
+    return fetch.result() if error is None else error

@@ -24,14 +24,14 @@ class ClusterAudits:
     def __init__(self, context: ClusterContext, blocks: BlockManager, fraction: float) -> None:
         self._context = context
         self._blocks = blocks
-        self._row_chunks = self._blocks.source.row_chunks
+        self._row_chunks = blocks.source.row_chunks
         self._tasks = AuditTasks(context, blocks)
         self._schedule = AuditSchedule(
             fraction, random.Random(context.run_id), self._tasks.count_copied_bytes
         )
         self._auditor = Auditor(
             self._tasks,
-            self._blocks.source.column_block_nbytes,
+            blocks.source.column_block_nbytes,
             sees_every_answer=fraction == 1.0,
             has_excluded_workers=bool(context.workers.faulty),
         )
@@ -39,6 +39,7 @@ class ClusterAudits:
         self._shards: Sequence[Shard] = ()  # the latest ones, from which `_blocks_of` was made
         self._blocks_of: dict[str, list[int]] = {}
         self._n_answers = 0
+        # Why there are no audits, in the words of `describe`. It is empty while there are.
         self._why_off = "" if fraction else "none, since FaultPolicy(audit=0)"
         self._is_asynchronous = False
         self._failure: AuditError | None = None
@@ -63,10 +64,12 @@ class ClusterAudits:
         columns = self._blocks.source.columns
         placed = self._blocks.placed
         blocks_of: dict[str, list[int]] = {}
-        for block in (block for _, blocks in shards for block in blocks):
-            if self._row_chunks[block] or not self._skips_empty_blocks:
-                for number in columns.in_block(block):
-                    blocks_of.setdefault(placed[number], []).append(number)
+        blocks = [block for _, shard_blocks in shards for block in shard_blocks]
+        if self._skips_empty_blocks:
+            blocks = [block for block in blocks if self._row_chunks[block] > 0]
+        for block in blocks:
+            for column_block in columns.in_block(block):
+                blocks_of.setdefault(placed[column_block], []).append(column_block)
         return blocks_of
 
     def add(
@@ -86,7 +89,7 @@ class ClusterAudits:
         self._schedule.add(_get_kind(query), request, entries, query_s, query_bytes)
 
     def audit_if_due(self) -> bool:
-        """Return whether an audit was due, and has found nothing; see `audit`."""
+        """Run `audit` if it is due, and return whether the latest answers are now verified."""
         self._auditor.unaudited |= self._schedule.note_departures(self._context.workers.threads)
         if not self._schedule.is_due:
             return False
@@ -106,9 +109,10 @@ class ClusterAudits:
             self._why_off = "stopped, since the data or a function is not deterministic"
             self._context.log.report(
                 NOT_DETERMINISTIC,
-                "",
-                f"{error}, so the source of the data or one of your functions is not deterministic",
-                "no more audits in this fit; seed all random numbers, or persist the data",
+                worker="",
+                evidence=f"{error}, so the source of the data or one of your functions is not "
+                "deterministic",
+                action="no more audits in this fit; seed all random numbers, or persist the data",
             )
         except AuditError as error:
             error.run = self._context.run_id
@@ -118,14 +122,16 @@ class ClusterAudits:
         self._schedule.record_audit(watch.seconds)
 
     def _repeat_failure(self) -> None:
-        """Keep a model that catches `FitError`, and tries something else, from carrying on."""
+        """Raise a failed audit's error again, in case the model has caught it and carried on."""
         if self._failure is not None:
             raise self._failure
 
     def _check_remaining_workers(self, error: AuditError) -> None:
+        """Make the error fatal if no sound worker is left that could repeat the fit."""
         workers = self._context.workers
         party = self._blocks.source.columns.party(error.blocks[0])
-        if error.faulty and error.faulty.keys() >= set(workers.workers_of(party)):
+        sound_workers = set(workers.workers_of(party)).difference(error.faulty)
+        if error.faulty and not sound_workers:
             faulty = ", ".join(sorted({*workers.faulty, *error.faulty}))
             of_party = f" of {party!r}" if party else ""
             error.make_fatal(

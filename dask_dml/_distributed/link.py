@@ -68,14 +68,16 @@ _links: WeakKeyDictionary[Client, tuple[Link, float]] = WeakKeyDictionary()
 def measure_link(client: Client) -> Link:
     """Return the link to a client's workers. It counts as closed while there are no workers."""
     if runs_its_workers(client):
-        return Link(0.0)
-    link, measured_s = _links.get(client, (None, -math.inf))
-    if link is None or time.monotonic() - measured_s > _VALID_S:
-        workers = [*fetch_workers(client)][:_N_WORKERS]
-        if not workers:
-            return Link(math.inf)
-        link = Link(_time_round_trip(client, workers))
-        _links[client] = link, time.monotonic()
+        return Link(round_trip_s=0.0)
+    if client in _links:
+        link, measured_s = _links[client]
+        if time.monotonic() - measured_s <= _VALID_S:
+            return link
+    workers = list(fetch_workers(client))[:_N_WORKERS]
+    if not workers:
+        return Link(round_trip_s=math.inf)
+    link = Link(_time_round_trip(client, workers))
+    _links[client] = (link, time.monotonic())
     return link
 
 
@@ -84,7 +86,9 @@ def _time_round_trip(client: Client, workers: Sequence[str]) -> float:
     with ThreadPoolExecutor(len(workers)) as pool:
         times_s = dict(zip(workers, pool.map(_time_connection, workers), strict=True))
     reached = [worker for worker in workers if times_s[worker] < math.inf]
-    is_confirmed = reached and in_loop(client, _identify(client, reached)).result()
+    if not reached:
+        return math.inf
+    is_confirmed = in_loop(client, _identify(client, reached)).result()
     return min(times_s.values()) if is_confirmed else math.inf
 
 

@@ -113,7 +113,7 @@ class PartyWorkers(PartyReader):
                 )
         return lock_dataset(first, party)
 
-    def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function on one of a party's workers.
 
         A `DaskDMLError` is re-raised unchanged. Other exceptions are wrapped in a `StoreError`.
@@ -145,7 +145,9 @@ class PartyWorkers(PartyReader):
             logger.warning("a party's new workers will not be used for predictions: %r", error)
         with Scope() as scope:
             wait_for_workers(client, self._registry.shortage, scope.policy.wait_for_workers_s)
+
         name = f"{array.name}-pinned"
+        # For each party, this maps the keys of its chunks to their keys in the pinned array.
         outputs: dict[str, dict[Key, Key]] = {}
         for chunk, party in zip(chunks, chunk_parties, strict=True):
             outputs.setdefault(party, {})[chunk.key] = (name, *chunk.key[1:])
@@ -156,13 +158,14 @@ class PartyWorkers(PartyReader):
             workers = self._registry.workers_of(party)
             with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):
                 futures += client.get(tasks, list(output_keys.values()), sync=False)
-        return da.Array({each.key: each for each in futures}, name, array.chunks, meta=array._meta)
+        futures_by_key = {future.key: future for future in futures}
+        return da.Array(futures_by_key, name, array.chunks, meta=array._meta)
 
     def _run_on(
         self,
         party: str,
         function: Callable[..., Any],
-        *arguments: Any,
+        *arguments: object,
         max_workers: int | None = None,
     ) -> dict[str, Any]:
         """Call a function in a thread on a party's workers, and return each result or exception.
@@ -181,7 +184,8 @@ class PartyWorkers(PartyReader):
                 ready = _drop_lost(run(asyncio.to_thread, pickle.loads, packed_function(int)))
                 if not ready:
                     continue
-                if replies := _drop_lost(run(_call_with_access, call, workers=[*ready])):
+                replies = _drop_lost(run(_call_with_access, call, workers=list(ready)))
+                if replies:
                     return replies
         raise ClusterError(
             f"the workers of party {party!r} were lost {1 + self._policy.retries} times while they "

@@ -46,12 +46,21 @@ def open_shuffled(
     if not isinstance(source, DaskSource):
         return nullcontext(shuffle_in_memory(source, plan))
     if source.is_on_cluster:
-        owner = next((future.client for future in futures_of(source.arrays)), client)
-        return _persist(shuffle_by_tasks(source, plan), owner, faulty)
+        data_client = next((future.client for future in futures_of(source.arrays)), client)
+        return _persist(shuffle_by_tasks(source, plan), data_client, faulty)
     if client is None:
         if exceeds_local_memory:
             _warn_if_no_disk(cache, plan)
         return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines=1))
+    return _shuffle_on_workers(source, plan, cache, faulty)
+
+
+def _shuffle_on_workers(
+    source: DaskSource, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+) -> AbstractContextManager[Source]:
+    """Shuffle lazy data in the workers' memory if it fits, and otherwise through their disks."""
+    client = cache.client
+    assert client is not None
     annotations = annotations_of(source.arrays)
     with dask.annotate(**annotations):
         workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
@@ -114,7 +123,7 @@ def _persist(
             wait(futures)
             for future in futures:
                 if future.status == "error":
-                    future.result()
+                    future.result()  # raises the task's error
         yield source.with_arrays(arrays)
     finally:
         for future in futures:  # A stored traceback would keep them alive.

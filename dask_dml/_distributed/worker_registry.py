@@ -83,19 +83,28 @@ class WorkerRegistry:
         self._parties = () if self._workers else tuple(parties)
         wait_for_workers(client, self.shortage, patience_s)
         self._parties = tuple(parties)
-        if absent := self.absent_parties:
-            description = "; ".join(
-                f"{worker.get('name')} ({', '.join(worker.get('resources') or ['no resources'])})"
-                for worker in self._workers.values()
-            )
-            raise NoWorkersError(
-                f"party {absent[0]!r} has no worker, and nobody else may hold its data: there are "
-                f"{description}. Start one with dask worker --name {absent[0]}-0, or with "
-                f"--resources {absent[0]}=1"
-            )
+        self._require_all_parties()
         self.threads = self.refresh()
+        self._require_same_version()
+
+    def _require_all_parties(self) -> None:
+        absent = self.absent_parties
+        if not absent:
+            return
+        descriptions = []
+        for worker in self._workers.values():
+            resources = ", ".join(worker.get("resources") or ["no resources"])
+            descriptions.append(f"{worker.get('name')} ({resources})")
+        party = absent[0]
+        raise NoWorkersError(
+            f"party {party!r} has no worker, and nobody else may hold its data: there are "
+            f"{'; '.join(descriptions)}. Start one with dask worker --name {party}-0, or with "
+            f"--resources {party}=1"
+        )
+
+    def _require_same_version(self) -> None:
         incompatible = self._reject_incompatible(self.threads)
-        self.newcomers = {}
+        self.newcomers = {}  # The first workers are used even if they have not replied yet.
         if incompatible:
             listed = "; ".join(
                 f"{worker}: {version}" for worker, version in sorted(incompatible.items())
@@ -116,32 +125,47 @@ class WorkerRegistry:
         if now_s - self._refreshed_s >= max_age_s:
             self._refreshed_s = now_s
             self._workers = fetch_workers(self._client)
-            workers = sorted(item for item in self._workers.items() if item[0] not in self.faulty)
-            allowed = {a: w for a, w in workers if self.restriction.threads(a, w)}
-            preferred = {a: w for a, w in allowed.items() if self.restriction.is_named(a, w)}
-            self._usable = {
-                a: w for a, w in (preferred or allowed).items() if w["status"] in USABLE_STATUSES
-            }
+            self._usable = self._select_usable()
             # A version check fails if the worker is starting or leaving. Dropping the failed check
             # here causes it to be repeated.
             self.newcomers = {
                 worker: check
                 for worker, check in self.newcomers.items()
-                if worker in self._usable and (_reported_version(check) or not check.done())
+                if worker in self._usable and not _has_failed(check)
             }
-        left_out = self._rejected | {
-            w for w, check in self.newcomers.items() if not _reported_version(check)
+        unchecked = {
+            worker for worker, check in self.newcomers.items() if not _reported_version(check)
         }
+        left_out = self._rejected | unchecked
         return {
             address: max(self.restriction.threads(address, worker), 1)
             for address, worker in self._usable.items()
             if address not in left_out
         }
 
+    def _select_usable(self) -> dict[str, dict[str, Any]]:
+        """Return the workers that may be given work. Those that the caller named are preferred."""
+        allowed = {}
+        named = {}
+        for address, worker in sorted(self._workers.items()):
+            if address in self.faulty or not self.restriction.threads(address, worker):
+                continue
+            allowed[address] = worker
+            if self.restriction.is_named(address, worker):
+                named[address] = worker
+        chosen = named or allowed
+        return {
+            address: worker
+            for address, worker in chosen.items()
+            if worker["status"] in USABLE_STATUSES
+        }
+
     @property
     def paused(self) -> frozenset[str]:
         """Workers that are paused because they are short of memory or suspected of being dead."""
-        return frozenset(at for at, worker in self._usable.items() if worker["status"] == "paused")
+        return frozenset(
+            address for address, worker in self._usable.items() if worker["status"] == "paused"
+        )
 
     def workers_of(self, party: str) -> list[str]:
         """Return the addresses of a party's workers, or of all workers if ``party`` is empty."""
@@ -152,10 +176,12 @@ class WorkerRegistry:
     @property
     def bandwidth(self) -> float:
         """The median bandwidth between workers as measured by Dask, in bytes per second."""
-        usual = {"total": parse_bytes(dask.config.get("distributed.scheduler.bandwidth"))}
-        workers = self._usable.values()
-        measured = [worker.get("metrics", {}).get("bandwidth", usual) for worker in workers]
-        return statistics.median(float(each["total"]) for each in measured or [usual])
+        default = float(parse_bytes(dask.config.get("distributed.scheduler.bandwidth")))
+        bandwidths = []
+        for worker in self._usable.values():
+            measured = worker.get("metrics", {}).get("bandwidth")
+            bandwidths.append(default if measured is None else float(measured["total"]))
+        return statistics.median(bandwidths) if bandwidths else default
 
     def admit(self, current: Mapping[str, int]) -> dict[str, str]:
         """Let the job use the ``current`` workers, except those with another package version.
@@ -187,14 +213,14 @@ class WorkerRegistry:
         """Explain why the job has to wait for workers, or return None if it does not have to."""
         self.refresh()
         usable = {address: self._workers[address] for address in self.workers_of("")}
-        missing = detect_shortage(usable, address_of(self._client), self._data_bytes)
-        if missing is not None and not usable and (left := self._workers.keys() & self.faulty):
-            names = ", ".join(sorted(left))
-            return missing._replace(
-                reason=f"all remaining workers have been found faulty ({names})"
-            )
-        if missing is not None:
-            return missing._replace(reason=self._explain_exclusion() or missing.reason)
+        shortage = detect_shortage(usable, address_of(self._client), self._data_bytes)
+        if shortage is not None:
+            faulty = sorted(self._workers.keys() & self.faulty)
+            if faulty and not usable:
+                reason = f"all remaining workers have been found faulty ({', '.join(faulty)})"
+            else:
+                reason = self._explain_exclusion() or shortage.reason
+            return shortage._replace(reason=reason)
         if absent := self.absent_parties:
             return Shortage(
                 "owner-awaited",
@@ -207,7 +233,8 @@ class WorkerRegistry:
     def _explain_exclusion(self) -> str:
         """Return an error message if the caller's annotations exclude all workers, or else ""."""
         workers = self._workers.items()
-        if not workers or any(self.restriction.threads(*worker) for worker in workers):
+        is_any_allowed = any(self.restriction.threads(address, info) for address, info in workers)
+        if is_any_allowed or not workers:
             return ""
         description = "; ".join(
             f"{address} ({worker.get('name')}, resources {worker.get('resources') or 'none'})"
@@ -254,3 +281,7 @@ class WorkerRegistry:
 def _reported_version(check: futures.Future[str]) -> str:
     """Return the version that a worker reported, or "" if it has not replied yet."""
     return check.result() if check.done() else ""
+
+
+def _has_failed(check: futures.Future[str]) -> bool:
+    return check.done() and not check.result()
