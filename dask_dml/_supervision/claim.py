@@ -36,7 +36,7 @@ _DOUBLING_S = 2.0
 _RENEWAL_S = 0.25
 
 
-def submit_keepalive(client: Any) -> Any:
+def submit_keepalive(client: Client) -> Future[Any]:
     """Submit a keep-alive task that no worker can run, to signal that a job is running.
 
     A cluster with a pending task does not count as idle, and an adaptive cluster starts its first
@@ -45,7 +45,9 @@ def submit_keepalive(client: Any) -> Any:
     require_synchronous(client)
     key = (f"{KEEPALIVE_PREFIX}{uuid.uuid4().hex[:12]}", 0)
     submit = partial(client.submit, int, key=key, resources={UNAVAILABLE_RESOURCE: 1}, pure=False)
-    return Context().run(submit)  # An empty context ignores the caller's dask.annotate.
+    # An empty context ignores the caller's dask.annotate.
+    future: Future[Any] = Context().run(submit)
+    return future
 
 
 @contextmanager
@@ -64,16 +66,23 @@ def claim_cluster(client: Client, n_threads: int = 0, age_s: float = 0.0) -> Ite
     """
     task = submit_keepalive(client)
     try:
-        try:
-            client.register_plugin(_claim_class()(task.key, n_threads, age_s), name=task.key[0])
-        except SilentSchedulerError:
-            raise
-        except SCHEDULER_ERRORS as error:
-            logger.info("an adaptive cluster may close workers during the fit: %r", error)
+        _register_claim(client, task.key, n_threads, age_s)
         with keep_planned_workers(client):
             yield task
     finally:
         task.release()
+
+
+def _register_claim(client: Client, key: Any, n_threads: int, age_s: float) -> None:
+    """Install a `Claim`, named after the keepalive task ``key``, if the scheduler allows it."""
+    claim_class = _claim_class()
+    name, _ = key
+    try:
+        client.register_plugin(claim_class(key, n_threads, age_s), name=name)
+    except SilentSchedulerError:
+        raise
+    except SCHEDULER_ERRORS as error:
+        logger.info("an adaptive cluster may close workers during the fit: %r", error)
 
 
 @functools.cache
@@ -88,9 +97,9 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
         return [plugin for name, plugin in plugins if name.startswith(KEEPALIVE_PREFIX)]
 
     def adaptive_target(scheduler: Scheduler, target_duration: float | None = None) -> int:
-        own_target = type(scheduler).adaptive_target(scheduler, target_duration)
+        dask_target = type(scheduler).adaptive_target(scheduler, target_duration)
         claimed = sum(claim.count_workers() for claim in list_claims(scheduler))
-        return max(own_target, len(scheduler.workers), math.ceil(claimed))
+        return max(dask_target, len(scheduler.workers), math.ceil(claimed))
 
     class Claim(SchedulerPlugin):
         """Raises the scheduler's adaptive target, until the keepalive task ``key`` is released.
@@ -115,11 +124,11 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             self.renewal.start()
 
         def renew_keepalives(self) -> None:
-            """Keep Dask's no-workers-timeout from failing them, which would leave it idle."""
+            """Make the keepalive tasks look new, so that Dask's no-workers-timeout spares them."""
             scheduler = self.scheduler
             if not scheduler.no_workers_timeout:
                 return
-            for task in [*scheduler.unrunnable]:
+            for task in list(scheduler.unrunnable):
                 if UNAVAILABLE_RESOURCE in (task.resource_restrictions or ()):
                     del scheduler.unrunnable[task]  # Dask expects the oldest task first.
                     scheduler.unrunnable[task] = monotonic()
@@ -132,12 +141,17 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             n_workers = len(self.scheduler.workers)
             if not (n_workers and self.n_threads):
                 return 0.0  # The keepalive task brings the first worker, which shows their size.
-            usable = self.n_threads * n_workers / self.scheduler.total_nthreads
+            n_usable_workers = self.n_threads * n_workers / self.scheduler.total_nthreads
             n_doublings = (time.monotonic() - self.started_s) // _DOUBLING_S
-            # This is the minimum of the two, without an overflow.
-            return usable if n_doublings >= math.log2(usable) else math.exp2(n_doublings)
+            # This is min(n_usable_workers, 2**n_doublings), without an overflow.
+            return (
+                n_usable_workers
+                if n_doublings >= math.log2(n_usable_workers)
+                else math.exp2(n_doublings)
+            )
 
         def transition(self, key: Any, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
+            """Uninstall the claim once its keepalive task is gone."""
             if finish != "forgotten" or key != self.key:
                 return
             scheduler = self.scheduler

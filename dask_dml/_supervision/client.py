@@ -62,12 +62,12 @@ def current_client() -> Client | None:
     return client
 
 
-def cluster_client() -> Any | None:
+def cluster_client() -> Client | None:
     """Return the client that `dask.compute` would use now, or None if it would run locally.
 
-    Unlike `current_client`, this respects
-    ``dask.config.set(scheduler=...)``, and inside a task it returns the worker's own client. Raises
-    ClusterError if it is called from the event loop of an asynchronous client.
+    Unlike `current_client`, this respects ``dask.config.set(scheduler=...)``, and inside a task it
+    returns the worker's own client. Raises ClusterError if it is called from the event loop of an
+    asynchronous client.
     """
     try:
         scheduler = get_scheduler()
@@ -122,7 +122,7 @@ def import_on_scheduler(client: Client, module: str) -> Any:
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
 
 
-def require_synchronous(client: Any) -> None:
+def require_synchronous(client: Client) -> None:
     """Raise ClusterError if the client is asynchronous, since its event loop would be blocked."""
     if client.asynchronous:
         raise ClusterError(ASYNCHRONOUS)
@@ -152,13 +152,15 @@ def wait_for_reply(
             require_connection(client)
         ping = in_loop(client, _ping(client))
         wait_for_threads([reply, ping], min(_SILENT_S, silence_s), "FIRST_COMPLETED")
-        is_answered = not ping.cancel() and ping.result()
+        was_pending = ping.cancel()
+        is_answered = not was_pending and ping.result()
         if reply.done():
             return
         if is_answered:
             on_ping()
             heard_s = time.monotonic()
             continue
+
         silent_s = time.monotonic() - heard_s
         reason = f"the scheduler at {address_of(client)} has not answered for {silent_s:.0f} s"
         if silent_s >= silence_s:

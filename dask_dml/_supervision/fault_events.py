@@ -7,6 +7,7 @@ as ``faults_``, and `dask dml faults` prints them.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
@@ -115,6 +116,13 @@ class FaultEvent:
         """Create an event from the output of `as_message`, ignoring unknown keys."""
         names = {field.name for field in fields(cls)}
         return cls(**{name: value for name, value in message.items() if name in names})
+
+
+def make_fault_event(kind: str, worker: str, evidence: str, action: str) -> FaultEvent:
+    """Return an event that was detected just now."""
+    return FaultEvent(
+        time_s=time.time(), kind=kind, worker=worker, evidence=evidence, action=action
+    )
 
 
 def log_fault(event: FaultEvent) -> None:

@@ -35,7 +35,7 @@ from dask_dml._supervision.client import (
     require_connection,
     wait_for_reply,
 )
-from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_fault
+from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_fault, make_fault_event
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import Shortage, fetch_shortage
 from dask_dml._utils.version import __version__
@@ -46,9 +46,9 @@ logger = logging.getLogger(__name__)
 
 _PLUGIN_MODULE = "dask_dml._distributed.faults.scheduler_plugin"
 _CLOSE_S = 5.0
-_LOSSES = ("worker-lost", "worker-left", "worker-evicted")
+_DEPARTURES = ("worker-lost", "worker-left", "worker-evicted")
 # Kinds of events that delay a round.
-_COSTLY = (*_LOSSES, "worker-suspected", "work-duplicated")
+_COSTLY = (*_DEPARTURES, "worker-suspected", "work-duplicated")
 
 # The open `MonitorClient` objects of each Dask client. They share a single event handler, because a
 # Dask client allows only one handler per topic.
@@ -137,9 +137,13 @@ class MonitorClient:
         where = address_of(self.client)
         evidence = f"the scheduler at {where} does not watch the workers ({self._refusal})"
         event = FaultEvent(
-            time.time(), "monitor-refused", "", evidence, "Dask's own recovery alone",
+            time_s=time.time(),
+            kind="monitor-refused",
+            worker="",
+            evidence=evidence,
+            action="Dask's own recovery alone",
             run=self.run_id,
-        )  # fmt: skip
+        )
         self._reports.append(FaultReport(event))
         self._on_event(event)
         warnings.warn(
@@ -163,11 +167,15 @@ class MonitorClient:
 
         At least one of them must have died after the monotonic time ``since_s``.
         """
-        limits_bytes = [each for each in self.out_of_memory.values() if each <= TINY_WORKER_BYTES]
+        limits_bytes = [
+            limit for limit in self.out_of_memory.values() if limit <= TINY_WORKER_BYTES
+        ]
         if len(limits_bytes) >= self._policy.poison_deaths and self._out_of_memory_s > since_s:
             reason = explain_small_workers(limits_bytes)
             action = "the computation was stopped"
-            self.publish(FaultEvent(time.time(), "workers-too-small", "", reason, action))
+            self.publish(
+                make_fault_event("workers-too-small", worker="", evidence=reason, action=action)
+            )
             raise ClusterError(reason)
 
     def fetch_shortage(self) -> Shortage | None:
@@ -215,13 +223,16 @@ class MonitorClient:
         """Handle an event from the scheduler. This runs in the client's event loop thread."""
         # The report is stored before `unavailable` changes, so that the fit's thread never sees an
         # unavailable worker without the event that explains it.
-        names = {each.name for each in fields(FaultReport)} & message.keys()
-        loss = {name: message[name] for name in names}
+        details = {
+            field.name: message[field.name]
+            for field in fields(FaultReport)
+            if field.name in message
+        }
         event = FaultEvent.from_message(message)
         self._on_event(event)
-        self._reports.append(FaultReport(event, **loss))
+        self._reports.append(FaultReport(event, **details))
         self.has_workers = message["has_workers"]
-        if event.kind in _LOSSES:
+        if event.kind in _DEPARTURES:
             disconnect_from(self.client, event.worker)
         self.unavailable = frozenset(message["unavailable"])
         if limit_bytes := message.get("memory_limit_bytes"):
@@ -267,17 +278,12 @@ class MonitorClient:
         return reply
 
     def _open(self) -> None:
+        """Register the run, or record why the scheduler refuses to watch it."""
         monitors = _monitors_of(self.client)
         monitors.add(self)
         self.is_watching = True
         try:
-            try:
-                self._start()
-            except SilentSchedulerError:
-                raise
-            except ClusterError:
-                # An earlier fit's plugin may have removed itself just as we tried to reuse it.
-                self._start()
+            self._start_with_retry()
         except (KeyboardInterrupt, SilentSchedulerError):
             self.close(limit_s=0.0)  # The scheduler may have registered the run.
             raise
@@ -287,6 +293,15 @@ class MonitorClient:
             self._refusal = f"{type(error).__name__}: {error}"
             logger.info("the scheduler does not watch run %s: %s", self.run_id, self._refusal)
 
+    def _start_with_retry(self) -> None:
+        try:
+            self._start()
+        except SilentSchedulerError:
+            raise
+        except ClusterError:
+            # An earlier fit's plugin may have removed itself just as we tried to reuse it.
+            self._start()
+
     def _start(self) -> None:
         # This is a no-op if the scheduler already has a plugin of this name.
         install_scheduler_plugin(self.client, _PLUGIN_MODULE, "FaultMonitor")
@@ -294,7 +309,7 @@ class MonitorClient:
         unavailable, self.has_workers, failures = self.call(
             "dml_watch", client=self.client.id, version=__version__, demands=demands
         )
-        self._reports.extend(FaultReport(FaultEvent.from_message(each)) for each in failures)
+        self._reports.extend(FaultReport(FaultEvent.from_message(failure)) for failure in failures)
         self.unavailable = frozenset(unavailable)
 
     def _warn_of_failure(self, event: FaultEvent) -> None:
@@ -314,16 +329,18 @@ class MonitorClient:
 def _monitors_of(client: Client) -> set[MonitorClient]:
     """Return a client's open `MonitorClient` objects. The first call subscribes to fault events."""
     with _monitors_lock:
-        if (known := _monitors.get(client)) is not None:
-            return known
-        monitors = _monitors[client] = set()
+        if client in _monitors:
+            return _monitors[client]
+        monitors: set[MonitorClient] = set()
+        _monitors[client] = monitors
         is_logged_here = runs_its_scheduler(client)
 
         def receive(event: tuple[float, Any]) -> None:
+            _, message = event
             if monitors and not is_logged_here:
-                log_fault(FaultEvent.from_message(event[1]))
+                log_fault(FaultEvent.from_message(message))
             for monitor in tuple(monitors):
-                monitor.receive(event[1])
+                monitor.receive(message)
 
         client.subscribe_topic(FEED, receive)
     # Errors can be ignored here, because registering the plugin will fail too and report the cause.
@@ -358,7 +375,8 @@ class FaultLog:
         self, kind: str, worker: str, evidence: str, action: str, recomputed_blocks: int = 0
     ) -> None:
         """Add an event detected by the fit itself, and publish it on the cluster."""
-        self.add(FaultEvent(time.time(), kind, worker, evidence, action, 0.0, recomputed_blocks))
+        event = make_fault_event(kind, worker, evidence, action)
+        self.add(replace(event, recomputed_blocks=recomputed_blocks))
 
     def add(self, event: FaultEvent) -> None:
         """Add an event as one of this run, and publish it on the cluster."""
@@ -373,7 +391,7 @@ class FaultLog:
 
         If the monitor has already reported the same change, add the details to that event instead.
         """
-        kinds = _LOSSES if kind in _LOSSES else (kind,)
+        kinds = _DEPARTURES if kind in _DEPARTURES else (kind,)
         for i, event in enumerate(self._events):
             if event.worker == worker and event.kind in kinds:
                 self._events[i] = replace(
@@ -382,7 +400,7 @@ class FaultLog:
                     recomputed_blocks=event.recomputed_blocks + recomputed_blocks,
                 )
                 return
-        self.report(kind, worker, evidence, action, recomputed_blocks)
+        self.report(kind, worker, evidence, action, recomputed_blocks=recomputed_blocks)
 
     def take_events(self, extra_s: float, newcomers: Collection[str]) -> tuple[FaultEvent, ...]:
         """Remove and return the collected events.
@@ -399,6 +417,7 @@ class FaultLog:
         self._n_carried_over = len(self._events)
         costly = [i for i, event in enumerate(events) if event.kind in _COSTLY]
         if costly:
-            first = min(costly, key=lambda i: events[i].kind not in _LOSSES)
+            departures = [i for i in costly if events[i].kind in _DEPARTURES]
+            first = departures[0] if departures else costly[0]
             events[first] = replace(events[first], cost_s=extra_s)
         return tuple(events)

@@ -107,37 +107,43 @@ class FaultPolicy:
             if not isinstance(getattr(self, name), bool):
                 raise TypeError(self._format_error(name, "True or False"))
         for name in ("pause_s", "confirm_s", "unreachable_s", "wait_for_workers_s"):
-            self._check_number(name, 0.0, math.inf)
-        self._check_number("loss_probability", 0.0, 1.0)
-        self._check_number("speculation_factor", 1.0, math.inf)
+            self._check_number(name, above=0.0)
+        self._check_number("loss_probability", above=0.0, at_most=1.0)
+        self._check_number("speculation_factor", above=1.0)
         if isinstance(self.audit, bool) or not isinstance(self.audit, int | float):
             raise TypeError(self._format_error("audit", "a number from 0 to 1"))
         if not 0.0 <= self.audit <= 1.0:
             raise ValueError(self._format_error("audit", "from 0 (no audits) to 1 (every answer)"))
-        for name, minimum in (("retries", 0), ("poison_deaths", 1), ("replicas", 1)):
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int):
-                raise TypeError(self._format_error(name, "an integer"))
-            if value < minimum:
-                raise ValueError(self._format_error(name, f"at least {minimum}"))
+        self._check_integer("retries", minimum=0)
+        self._check_integer("poison_deaths", minimum=1)
+        self._check_integer("replicas", minimum=1)
         if self.confirm_s > self.unreachable_s:
             raise ValueError(
                 f"FaultPolicy(confirm_s={self.confirm_s}, unreachable_s={self.unreachable_s}): a "
                 "worker that is known to be stopped should be declared dead no later than one that "
                 "is merely unreachable: make confirm_s the smaller one"
             )
-        if not (self.predictor is None or hasattr(self.predictor, "probabilities")):
+        if self.predictor is not None and not hasattr(self.predictor, "probabilities"):
             raise TypeError(
                 self._format_error("predictor", "a model with a method `probabilities`")
             )
 
-    def _check_number(self, name: str, above: float, below: float) -> None:
+    def _check_integer(self, name: str, minimum: int) -> None:
+        value = getattr(self, name)
+        if isinstance(value, bool) or not isinstance(value, int):
+            raise TypeError(self._format_error(name, "an integer"))
+        if value < minimum:
+            raise ValueError(self._format_error(name, f"at least {minimum}"))
+
+    def _check_number(self, name: str, above: float, at_most: float = math.inf) -> None:
         value = getattr(self, name)
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise TypeError(self._format_error(name, "a number"))
-        if not (math.isfinite(value) and above < value <= below):
-            limits = f"above {above:g}" + ("" if math.isinf(below) else f" and at most {below:g}")
-            raise ValueError(self._format_error(name, f"finite, {limits}"))
+        if not (math.isfinite(value) and above < value <= at_most):
+            expected = f"finite, above {above:g}"
+            if math.isfinite(at_most):
+                expected += f" and at most {at_most:g}"
+            raise ValueError(self._format_error(name, expected))
 
     def _format_error(self, name: str, expected: str) -> str:
         return f"FaultPolicy({name}=...) must be {expected}, got {getattr(self, name)!r}"
@@ -157,7 +163,8 @@ class FaultPolicy:
             "predictor": self.predictor or other.predictor,
             "restart": self.restart and other.restart,
         }
-        for name in {each.name for each in fields(self)} - combined.keys():
+        thresholds = [setting.name for setting in fields(self) if setting.name not in combined]
+        for name in thresholds:
             combined[name] = max(getattr(self, name), getattr(other, name))
         return FaultPolicy(**combined)
 
@@ -190,19 +197,20 @@ class Restriction:
         if isinstance(workers, str | int):
             workers = (workers,)
         return cls(
-            tuple(map(str, workers)),
-            dict(active.get("resources") or {}),
-            bool(active.get("allow_other_workers", False)),
+            workers=tuple(map(str, workers)),
+            resources=dict(active.get("resources") or {}),
+            allow_other_workers=bool(active.get("allow_other_workers", False)),
         )
 
     @property
     def is_strict(self) -> bool:
         """Whether the restriction excludes workers, rather than only expressing a preference."""
-        return bool(self.resources) or (bool(self.workers) and not self.allow_other_workers)
+        requires_named_workers = bool(self.workers) and not self.allow_other_workers
+        return requires_named_workers or bool(self.resources)
 
     def __str__(self) -> str:
-        given = {name: value for name, value in asdict(self).items() if value}
-        return f"dask.annotate({', '.join(f'{name}={value!r}' for name, value in given.items())})"
+        arguments = [f"{name}={value!r}" for name, value in asdict(self).items() if value]
+        return f"dask.annotate({', '.join(arguments)})"
 
     def threads(self, address: str, worker: Mapping[str, Any]) -> int:
         """Return how many tasks a worker can run at once, or 0 if the worker is excluded.
@@ -224,9 +232,12 @@ class Restriction:
 
     def is_named(self, address: str, worker: Mapping[str, Any]) -> bool:
         """Whether `workers` is empty or lists this worker by address, host or name."""
-        host = "" if parse_address(address)[0] == "inproc" else get_address_host(address)
-        known = {address, parse_address(address)[1], host, str(worker.get("name", ""))}
-        return not self.workers or not known.isdisjoint(self.workers)
+        if not self.workers:
+            return True
+        scheme, location = parse_address(address)
+        host = "" if scheme == "inproc" else get_address_host(address)
+        aliases = (address, location, host, str(worker.get("name", "")))
+        return any(alias in self.workers for alias in aliases)
 
 
 def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
@@ -237,8 +248,9 @@ def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
     """
     annotations: dict[str, Any] = {}
     unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()
-    for layer in (layer for array in arrays for layer in array.dask.layers.values()):
-        for name in unset_names & (layer.annotations or {}).keys():
+    layers = [layer for array in arrays for layer in array.dask.layers.values()]
+    for layer in layers:
+        for name in unset_names.intersection(layer.annotations or ()):
             value = layer.annotations[name]
             if annotations.setdefault(name, value) != value:
                 raise IncompatibleError(

@@ -77,17 +77,16 @@ class Scope:
         self._resources = ExitStack()
         self._lock = threading.Lock()  # the threads of a search share its scope
         self._is_closed = False
-        # Nested scopes write to one log, of which each sees the part from its own lifetime.
-        self._log: dict[tuple[float, str, str], RecordedFault] = (
-            {} if self._outer is None else self._outer._log
-        )
-        self._own_faults = slice(len(self._log), None)
         # The message of a `NoWorkersError` that has ended a nested scope.
         self._failure = ""
+        self._log: dict[tuple[float, str, str], RecordedFault] = {}  # by `FaultEvent.identity`
         # What to say about each large input, by its name, if the workers run out of memory.
-        self._large_inputs: dict[str, str] = (
-            {} if self._outer is None else self._outer._large_inputs
-        )
+        self._large_inputs: dict[str, str] = {}
+        if self._outer is not None:
+            self._log = self._outer._log
+            self._large_inputs = self._outer._large_inputs
+        # Nested scopes write to one log, of which each sees the part from its own lifetime.
+        self._own_faults = slice(len(self._log), None)
 
     def __enter__(self) -> Self:
         if self._outer is not None and self._outer._failure:
@@ -111,19 +110,21 @@ class Scope:
         self._pass_on_failure(error)
 
     def _name_large_inputs(self, error: ClusterError) -> None:
-        """Extend an error about memory, since the tasks that it names do not tell their files."""
+        """Add the large input files to an error about memory, which names only tasks."""
         for explanation in self._large_inputs.values():
             if "memory" in str(error) and explanation not in str(error):
                 error.args = (*error.args[:-1], f"{error}. A likely cause: {explanation}")
 
     def _pass_on_failure(self, error: BaseException | None) -> None:
         """Tell the enclosing scope of a `NoWorkersError`, and raise one that was swallowed."""
-        is_reported = isinstance(error, NoWorkersError)
-        failure = str(error) if is_reported else self._failure
-        if failure and self._outer is not None:
+        is_being_raised = isinstance(error, NoWorkersError)
+        failure = str(error) if is_being_raised else self._failure
+        if not failure:
+            return
+        if self._outer is not None:
             self._outer.give_up(failure)
-        is_interrupted = not isinstance(error, Exception | None)
-        if failure and not (is_reported or is_interrupted):
+        is_interrupted = error is not None and not isinstance(error, Exception)
+        if not is_being_raised and not is_interrupted:
             raise NoWorkersError(failure)
 
     def give_up(self, message: str) -> None:
@@ -141,16 +142,16 @@ class Scope:
 
     def list_faults(self) -> list[RecordedFault]:
         """Return the fault events since this scope was opened."""
-        return [*self._log.values()][self._own_faults]
+        return list(self._log.values())[self._own_faults]
 
     def list_owners_faults(self) -> list[RecordedFault]:
         """Return the fault events since the outermost call of this scope's owner began."""
-        *_, call = (scope for scope in self._outwards() if scope._owner_id == self._owner_id)
-        return call.list_faults()
+        calls = [scope for scope in self._outwards() if scope._owner_id == self._owner_id]
+        return calls[-1].list_faults()
 
     def record(self, event: FaultEvent) -> None:
         """Add an event, unless another monitor of these scopes has reported it already."""
-        self._log.setdefault(event.identity, RecordedFault(event, -1))
+        self._log.setdefault(event.identity, RecordedFault(event, round=-1))
 
     def record_round(self, events: tuple[FaultEvent, ...], number: int) -> None:
         """Replace events by the versions of a training round, which also say what they cost."""
@@ -163,31 +164,32 @@ class Scope:
         # An annotation that is a function may choose any worker.
         with suppress(IncompatibleError):
             restriction = Restriction.current()
+        # An open monitor will do if it watches the same workers, or all of them.
         sufficient = (restriction, Restriction())
-        alike = [*takewhile(lambda scope: scope.policy == self.policy, self._outwards())]
-        holder = alike[-1]
-        with holder._lock:
-            for scope in alike:
+        same_policy = list(takewhile(lambda scope: scope.policy == self.policy, self._outwards()))
+        outermost = same_policy[-1]
+        with outermost._lock:
+            for scope in same_policy:
                 for monitor in scope._monitors:
                     if monitor.client is client and monitor.restriction in sufficient:
                         return monitor
-            holder._resources.callback(submit_keepalive(client).release)
-            holder._resources.enter_context(keep_planned_workers(client))
+            outermost._resources.callback(submit_keepalive(client).release)
+            outermost._resources.enter_context(keep_planned_workers(client))
             run_without_waiting(client, make_interrupt_guard())
-            return holder.open_monitor(client, uuid.uuid4().hex[:12], restriction)
+            return outermost.open_monitor(client, uuid.uuid4().hex[:12], restriction)
 
     def open_monitor(self, client: Client, run_id: str, restriction: Restriction) -> MonitorClient:
         """Register a run with the fault monitor, until this scope ends."""
         intercept_waits(client, _choose_wait)
         monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
-        enclosing = [monitor for monitor in monitors if monitor.client is client]
+        enclosing_runs = [monitor.run_id for monitor in monitors if monitor.client is client]
         with _checking():
             monitor = MonitorClient(
                 client,
                 self.policy,
                 run_id,
                 restriction,
-                enclosing_runs=[each.run_id for each in enclosing],
+                enclosing_runs=enclosing_runs,
                 on_event=self.record,
             )
         self._resources.callback(monitor.close, limit_s=0.0)
@@ -248,6 +250,7 @@ def _choose_wait() -> Wait | None:
 
 @contextmanager
 def _checking() -> Iterator[None]:
+    """Mark the calls inside as the scope's own, so that waiting for them checks no workers."""
     token = _is_checking.set(True)
     try:
         yield

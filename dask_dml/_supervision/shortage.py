@@ -13,7 +13,7 @@ from distributed import Client
 
 from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._supervision.claim import submit_keepalive
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._supervision.fault_events import FaultEvent, make_fault_event
 from dask_dml.errors import NoWorkersError
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,11 @@ def detect_shortage(
     ``workers`` is the result of `fetch_workers`, ``scheduler`` is the address to show in the
     message, and ``data_bytes`` is the total size of the data that the workers must hold.
     """
-    workers = {at: each for at, each in workers.items() if each["status"] in USABLE_STATUSES}
+    workers = {
+        address: worker
+        for address, worker in workers.items()
+        if worker["status"] in USABLE_STATUSES
+    }
     if not workers:
         advice = "start some (cluster.scale(2))"
         return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
@@ -55,17 +59,18 @@ def detect_shortage(
         # A paused worker may resume when a running task finishes and frees its memory.
         if count_running_tasks(worker) or worker.get("status") != "paused":
             return None
+
     limits = [int(worker["memory_limit"] or 0) for worker in workers.values()]
     used = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]
     pause_fraction = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
-    needed = (max(used) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
+    needed_bytes = (max(used) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
     return Shortage(
         "workers-paused",
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "
         f"take more than {pause_fraction:.0%} of their memory limit: {_megabytes(max(used))} of "
         f"{_megabytes(min(limits))}",
         "unless you can free memory, they are too small: start workers with "
-        f"memory_limit={_megabytes(needed)!r} or more each",
+        f"memory_limit={_megabytes(needed_bytes)!r} or more each",
     )
 
 
@@ -98,7 +103,9 @@ class ShortageTimer:
         if shortage.kind != self._reported_kind:
             self._reported_kind = shortage.kind
             action = f"waiting for at most {self._limit_s:g} s: {shortage.advice}"
-            self._report(FaultEvent(time.time(), shortage.kind, "", shortage.reason, action))
+            self._report(
+                make_fault_event(shortage.kind, worker="", evidence=shortage.reason, action=action)
+            )
         if now_s > self._deadline_s:
             raise NoWorkersError(
                 f"{shortage.reason}, and it has been so for {self._limit_s:g} s "
@@ -107,7 +114,7 @@ class ShortageTimer:
 
 
 def wait_for_workers(
-    client: Any,
+    client: Client,
     detect: Callable[[], Shortage | None],
     limit_s: float,
     on_event: Callable[[FaultEvent], None] = lambda event: None,
@@ -121,7 +128,8 @@ def wait_for_workers(
         return
 
     def report(event: FaultEvent) -> None:
-        logger.warning("%s. %s%s", event.evidence, event.action[0].upper(), event.action[1:])
+        sentence = event.action[0].upper() + event.action[1:]
+        logger.warning("%s. %s", event.evidence, sentence)
         on_event(event)
 
     timer = ShortageTimer(limit_s, report)
