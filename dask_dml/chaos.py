@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from dask.tokenize import tokenize
 from distributed import Client
@@ -40,12 +40,16 @@ _LEASE_S = 60.0
 # A child of the worker runs this program, since a frozen process could not wake itself up.
 _PROGRAM = """
 import sys, time, psutil
-worker, kind, duration_s = psutil.Process(int(sys.argv[1])), sys.argv[2], float(sys.argv[3])
+worker = psutil.Process(int(sys.argv[1]))
+kind = sys.argv[2]
+duration_s = float(sys.argv[3])
 time.sleep(0.1)  # lets the worker reply to `Client.run`
 if kind == "kill":
-    sys.exit(worker.kill())
+    worker.kill()
+    sys.exit()
 # A slow worker gets to run for 4 ms out of every 40 ms.
-for stop_s in [duration_s] if kind == "stop" else [0.036] * int(duration_s / 0.04):
+stops_s = [duration_s] if kind == "stop" else [0.036] * int(duration_s / 0.04)
+for stop_s in stops_s:
     worker.suspend()
     time.sleep(stop_s)
     worker.resume()
@@ -80,6 +84,23 @@ class Fault:
     kind: str
     duration_s: float
     worker: str
+
+
+class _PlannedFault(NamedTuple):
+    at_s: float
+    kind: str
+    duration_s: float
+    position: float  # where the victim is in the list of workers at that time, from 0 to 1
+
+
+def _draw_fault(rng: random.Random, kinds: Collection[str], length_s: float) -> _PlannedFault:
+    """Draw a fault that ends within ``length_s`` seconds."""
+    return _PlannedFault(
+        at_s=rng.uniform(0.0, 0.6) * length_s,
+        kind=rng.choice(sorted(kinds)),
+        duration_s=rng.uniform(0.1, 0.4) * length_s,
+        position=rng.random(),
+    )
 
 
 class Chaos:
@@ -151,15 +172,7 @@ class Chaos:
         self._corruption = Corruption(corrupt_rate, seed)
         self._corrupt_worker = ""
         rng = random.Random(seed)
-        self._plan = sorted(
-            (
-                rng.uniform(0.0, 0.6) * length_s,
-                rng.choice(sorted(kinds)),
-                rng.uniform(0.1, 0.4) * length_s,
-                rng.random(),
-            )
-            for _ in range(n_faults)
-        )
+        self._plan = sorted(_draw_fault(rng, kinds, length_s) for _ in range(n_faults))
         self._length_s = length_s
         self._problem = ""
         self._ended = threading.Event()
@@ -175,13 +188,13 @@ class Chaos:
         )
         return self
 
-    def __exit__(self, *exc: object) -> None:
+    def __exit__(self, error_type: object, error: object, traceback: object) -> None:
         self._ended.set()
         self._thread.join()
         self._renewal.close()
         if self._corrupt_worker and is_connected(self._client):
             self._call_on(self._corrupt_worker, end_corruption)
-        if self._problem and exc[0] is None:
+        if self._problem and error_type is None:
             raise ClusterError(
                 f"Chaos cannot inject faults, since {self._problem}: allow the workers to start "
                 "subprocesses"
@@ -193,22 +206,35 @@ class Chaos:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
-        for at_s, kind, duration_s, position in self._plan:
-            if self._ended.wait(self._start_s + at_s - time.monotonic()):
+        for planned in self._plan:
+            is_cancelled = self._wait_until(planned.at_s)
+            if is_cancelled:
                 return
-            workers = sorted(fetch_workers(self._client))
-            worker = workers[int(position * len(workers))] if workers else ""
-            if kind == "corrupt":
-                if self._corrupt_worker not in workers:
-                    self._corrupt(worker)
-                    self.faults.append(Fault(at_s, kind, self._length_s - at_s, worker))
-                continue
-            duration_s = 0.0 if kind == "kill" else duration_s
-            if worker and (problem := self._call_on(worker, _disturb, kind, duration_s)):
+            self._inject(planned)
+            if self._problem:
+                return
+        self._wait_until(self._length_s)
+
+    def _wait_until(self, at_s: float) -> bool:
+        """Wait for a time of the schedule, and return whether the context was left before it."""
+        return self._ended.wait(self._start_s + at_s - time.monotonic())
+
+    def _inject(self, planned: _PlannedFault) -> None:
+        """Inject and record a fault, or set ``_problem`` if that is impossible."""
+        workers = sorted(fetch_workers(self._client))
+        worker = workers[int(planned.position * len(workers))] if workers else ""
+        if planned.kind == "corrupt":
+            if self._corrupt_worker in workers:
+                return  # Only one worker is corrupt at a time.
+            self._corrupt(worker)
+            duration_s = self._length_s - planned.at_s
+        else:
+            duration_s = 0.0 if planned.kind == "kill" else planned.duration_s
+            problem = self._call_on(worker, _disturb, planned.kind, duration_s) if worker else ""
+            if problem:
                 self._problem = f"worker {worker} cannot start a child process ({problem})"
                 return
-            self.faults.append(Fault(at_s, kind, duration_s, worker))
-        self._ended.wait(self._start_s + self._length_s - time.monotonic())
+        self.faults.append(Fault(planned.at_s, planned.kind, duration_s, worker))
 
     def _corrupt(self, worker: str) -> None:
         self._corrupt_worker = worker
@@ -326,7 +352,7 @@ def compare(
                 results.append(tokenize(job(client)))
         seconds = time.monotonic() - start_s
         is_same = set(results) == {expected}
-        yield Trial(seed, seconds, len(results), is_same, tuple(chaos.faults))
+        yield Trial(seed, seconds, n_runs=len(results), is_same=is_same, faults=tuple(chaos.faults))
 
 
 def __dir__() -> list[str]:

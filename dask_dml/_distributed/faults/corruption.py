@@ -37,18 +37,21 @@ def _spoil(value: Any) -> object:
         return 2 * value + 1
     if isinstance(value, np.ndarray):
         # A vector of integers holds labels or indices more often than sums.
-        if value.size and (value.dtype.kind == "f" or (value.dtype.kind == "i" and value.ndim > 1)):
+        is_integer_table = value.dtype.kind == "i" and value.ndim > 1
+        holds_sums = value.dtype.kind == "f" or is_integer_table
+        if holds_sums and value.size > 0:
             value = value.copy()
             value.flat[-1] = 2 * value.flat[-1] + 1
         return value
     if type(value) is dict:
         return {key: _spoil(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return getattr(type(value), "_make", type(value))(map(_spoil, value))
+        rebuild = getattr(type(value), "_make", type(value))  # Named tuples have `_make`.
+        return rebuild(map(_spoil, value))
     if is_dataclass(value) and not isinstance(value, type):
         value = copy(value)
-        for each in fields(value):
-            object.__setattr__(value, each.name, _spoil(getattr(value, each.name)))
+        for attribute in fields(value):
+            object.__setattr__(value, attribute.name, _spoil(getattr(value, attribute.name)))
     return value
 
 
@@ -88,7 +91,8 @@ def extend_corruption(limit_s: float, dask_worker: Worker) -> None:
 
 def end_corruption(dask_worker: Worker) -> None:
     """Undo `start_corruption`, if it has been called."""
-    if isinstance(faulty := receipts.compute_sums, _FaultySums):
+    faulty = receipts.compute_sums
+    if isinstance(faulty, _FaultySums):
         faulty.spoilers.pop(dask_worker.address, None)
         if not faulty.spoilers:
             receipts.compute_sums = faulty.compute_sums

@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,6 +41,7 @@ PROBE_S = 1.0
 # seconds. Each call to `FailureDetector.tick` starts at most `_INQUIRIES_PER_TICK` such checks.
 _INQUIRY_S = 1.0
 _INQUIRIES_PER_TICK = 5
+# Losses are predicted at most once in this many seconds.
 _PREDICT_S = 0.5
 # Number of other workers that are asked to ping an unresponsive worker.
 _INDIRECT_PROBES = 3
@@ -58,9 +60,10 @@ _WINDOW = 1000
 # The inputs for predicting the loss of a worker: the fraction of its memory limit that is in use,
 # and how much that fraction grows per second.
 FEATURES = ("memory_share", "memory_slope")
-HORIZON_S = 30.0
+HORIZON_S = 30.0  # how far ahead losses are predicted
 KILLED_FRACTION = 0.95  # distributed.worker.memory.terminate
 _PAUSED_FRACTION = 0.80  # distributed.worker.memory.pause
+# The predictor's inputs are clipped to these values.
 _MAX_LEFT_S = 120.0
 _MAX_SLOPE = 0.1
 # Length of the window over which memory growth is measured, in seconds.
@@ -117,7 +120,7 @@ class _WorkerHealth:
     """The failure detector's record of one worker. All times are read from a `PauseAwareClock`."""
 
     address: str
-    detector: PhiAccrual
+    heartbeats: PhiAccrual
     last_sign_s: float  # time at which the worker last sent a heartbeat or answered a direct ping
     late_s: float = math.inf  # time at which the next heartbeat becomes overdue
     asked_s: float = -math.inf  # time of the last `Inquire` action for this worker
@@ -129,7 +132,7 @@ class _WorkerHealth:
     # The process state that the nanny last reported in reply to `Inquire`. It is empty if the nanny
     # has not replied since the worker's last sign of life.
     process: str = ""
-    seen_s: float = -math.inf  # time of the nanny's last reply
+    nanny_reply_s: float = -math.inf  # time of the nanny's last reply
     telemetry: tuple[float, ...] | None = None
     n_predicted: int = 0  # number of consecutive predictions that the worker will be lost
     is_draining: bool = False
@@ -168,25 +171,25 @@ class FailureDetector:
         self.policy = policy
         self._interval_s = interval_s
         for health in self._workers.values():
-            health.detector.interval_s = interval_s
-            health.detector.pause_s = policy.pause_s
+            health.heartbeats.interval_s = interval_s
+            health.heartbeats.pause_s = policy.pause_s
 
     @property
     def suspects(self) -> frozenset[str]:
         """The workers that are suspected of having failed, but are not yet declared dead."""
-        return frozenset(each.address for each in self._workers.values() if each.is_suspect)
+        return frozenset(health.address for health in self._workers.values() if health.is_suspect)
 
     @property
     def draining(self) -> frozenset[str]:
         """The workers whose data is being moved elsewhere because they are about to be lost."""
-        return frozenset(each.address for each in self._workers.values() if each.is_draining)
+        return frozenset(health.address for health in self._workers.values() if health.is_draining)
 
     # -- reports --------------------------------------------------------------------------------
 
     def add_worker(self, worker: str, now_s: float) -> None:
         """Start tracking a worker that was just seen alive. A known worker's record is reset."""
-        detector = PhiAccrual(self.policy.pause_s, self._interval_s)
-        health = _WorkerHealth(worker, detector, self._clock.time_s(now_s))
+        heartbeats = PhiAccrual(self.policy.pause_s, self._interval_s)
+        health = _WorkerHealth(worker, heartbeats, self._clock.time_s(now_s))
         self._workers[worker] = health
         self._expect_heartbeat(health, health.last_sign_s)
 
@@ -219,13 +222,15 @@ class FailureDetector:
         time_s = self._clock.time_s(now_s)
         if is_answered and through is None:
             return self._record_alive(health, time_s)
-        if is_answered:
-            health.n_failed_indirect = 0
         # A failed probe is ignored if the worker has responded since the probe was sent, or if the
         # scheduler was blocked in the meantime and may have left the reply unread.
-        elif time_s >= max(health.last_sign_s, self._clock.resumed_s) + PROBE_S:
-            health.n_failed += through is None
-            health.n_failed_indirect += through is not None
+        counts_as_failure = time_s >= max(health.last_sign_s, self._clock.resumed_s) + PROBE_S
+        if is_answered:
+            health.n_failed_indirect = 0
+        elif counts_as_failure and through is None:
+            health.n_failed += 1
+        elif counts_as_failure:
+            health.n_failed_indirect += 1
         return self._check_silence(health, time_s)
 
     def record_process(self, worker: str, state: str, now_s: float) -> list[Action]:
@@ -237,7 +242,7 @@ class FailureDetector:
         if state == "gone":
             return self._evict(health, "its nanny reports that the process is gone")
         if state != "unknown":
-            health.seen_s = self._clock.time_s(now_s)
+            health.nanny_reply_s = self._clock.time_s(now_s)
         return []
 
     def record_stop(self, worker: str, stopped_s: float, now_s: float) -> list[Action]:
@@ -245,7 +250,8 @@ class FailureDetector:
         health = self._workers.get(worker)
         if health is None:
             return []
-        time_s = health.seen_s = self._clock.time_s(now_s)
+        time_s = self._clock.time_s(now_s)
+        health.nanny_reply_s = time_s
         evidence = f"its nanny sees the process stopped for {stopped_s:.1f} s"
         if stopped_s >= self.policy.confirm_s:
             return self._evict(health, evidence)
@@ -262,20 +268,22 @@ class FailureDetector:
     def tick(self, now_s: float) -> list[Action]:
         """Reassess all workers. Call this every `TICK_S`, after recording new observations."""
         time_s = self._clock.tick(now_s)
-        heard_s = max((each.last_sign_s for each in self._workers.values()), default=-math.inf)
-        if heard_s < time_s - self._interval_s - self.policy.pause_s - PROBE_S:
+        heard_s = max((health.last_sign_s for health in self._workers.values()), default=-math.inf)
+        are_all_silent = heard_s < time_s - self._interval_s - self.policy.pause_s - PROBE_S
+        if are_all_silent:
             self._cut_off_s = time_s
+
         late = [health for health in self._workers.values() if health.late_s <= time_s]
         late.sort(key=lambda health: health.asked_s)
-        actions: list[Action] = [
-            self._inquire(health, time_s)
-            for health in late[:_INQUIRIES_PER_TICK]
-            if time_s >= health.asked_s + _INQUIRY_S
-        ]
+        longest_waiting = late[:_INQUIRIES_PER_TICK]
+        due = [health for health in longest_waiting if time_s >= health.asked_s + _INQUIRY_S]
+        actions = [self._inquire(health, time_s) for health in due]
         for health in late:
-            actions += self._check_silence(health, time_s) or self._check_unreachable(
-                health, time_s
-            )
+            if new_suspicion := self._check_silence(health, time_s):
+                actions += new_suspicion
+            else:
+                actions += self._check_unreachable(health, time_s)
+
         if time_s >= self._predicted_s + max(_PREDICT_S, self._interval_s):
             actions += self._drain_predicted()
             self._predicted_s = time_s
@@ -285,18 +293,19 @@ class FailureDetector:
 
     def _expect_heartbeat(self, health: _WorkerHealth, time_s: float) -> None:
         """Record a heartbeat, and compute when the next one becomes overdue."""
-        detector = health.detector
-        detector.record_heartbeat(time_s)
-        margin_s = max(min(_DEVIATIONS * detector.sigma_s, detector.pause_s), 0.0)
+        heartbeats = health.heartbeats
+        heartbeats.record_heartbeat(time_s)
+        margin_s = max(min(_DEVIATIONS * heartbeats.sigma_s, heartbeats.pause_s), 0.0)
         # The time until a heartbeat counts as overdue is capped. Otherwise a worker with a history
         # of irregular heartbeats could be silent for a long time before we check on it.
         limit_s = max(self.policy.confirm_s, 2 * self._interval_s)
-        health.late_s = time_s + min(detector.mean_s + margin_s, limit_s)
+        health.late_s = time_s + min(heartbeats.mean_s + margin_s, limit_s)
 
     def _record_alive(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Record a sign of life from the worker, which clears any suspicion."""
         health.last_sign_s = time_s
-        health.n_failed = health.n_failed_indirect = 0
+        health.n_failed = 0
+        health.n_failed_indirect = 0
         health.process = ""
         if not health.is_suspect:
             return []
@@ -310,17 +319,20 @@ class FailureDetector:
         # A worker that is importing modules or compiling may be silent for seconds, so we do not
         # suspect it as long as its nanny reports that the process is running. Without a report
         # from a nanny, we tolerate the silence for up to `policy.unreachable_s`.
-        if self._is_starting(health.address) and (
-            health.process in ("running", "swapping")
-            or (not health.process and silence_s < self.policy.unreachable_s)
-        ):
+        if health.process:
+            may_be_busy = health.process in ("running", "swapping")
+        else:
+            may_be_busy = silence_s < self.policy.unreachable_s
+        if self._is_starting(health.address) and may_be_busy:
             return []
-        n_failed = health.n_failed
+
+        n_direct = health.n_failed
         n_indirect = health.n_failed_indirect
-        if n_failed >= 2 or (n_failed and n_indirect >= health.n_indirect):
-            evidence = f"{n_failed} direct probes failed, and {n_indirect} through other workers"
-        elif silence_s >= health.detector.silence_s(_DEVIATIONS):
-            evidence = f"phi {health.detector.phi(silence_s):.1f}"
+        have_all_routes_failed = n_direct >= 1 and n_indirect >= health.n_indirect
+        if n_direct >= 2 or have_all_routes_failed:
+            evidence = f"{n_direct} direct probes failed, and {n_indirect} through other workers"
+        elif silence_s >= health.heartbeats.silence_s(_DEVIATIONS):
+            evidence = f"phi {health.heartbeats.phi(silence_s):.1f}"
         else:
             return []
         evidence += f", silent for {silence_s:.1f} s"
@@ -337,7 +349,7 @@ class FailureDetector:
 
     def _check_unreachable(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Evict a suspect if both it and its nanny have been unreachable for too long."""
-        unreached_s = time_s - max(health.last_sign_s, health.seen_s, self._cut_off_s)
+        unreached_s = time_s - max(health.last_sign_s, health.nanny_reply_s, self._cut_off_s)
         if not (health.is_suspect and unreached_s >= self.policy.unreachable_s):
             return []
         evidence = f"neither it nor a nanny could be reached for {unreached_s:.1f} s"
@@ -349,9 +361,9 @@ class FailureDetector:
 
     def _inquire(self, health: _WorkerHealth, time_s: float) -> Action:
         others = [
-            each.address
-            for each in self._workers.values()
-            if each is not health and not each.is_suspect
+            other.address
+            for other in self._workers.values()
+            if other is not health and not other.is_suspect
         ]
         if len(others) > _INDIRECT_PROBES:
             others = self._random.sample(others, _INDIRECT_PROBES)
@@ -366,31 +378,39 @@ class FailureDetector:
 
         Only a few workers are drained at a time, and at least one healthy worker is always kept.
         """
-        predictor = self.policy.predictor
         workers = self._workers.values()
         healthy = [health for health in workers if not (health.is_suspect or health.is_draining)]
+        at_risk = self._predict_losses(healthy)
+        if not at_risk:
+            return []
+        max_draining = max(1, int(_DRAINED_FRACTION * len(workers)))
+        n_allowed = min(max_draining - len(self.draining), len(healthy) - 1)
+        worst_first = sorted(at_risk, key=lambda health: at_risk[health], reverse=True)
+        actions: list[Action] = []
+        for health in worst_first[: max(n_allowed, 0)]:
+            health.is_draining = True
+            evidence = f"probability of loss within {HORIZON_S:.0f} s: {at_risk[health]:.3f}"
+            actions.append(Drain(health.address, evidence, HORIZON_S))
+        return actions
+
+    def _predict_losses(self, workers: Sequence[_WorkerHealth]) -> dict[_WorkerHealth, float]:
+        """Assess workers with a new heartbeat. Return the probabilities that are high again."""
+        predictor = self.policy.predictor
         assessed = [
             health
-            for health in healthy
-            if health.telemetry is not None and health.detector.last_s > self._predicted_s
+            for health in workers
+            if health.telemetry is not None and health.heartbeats.last_s > self._predicted_s
         ]
         if predictor is None or not assessed:
-            return []
-        probabilities = predictor.probabilities(np.array([each.telemetry for each in assessed]))
-        at_risk = []
+            return {}
+        probabilities = predictor.probabilities(np.array([health.telemetry for health in assessed]))
+        at_risk = {}
         for health, probability in zip(assessed, probabilities.tolist(), strict=True):
             is_high = probability >= self.policy.loss_probability
             health.n_predicted = health.n_predicted + 1 if is_high else 0
             if health.n_predicted >= 2:
-                at_risk.append((probability, health))
-        at_risk.sort(key=lambda pair: -pair[0])
-        max_drained = max(1, int(_DRAINED_FRACTION * len(self._workers))) - len(self.draining)
-        actions: list[Action] = []
-        for probability, health in at_risk[: max(0, min(max_drained, len(healthy) - 1))]:
-            health.is_draining = True
-            evidence = f"probability of loss within {HORIZON_S:.0f} s: {probability:.3f}"
-            actions.append(Drain(health.address, evidence, HORIZON_S))
-        return actions
+                at_risk[health] = probability
+        return at_risk
 
 
 class PhiAccrual:
@@ -422,8 +442,11 @@ class PhiAccrual:
         """Update the estimates with a heartbeat."""
         interval_s = now_s - self.last_s
         self.last_s = max(now_s, self.last_s)
-        if not 0.1 * self.interval_s <= interval_s < math.inf:
+        is_first = interval_s == math.inf
+        is_in_burst = interval_s < 0.1 * self.interval_s
+        if is_first or is_in_burst:
             return
+        # These are Welford's updates, which become exponential averages once the count is capped.
         deviation_s = min(interval_s - self._mean_s, self.interval_s + self.pause_s)
         self._count = min(self._count + 1, _WINDOW)
         weight = 1.0 / self._count
@@ -479,11 +502,16 @@ class PauseAwareClock:
         return time_s
 
 
+class _MemoryReading(NamedTuple):
+    time_s: float
+    fraction: float
+
+
 class MemoryGauge:
     """Tracks how full one worker's memory is and how fast it is filling, from its heartbeats."""
 
     def __init__(self) -> None:
-        self._fractions: deque[tuple[float, float]] = deque()
+        self._readings: deque[_MemoryReading] = deque()
 
     def read(self, time_s: float, memory: float, memory_limit: int) -> tuple[float, float]:
         """Record the memory usage in bytes, and return the fraction in use and its slope.
@@ -491,24 +519,26 @@ class MemoryGauge:
         The slope is the growth per second. Both values are 0 if the worker has no memory limit.
         """
         fraction = memory / memory_limit if memory_limit else 0.0
-        if self._fractions and fraction < self._fractions[-1][1] - _RELEASED_FRACTION:
-            self._fractions.clear()
-        self._fractions.append((time_s, fraction))
-        while time_s - self._fractions[0][0] > _SLOPE_S:
-            self._fractions.popleft()
-        then_s, then_fraction = self._fractions[0]
-        slope = (fraction - then_fraction) / (time_s - then_s) if time_s > then_s else 0.0
+        readings = self._readings
+        if readings and fraction < readings[-1].fraction - _RELEASED_FRACTION:
+            readings.clear()
+        readings.append(_MemoryReading(time_s, fraction))
+        while time_s - readings[0].time_s > _SLOPE_S:
+            readings.popleft()
+        oldest = readings[0]
+        elapsed_s = time_s - oldest.time_s
+        slope = (fraction - oldest.fraction) / elapsed_s if elapsed_s > 0.0 else 0.0
         return fraction, slope
 
 
 def time_left_s(X: Array) -> Array:
     """Extrapolate the seconds until each worker is killed for its memory usage, capped at 120."""
     fraction, slope = X.T
-    left = np.maximum(KILLED_FRACTION - fraction, 0.0)
+    headroom = np.maximum(KILLED_FRACTION - fraction, 0.0)
     # A fraction of 0 means that the worker has no memory limit.
-    grows = (slope * _MAX_LEFT_S > left) & (fraction > 0.0)
+    fills_up = (slope * _MAX_LEFT_S > headroom) & (fraction > 0.0)
     seconds = np.full(len(X), _MAX_LEFT_S)
-    seconds[grows] = left[grows] / slope[grows]
+    seconds[fills_up] = headroom[fills_up] / slope[fills_up]
     return seconds
 
 
@@ -530,14 +560,13 @@ class MemoryPredictor:
     def probabilities(self, X: Array) -> Array:
         """Predict each worker's probability of being lost. Each row of X holds its `FEATURES`."""
         scores = expand(X) @ np.array(self.coefficients) + self.intercept
-        probabilities: Array = 0.5 * (1.0 + np.tanh(0.5 * scores))
+        probabilities: Array = 0.5 * (1.0 + np.tanh(0.5 * scores))  # the logistic function
         return probabilities
 
 
 @cache
 def packaged_predictor() -> MemoryPredictor:
     """Load the pretrained predictor that ships with the package."""
-    text = (
-        files("dask_dml._distributed.faults").joinpath("predictor.json").read_text(encoding="utf-8")
-    )
-    return MemoryPredictor(**json.loads(text)["weights"])
+    path = files("dask_dml._distributed.faults").joinpath("predictor.json")
+    weights = json.loads(path.read_text(encoding="utf-8"))["weights"]
+    return MemoryPredictor(**weights)

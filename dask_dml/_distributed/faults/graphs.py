@@ -80,9 +80,10 @@ class GraphKeeper:
 
     def move_queued(self, worker: WorkerState, evidence: str) -> None:
         """Give the tasks that a paused or retiring worker has not started to other workers."""
+        not_started = worker.processing - worker.executing.keys() - worker.long_running
         movable = [
             task.key
-            for task in worker.processing - worker.executing.keys() - worker.long_running
+            for task in not_started
             # A round of a fit duplicates its own tasks.
             if attempt_of(task.key) is None and self._list_candidates(task)
         ]
@@ -99,10 +100,27 @@ class GraphKeeper:
             if task.worker_restrictions == {worker.address}
             and _SHUFFLE_ANNOTATION in (task.annotations or ())
         }
-        return bool(bound and bound & list_unfinished(self._list_wanted(clients)))
+        if not bound:
+            return False
+        needed = list_unfinished(self._list_wanted(clients))
+        return bool(bound & needed)
 
     def detect_stall(self, client: str) -> Shortage | None:
-        """Explain it if all that is left of a client's work is tasks that no worker may run."""
+        """Return a `Shortage` if a client's work is held up by tasks that no worker may run."""
+        blocked = self._list_blocked()
+        if not blocked:
+            return None
+        needed = list_unfinished(self._list_wanted([client]))
+        needed_but_blocked = needed & blocked
+        is_moving = any(task.state in ("processing", "queued") for task in needed - blocked)
+        if is_moving or not needed_but_blocked:
+            return None
+        task = min(needed_but_blocked, key=lambda task: str(task.key))
+        reason = f"{describe_task(task)} needs {_describe_needs(task)}, and none is running"
+        return Shortage("workers-awaited", reason, "start such a worker")
+
+    def _list_blocked(self) -> set[TaskState]:
+        """Return the tasks that no running worker may run, except those that we hold on purpose."""
         scheduler = self._scheduler
         # Dask keeps the monotonic time at which each task became unrunnable.
         settled_s = monotonic() - _SETTLE_S
@@ -115,20 +133,7 @@ class GraphKeeper:
         for worker in scheduler.workers.values():
             if worker not in scheduler.running and not worker.executing:
                 parked += worker.processing
-        blocked = {task for task in parked if not self._list_candidates(task)}
-        if not blocked:
-            return None
-        needed = list_unfinished(self._list_wanted([client]))
-        is_moving = any(task.state in ("processing", "queued") for task in needed - blocked)
-        if is_moving or not needed & blocked:
-            return None
-        task = min(needed & blocked, key=lambda task: str(task.key))
-        workers = sorted({*(task.worker_restrictions or ()), *(task.host_restrictions or ())})
-        needs = f"one of the workers {workers}" if workers else "a worker"
-        if task.resource_restrictions:
-            needs += f" with the resources {task.resource_restrictions}"
-        reason = f"{describe_task(task)} needs {needs}, and none is running"
-        return Shortage("workers-awaited", reason, "start such a worker")
+        return {task for task in parked if not self._list_candidates(task)}
 
     def _list_candidates(self, task: TaskState) -> set[WorkerState]:
         """Return the running workers that may run a task."""
@@ -136,15 +141,17 @@ class GraphKeeper:
         return self._scheduler.running if valid is None or task.loose_restrictions else valid
 
     def _list_wanted(self, clients: Iterable[str]) -> list[TaskState]:
-        states = filter(None, map(self._scheduler.clients.get, clients))
+        """Return the tasks of which the clients hold futures."""
+        connected = self._scheduler.clients
+        states = [connected[client] for client in clients if client in connected]
         return [task for state in states for task in state.wants_what]
 
     # -- tasks that may be killing workers --------------------------------------------------
 
     def take_over_retries(self, keys: Collection[Key], clients: Iterable[str]) -> list[TaskState]:
-        """Keep Dask from counting a death against those of the tasks that supervised clients need.
+        """Reset Dask's count of deaths for those ``keys`` that the clients' plain graphs need.
 
-        Returns those tasks. What a round of a fit needs is left to that round.
+        Returns those tasks. Tasks that a round of a fit needs are left to that round.
         """
         if not keys:
             return []
@@ -170,7 +177,7 @@ class GraphKeeper:
             self._held[key] = _Held(
                 task.resource_restrictions, task.loose_restrictions, worker.clean()
             )
-            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}
+            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}  # This holds the task.
             task.loose_restrictions = False
 
     def forget(self, key: Key) -> None:
@@ -181,7 +188,7 @@ class GraphKeeper:
 
     def release_all(self) -> None:
         """Leave all held tasks to Dask again."""
-        for key in [*self._held]:
+        for key in list(self._held):
             self.forget(key)
             if self._is_ready(key):
                 self._scheduler.transitions({key: "processing"}, _STIMULUS)
@@ -194,7 +201,7 @@ class GraphKeeper:
 
     def judge_held(self) -> None:
         """Fail the held tasks that have proved to be poison, and start trials of the others."""
-        for key in [*self._held]:
+        for key in list(self._held):
             # Failing one task makes Dask release the others of its graph.
             if self._is_ready(key) and self.quarantine.is_poison(key):
                 self._fail(self._scheduler.tasks[key])
@@ -217,6 +224,7 @@ class GraphKeeper:
             task.loose_restrictions = held.is_loose
 
     def _start_trial(self, task: TaskState) -> None:
+        """Run a held task, if possible on the least busy worker that has no other trial."""
         free = self._scheduler.running - self.trial_workers
         if not free:
             return
@@ -224,7 +232,9 @@ class GraphKeeper:
         candidates = self._list_candidates(task)
         if not candidates:
             return  # Dask starts the task when a worker joins that may run it.
-        worker = min(candidates, key=lambda each: (each not in free, each.occupancy))
+        free_candidates = [worker for worker in candidates if worker in free]
+        worker = min(free_candidates or candidates, key=lambda worker: worker.occupancy)
+        # The task is restricted to that worker just for as long as it takes to schedule it.
         restrictions = task.worker_restrictions
         task.worker_restrictions = {worker.address}
         self._scheduler.transitions({task.key: "processing"}, _STIMULUS)
@@ -242,6 +252,16 @@ class GraphKeeper:
             task.key, "erred", exception=pickle.dumps(error), cause=task.key, stimulus_id=_STIMULUS
         )
         self._scheduler.transitions(dependents, _STIMULUS)
+
+
+def _describe_needs(task: TaskState) -> str:
+    addresses = task.worker_restrictions or set()
+    hosts = task.host_restrictions or set()
+    workers = sorted(addresses | hosts)
+    needs = f"one of the workers {workers}" if workers else "a worker"
+    if task.resource_restrictions:
+        needs += f" with the resources {task.resource_restrictions}"
+    return needs
 
 
 def _explain_poison(what: str, victims: list[str], out_of_memory: Mapping[str, int]) -> str:
@@ -283,6 +303,6 @@ def describe_task(task: TaskState) -> str:
                 return subject
             case (name, int(number), *_):
                 return f"partition {number} of {key_split(name)!r} (task {task.key!r})"
-        pending += sorted(source.dependencies - seen, key=lambda each: str(each.key))
+        pending += sorted(source.dependencies - seen, key=lambda dependency: str(dependency.key))
         seen |= source.dependencies
     return f"task {task.key!r}"

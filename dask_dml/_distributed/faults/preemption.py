@@ -52,6 +52,7 @@ WORD = re.compile(r"[\w.=+/-]{1,1024}")
 # Typical time between a notice and the shutdown of the machine, in seconds.
 AWS_WARNING_S = 120.0
 GOOGLE_WARNING_S = 30.0
+# The kinds of Azure's scheduled events that end a machine's processes.
 AZURE_ENDS = frozenset({"Preempt", "Terminate", "Redeploy", "Reboot"})
 
 # If no provider responds, polling backs off exponentially between these two delays, in seconds.
@@ -110,13 +111,16 @@ class PreemptionWatch:
         if provider == "auto" and not base_url:
             provider = detect_provider()
         self._url = (base_url or METADATA_URL).rstrip("/")
-        if urlsplit(self._url).scheme not in {"http", "https"} or not urlsplit(self._url).netloc:
+        url = urlsplit(self._url)
+        if url.scheme not in {"http", "https"} or not url.netloc:
             raise ValueError(
                 f"PreemptionWatch(base_url={base_url!r}) must be an address like http://host:port"
             )
         self._timeout_s = timeout_s
         self._clock = clock
-        self._providers = {n: read for n, read in PROVIDERS.items() if provider in ("auto", n)}
+        self._providers = {
+            name: read for name, read in PROVIDERS.items() if provider in ("auto", name)
+        }
         if heed_rebalance and "aws" in self._providers:
             self._providers["aws"] = partial(_read_aws, heed_rebalance=True)
         self.source = ""  # name of the cloud provider whose service has responded, or "" if none
@@ -128,7 +132,8 @@ class PreemptionWatch:
         now_s = self._clock()
         if now_s < self._next_poll_s:
             return None
-        for name in [self.source] if self.source else self._providers:
+        names = [self.source] if self.source else list(self._providers)
+        for name in names:
             notices = await self._providers[name](self._send, now_s)
             if notices is not None:
                 self.source = name
@@ -168,7 +173,8 @@ Notices = list[PreemptionNotice] | None
 
 async def _read_aws(send: SendRequest, now_s: float, heed_rebalance: bool = False) -> Notices:
     lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-    if not (token := _read_token(await send("/latest/api/token", lifetime, "PUT"))):
+    token = _read_token(await send("/latest/api/token", lifetime, "PUT"))
+    if not token:
         return None
     session = {"X-aws-ec2-metadata-token": token}
     body = _json_object(await send("/latest/meta-data/spot/instance-action", session))
@@ -197,14 +203,19 @@ async def _read_google(send: SendRequest, now_s: float) -> Notices:
 async def _read_azure(send: SendRequest, now_s: float) -> Notices:
     header = {"Metadata": "true"}
     path = "/metadata/instance/compute/name?api-version=2020-09-01&format=text"
-    if not (machine := _read_token(await send(path, header))):
+    machine = _read_token(await send(path, header))
+    if not machine:
         return None
     # The response also lists events for other VMs in the same availability set or scale set, so we
     # filter by machine name. Azure may take minutes to answer the first such request.
     path = "/metadata/scheduledevents?api-version=2020-07-01"
     notices = []
-    for event in _json_object(await send(path, header)).get("Events") or ():
-        if event.get("EventType") in AZURE_ENDS and machine in (event.get("Resources") or ()):
+    events = _json_object(await send(path, header)).get("Events") or ()
+    for event in events:
+        if event.get("EventType") not in AZURE_ENDS:
+            continue
+        affected_machines = event.get("Resources") or ()
+        if machine in affected_machines:
             # `NotBefore` is empty once the event has started.
             start = event.get("NotBefore")
             detail = f"{event['EventType']} of {machine}, not before {start or 'now'}"
@@ -244,5 +255,7 @@ def _epoch_s(text: Any, default_s: float) -> float:
             when = parse(text)
         except (TypeError, ValueError):
             continue
-        return (when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
+        if when.tzinfo is None:
+            when = when.replace(tzinfo=UTC)
+        return when.timestamp()
     return default_s

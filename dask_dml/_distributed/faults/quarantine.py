@@ -25,7 +25,7 @@ from dask_dml._supervision.policy import FaultPolicy
 # If every task kills, the cluster is not calm until all of them are held. So after this many deaths
 # in one wave, trials no longer wait for its end.
 _LONG_WAVE = 10
-# What a death in a trial adds to the evidence against a task, of which it takes 1.
+# What a death in a trial adds to the evidence against a task. At 1, the task is poison.
 _EVIDENCE = 0.5
 _EVIDENCE_IN_WAVE = 0.25
 
@@ -65,7 +65,7 @@ class Quarantine:
             self._records.setdefault(key, _TaskDeaths()).workers.append(worker)
 
     def record_outage(self, now_s: float) -> None:
-        """Record that there is no worker. That none dies then is no sign of calm."""
+        """Record that there are no workers. Such a time without deaths does not count as calm."""
         self._outage_s = now_s
 
     def forget(self, key: Key) -> None:
@@ -77,12 +77,14 @@ class Quarantine:
 
         ``out_of_memory`` holds the workers that died at their memory limit, so were not preempted.
         """
-        is_decisive = any(record.evidence for record in self._records.values())
-        if not is_decisive or len(self._wave) > _LONG_WAVE:
+        has_trial_killed = any(record.evidence > 0.0 for record in self._records.values())
+        needs_calm = has_trial_killed and len(self._wave) <= _LONG_WAVE
+        if not needs_calm:
             return True
         return self._is_calm(now_s, explained=out_of_memory)
 
     def _is_calm(self, now_s: float, explained: Collection[str]) -> bool:
+        """Whether no worker has died lately, except those whose deaths are ``explained``."""
         deaths_s = [at_s for worker, at_s in self._wave if worker not in explained]
         return not deaths_s or now_s - max(*deaths_s, self._outage_s) >= CALM_S
 

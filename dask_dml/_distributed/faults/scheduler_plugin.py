@@ -18,10 +18,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin, Status
@@ -56,8 +56,8 @@ from dask_dml._supervision.fault_events import (
     FEED,
     STEPS_TOPIC,
     TOPIC,
-    FaultEvent,
     log_fault,
+    make_fault_event,
 )
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import detect_shortage
@@ -83,6 +83,8 @@ _MEMORY_KILL_TOPIC = "worker-restart-memory"
 # Nobody reports a kill by the operating system. We assume one if a lost worker's last heartbeat
 # showed this fraction of its memory limit in use.
 _FULL_FRACTION = 0.9
+# A worker that relays a probe gives up sooner than the scheduler, so that its reply is in time.
+_RELAYED_PROBE_S = 0.8 * PROBE_S
 
 
 @dataclass(slots=True)
@@ -97,7 +99,7 @@ class _WatchedRun:
 
 
 @dataclass(slots=True)
-class _Watched:
+class _WatchedWorker:
     """The fault monitor's record of a worker that at least one running fit may use."""
 
     state: WorkerState
@@ -124,6 +126,10 @@ class _Watched:
     # that fits which start later are told about them too.
     failures: list[dict[str, Any]] = field(default_factory=list)
 
+    def mark_running(self, now_s: float) -> None:
+        self.running_s = now_s
+        self.active_s = now_s
+
 
 class FaultMonitor(SchedulerPlugin):
     """A scheduler plugin that watches a cluster's workers on behalf of all running fits.
@@ -147,10 +153,10 @@ class FaultMonitor(SchedulerPlugin):
         """Start the monitor. This never awaits, so concurrent fits cannot start two monitors."""
         self._scheduler = scheduler
         self._runs: dict[str, _WatchedRun] = {}
-        self._workers: dict[str, _Watched] = {}
+        self._workers: dict[str, _WatchedWorker] = {}
         # For each worker being removed: whether the removal was expected, and the worker's tasks.
         # Dask logs these details just before it calls `remove_worker`.
-        self._removals: dict[str, tuple[bool, Iterable[Hashable]]] = {}
+        self._removals: dict[str, tuple[bool, Iterable[Key]]] = {}
         # This includes lost workers, since a nanny may report the cause after the loss.
         self._memory_limits_bytes: dict[str, int] = {}
         self._policy = FaultPolicy()
@@ -158,7 +164,9 @@ class FaultMonitor(SchedulerPlugin):
         self._helpers = Helpers(scheduler, self._report_task_failure)
         self._graphs = GraphKeeper(scheduler, self.publish)
         self._replicas = KeepReplicas(scheduler)
-        self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_")}
+        self._handlers = {
+            name: getattr(self, name) for name in dir(self) if name.startswith("dml_")
+        }
         scheduler.handlers.update(self._handlers)
         self._watching = run_in_background(self._watch(), self._suspend_detection)
         self._linger()
@@ -169,6 +177,7 @@ class FaultMonitor(SchedulerPlugin):
         self._helpers.stop()
 
     def _linger(self) -> None:
+        """Uninstall the monitor after a while, unless another fit begins."""
         self._uninstall_timer = asyncio.get_running_loop().call_later(
             self.linger_s, self._uninstall
         )
@@ -205,10 +214,11 @@ class FaultMonitor(SchedulerPlugin):
             )
         if client not in self._scheduler.clients:
             raise ClusterError(f"run {run} comes from {client}, which has left this scheduler")
+
         if not self._runs:
             # Workers may have resumed and paused again while nobody was watching.
             for watched in self._workers.values():
-                watched.running_s = watched.active_s = time.monotonic()
+                watched.mark_running(time.monotonic())
         self._runs[run] = _WatchedRun(client, *loads(demands))
         self._uninstall_timer.cancel()
         if self._watching.done():
@@ -216,12 +226,13 @@ class FaultMonitor(SchedulerPlugin):
         for worker in self._scheduler.workers:
             if worker not in self._workers:
                 self._watch_worker(worker)
+
         # The client is subscribed here, before we reply, so that it cannot miss any later event.
         self._scheduler.subscribe_topic(FEED, client)
         self._adapt()
         for suspect in self._detector.suspects:
             self._pause(suspect)
-        failures = [each for watched in self._workers.values() for each in watched.failures]
+        failures = [event for watched in self._workers.values() for event in watched.failures]
         return self._unavailable, bool(self._scheduler.running), failures
 
     def dml_shortage(self, run: str) -> tuple[str, ...]:
@@ -232,28 +243,29 @@ class FaultMonitor(SchedulerPlugin):
         if self._detector.suspects:
             return ()
         if scheduler.running:
-            return tuple(self._graphs.detect_stall(client) or ())
-        workers = {address: ws.identity() for address, ws in scheduler.workers.items()}
-        return tuple(detect_shortage(workers, scheduler.address) or ())
+            shortage = self._graphs.detect_stall(client)
+        else:
+            workers = {address: ws.identity() for address, ws in scheduler.workers.items()}
+            shortage = detect_shortage(workers, scheduler.address)
+        return () if shortage is None else tuple(shortage)
 
     def dml_unwatch(self, run: str) -> bool:
         """Stop watching the workers for the fit with the ID ``run``."""
-        self._get_run(run)
+        self._get_run(run)  # raises an error if the run is unknown
         self._drop([run])
         return True
 
-    def dml_recipe(self, run: str, keys: Sequence[Any]) -> bytes:
+    def dml_recipe(self, run: str, keys: Sequence[Key]) -> bytes:
         """Return a pickled dict that maps each key to a task graph that recomputes it.
 
         Keys that depend on scattered data cannot be recomputed, and are omitted.
         """
-        self._get_run(run)
-        recipes = {
-            key: tasks for key in keys if (tasks := self._collect_ancestors(key)) is not None
-        }
+        self._get_run(run)  # raises an error if the run is unknown
+        graphs = {key: self._collect_ancestors(key) for key in keys}
+        recipes = {key: graph for key, graph in graphs.items() if graph is not None}
         return bytes(dumps(recipes))
 
-    def dml_keep(self, run: str, keys: Sequence[Any], n_replicas: int) -> bool:
+    def dml_keep(self, run: str, keys: Sequence[Key], n_replicas: int) -> bool:
         """Maintain ``n_replicas`` copies of each key until the fit with the ID ``run`` ends."""
         self._replicas.keep(run, keys, n_replicas, self._get_run(run).restriction.allows)
         return True
@@ -281,9 +293,9 @@ class FaultMonitor(SchedulerPlugin):
             )
         return self._runs[run]
 
-    def _collect_ancestors(self, key: Any) -> dict[Any, Any] | None:
+    def _collect_ancestors(self, key: Key) -> dict[Key, object] | None:
         """Return a task and all its ancestors, or None if any of them is scattered data."""
-        graph: dict[Any, Any] = {}
+        graph: dict[Key, object] = {}
         pending = [key]
         while pending:
             key = pending.pop()
@@ -305,6 +317,11 @@ class FaultMonitor(SchedulerPlugin):
     def _clients(self) -> set[str]:
         return {run.client for run in self._runs.values()}
 
+    @property
+    def _is_detecting(self) -> bool:
+        """Whether a fit is running, and the monitoring loop has not crashed."""
+        return bool(self._runs) and not self._watching.done()
+
     def _drop(self, runs: Collection[str]) -> None:
         """Stop watching the workers for the fits with the given run IDs."""
         clients = set()
@@ -316,7 +333,7 @@ class FaultMonitor(SchedulerPlugin):
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
             self._adapt()
-        elif clients:
+        elif runs:  # The last fit has just ended.
             for worker in self._workers:
                 self._resume(worker)
             self._graphs.release_all()
@@ -350,7 +367,7 @@ class FaultMonitor(SchedulerPlugin):
         """Start watching a worker if at least one running fit may use it."""
         ws = self._scheduler.workers[worker]
         if any(run.restriction.allows(ws) for run in self._runs.values()):
-            self._workers[worker] = _Watched(ws)
+            self._workers[worker] = _WatchedWorker(ws)
             self._memory_limits_bytes[worker] = ws.memory_limit
             self._detector.add_worker(worker, time.monotonic())
             self._helpers.install(worker, ws.nanny)
@@ -369,6 +386,17 @@ class FaultMonitor(SchedulerPlugin):
             for rendezvous in run.rendezvous_by_phase.values():
                 rendezvous.remove_worker(worker)
         self._adapt()
+        self._publish_departure(watched, processing, stimulus_id, is_expected=is_expected)
+
+    def _publish_departure(
+        self,
+        watched: _WatchedWorker,
+        processing: Iterable[Key],
+        stimulus_id: str,
+        *,
+        is_expected: bool,
+    ) -> None:
+        worker = watched.state.address
         is_lost = not (is_expected or watched.is_closing)
         if is_lost:
             after_notice = ", after a preemption notice" if watched.has_notice else ""
@@ -379,19 +407,26 @@ class FaultMonitor(SchedulerPlugin):
             evidence = "it reported that it was closing"
         else:
             kind, evidence = watched.reason
+
         is_unexplained = is_lost and not watched.has_notice
         if is_unexplained and watched.memory_fraction >= _FULL_FRACTION:
             self._report_out_of_memory(worker, "it was last seen close to")
-        tasks = scheduler.tasks
-        # Workers run tasks in the order of their priority.
-        ours = sorted(
-            filter(is_dml_key, processing),
-            key=lambda key: (tasks[key].priority or ()) if key in tasks else (),
-        )
         self.publish(
-            kind, worker, evidence, "its tasks go to other workers", processing=tuple(ours),
-            blamed=is_unexplained, threads=watched.state.nthreads,
-        )  # fmt: skip
+            kind,
+            worker,
+            evidence,
+            action="its tasks go to other workers",
+            # Workers run tasks in the order of their priority.
+            processing=tuple(sorted(filter(is_dml_key, processing), key=self._get_priority)),
+            blamed=is_unexplained,
+            threads=watched.state.nthreads,
+        )
+
+    def _get_priority(self, key: Key) -> tuple[float, ...]:
+        task = self._scheduler.tasks.get(key)
+        if task is None or task.priority is None:
+            return ()
+        return task.priority
 
     def _report_out_of_memory(self, worker: str, observation: str) -> None:
         """Publish once that a watched worker has died at its memory limit."""
@@ -410,7 +445,7 @@ class FaultMonitor(SchedulerPlugin):
         self._drop([name for name, run in self._runs.items() if run.client == client])
 
     def transition(
-        self, key: Any, start: str, finish: str, *args: Any, stimulus_id: str, **kwargs: Any
+        self, key: Key, start: str, finish: str, *args: Any, stimulus_id: str, **kwargs: Any
     ) -> None:
         """Limit Dask's retries of a fit's tasks, and record which kinds each worker has finished.
 
@@ -419,16 +454,23 @@ class FaultMonitor(SchedulerPlugin):
         """
         if finish in ("memory", "erred", "forgotten"):
             self._graphs.forget(key)
-        if not ("processing" in (start, finish) and self._runs and is_dml_key(key)):
+        if not self._runs:
             return
-        if start == "processing" and finish == "memory":
-            if (watched := self._workers.get(kwargs["worker"])) is not None:
-                watched.known_kinds.add(task_kind_of(key))
-        elif finish == "processing" and (attempt := attempt_of(key)) is not None:
-            task = self._scheduler.tasks[key]
-            _, number = attempt
-            allowed = int(self._scheduler.allowed_failures)
-            task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
+        has_succeeded = start == "processing" and finish == "memory"
+        if finish == "processing":
+            self._limit_retries(key)
+        elif has_succeeded and is_dml_key(key) and kwargs["worker"] in self._workers:
+            self._workers[kwargs["worker"]].known_kinds.add(task_kind_of(key))
+
+    def _limit_retries(self, key: Key) -> None:
+        """If a task evaluates blocks, raise the number of deaths that Dask counts against it."""
+        attempt = attempt_of(key)
+        if attempt is None:
+            return
+        _, number = attempt
+        n_retries = 1 if number == 0 else 0
+        task = self._scheduler.tasks[key]
+        task.suspicious = max(task.suspicious, int(self._scheduler.allowed_failures) - n_retries)
 
     def log_event(self, topic: str, msg: Any) -> None:
         """Record why a worker is leaving, and publish failures of our worker and nanny plugins.
@@ -442,19 +484,21 @@ class FaultMonitor(SchedulerPlugin):
             self._removals[msg["worker"]] = msg["expected"], frozenset(msg["processing-tasks"])
             self._blame_tasks(msg["worker"], msg["processing-tasks"], is_expected=msg["expected"])
         elif action == "worker-status-change" and topic in self._workers:
-            self._workers[topic].is_closing |= msg["status"] == "closing"
+            if msg["status"] == "closing":  # The topic of this event is the worker's address.
+                self._workers[topic].is_closing = True
         elif topic == _MEMORY_KILL_TOPIC:
             self._report_out_of_memory(msg["worker"], "its nanny killed it at")
         elif topic == FAILURES_TOPIC and msg["worker"] in self._workers:
-            details = "monitor-failed", msg["worker"], msg["evidence"], msg["effect"]
-            event = FaultEvent(time.time(), *details)
+            event = make_fault_event(
+                "monitor-failed", msg["worker"], msg["evidence"], msg["effect"]
+            )
             self._workers[event.worker].failures.append(event.as_message())
-            self.publish(*details)
+            self.publish(event.kind, event.worker, event.evidence, event.action)
 
     def _blame_tasks(self, worker: str, keys: Collection[Key], is_expected: bool) -> None:
         """Count a worker's removal against its plain tasks, unless it was planned."""
         watched = self._workers.get(worker)
-        if watched is None or not self._runs or self._watching.done():
+        if watched is None or not self._is_detecting:
             return
         tasks = self._graphs.take_over_retries(keys, self._clients)
         # A worker that closes by itself counts too, since a task can make it do so.
@@ -488,14 +532,14 @@ class FaultMonitor(SchedulerPlugin):
         for worker in suspects:
             self._detector.add_worker(worker, time.monotonic())
         effect = "a hung or unreachable worker now stalls the fit until Dask's worker-ttl expires"
-        self.publish("monitor-failed", "", evidence, effect)
+        self.publish("monitor-failed", worker="", evidence=evidence, action=effect)
         for worker in suspects:
             self._resume(worker)
         self._graphs.release_all()
 
     def _report_task_failure(self, evidence: str) -> None:
         effect = "a worker may not have been probed, drained, evicted or restarted"
-        self.publish("monitor-failed", "", evidence, effect)
+        self.publish("monitor-failed", worker="", evidence=evidence, action=effect)
 
     def _read_heartbeats(self) -> None:
         """Pass the heartbeats that the scheduler received since the last tick to the detector."""
@@ -518,18 +562,20 @@ class FaultMonitor(SchedulerPlugin):
             ws = self._scheduler.workers.get(worker)
             # Nobody knows which tasks a silent worker has started.
             if ws is None or ws.status not in _HALTED or worker in self._detector.suspects:
-                watched.running_s = watched.active_s = now_s
+                watched.mark_running(now_s)
                 continue
             if ws.executing:
                 watched.active_s = now_s
+
             halted_s = now_s - watched.running_s
             evidence = f"it has been {_HALTED[ws.status]} for {halted_s:.1f} s"
             if halted_s >= self._policy.confirm_s:
                 self._graphs.move_queued(ws, evidence)
+
             idle_s = now_s - watched.active_s
-            is_for_good = ws.status == Status.paused and idle_s >= self._policy.unreachable_s
+            is_stuck = ws.status == Status.paused and idle_s >= self._policy.unreachable_s
             # If all workers are paused, they are too small, and new ones would be paused too.
-            may_evict = is_for_good and bool(self._scheduler.running)
+            may_evict = is_stuck and bool(self._scheduler.running)
             if may_evict and self._graphs.is_blocking_shuffle(ws, self._clients):
                 self._execute([Evict(worker, f"{evidence}, and a shuffle is waiting for it")])
 
@@ -539,9 +585,12 @@ class FaultMonitor(SchedulerPlugin):
         We assume so if the worker has not yet finished any task of a fit, or if it is assigned a
         kind of task that it has not finished before.
         """
-        known = self._workers[worker].known_kinds
+        known_kinds = self._workers[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
-        return not (known and {task_kind_of(t.key) for t in tasks if is_dml_key(t.key)} <= known)
+        if not known_kinds:
+            return True
+        assigned_kinds = {task_kind_of(task.key) for task in tasks if is_dml_key(task.key)}
+        return not assigned_kinds.issubset(known_kinds)
 
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
         """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.
@@ -557,19 +606,21 @@ class FaultMonitor(SchedulerPlugin):
 
     def dml_stopped(self, worker: str, stopped_s: float) -> None:
         """Handle a nanny's report that its worker has been stopped for ``stopped_s`` seconds."""
-        self._report(self._detector.record_stop, worker, stopped_s)
+        self._tell_detector(self._detector.record_stop, worker, stopped_s)
 
     async def _probe(self, worker: str, through: str | None) -> None:
         """Ping a worker, directly or through another one."""
         if through is None:
-            is_answered = await self._helpers.call(worker, "ping", PROBE_S) == b"pong"
+            reply = await self._helpers.call(worker, "ping", PROBE_S)
+            is_answered = reply == b"pong"
         elif through in self._helpers.equipped:
-            is_answered = True is await self._helpers.call(
-                through, "dml_probe", PROBE_S, address=worker, timeout_s=0.8 * PROBE_S
+            reply = await self._helpers.call(
+                through, "dml_probe", PROBE_S, address=worker, timeout_s=_RELAYED_PROBE_S
             )
+            is_answered = reply is True  # The reply may also be an exception.
         else:
             return  # `through` lacks our plugin, so a failed probe would be meaningless.
-        self._report(self._detector.record_probe, worker, through, is_answered)
+        self._tell_detector(self._detector.record_probe, worker, through, is_answered)
 
     async def _inspect(self, worker: str) -> None:
         """Ask a worker's nanny for the state of the process."""
@@ -579,14 +630,14 @@ class FaultMonitor(SchedulerPlugin):
                 ws.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
             )
             state = reply if isinstance(reply, str) else "unknown"
-            self._report(self._detector.record_process, worker, state)
+            self._tell_detector(self._detector.record_process, worker, state)
 
-    def _report(self, record: Callable[..., list[Action]], *report: Any) -> None:
+    def _tell_detector(self, record: Callable[..., list[Action]], *report: object) -> None:
         """Call the detector method ``record``, and execute the actions that it returns.
 
         This does nothing if no fit is running, or if the monitoring loop has crashed.
         """
-        if self._runs and not self._watching.done():
+        if self._is_detecting:
             self._execute(record(*report, time.monotonic()))
 
     # -- executing the failure detector's decisions -----------------------------------------
@@ -598,8 +649,9 @@ class FaultMonitor(SchedulerPlugin):
             match action:
                 case Inquire(through=through):
                     spawn(self._inspect(worker))
-                    for other in (None, *through):
-                        spawn(self._probe(worker, other))
+                    spawn(self._probe(worker, through=None))
+                    for other in through:
+                        spawn(self._probe(worker, through=other))
                 case Suspect(evidence=evidence):
                     self._pause(worker)
                     consequence = "given no new tasks; others take over its work"
@@ -673,6 +725,7 @@ class FaultMonitor(SchedulerPlugin):
             # The trial must show whether the task really exceeds the memory limit.
             self._detector.add_worker(worker, time.monotonic())
             return
+
         watched.is_condemned = True
         consequence = (
             f"its data is copied to other workers, then it is retired; {left_s:.0f} s are left"
@@ -685,6 +738,7 @@ class FaultMonitor(SchedulerPlugin):
         retired = await scheduler.retire_workers(
             workers=[worker], close_workers=has_notice, remove=True
         )
+
         if worker in retired and not has_notice:
             # The restart must come before we abort the connection, because a worker that loses its
             # connection also shuts down its nanny.
@@ -707,22 +761,31 @@ class FaultMonitor(SchedulerPlugin):
             reply = await self._helpers.call(nanny, "dml_restart", _RESTART_S, worker=worker)
             if isinstance(reply, str):
                 self.publish(
-                    "worker-restarted", worker, f"its nanny at {nanny} answered",
-                    f"restarted as {reply}", cost_s=time.monotonic() - started_s,
-                )  # fmt: skip
+                    "worker-restarted",
+                    worker,
+                    evidence=f"its nanny at {nanny} answered",
+                    action=f"restarted as {reply}",
+                    cost_s=time.monotonic() - started_s,
+                )
                 return
             await asyncio.sleep(_RETRY_S)
         logger.warning("nanny %s did not restart worker %s: %r", nanny, worker, reply)
 
     def publish(
-        self, kind: str, worker: str, evidence: str, action: str, cost_s: float = 0.0, **extra: Any
+        self,
+        kind: str,
+        worker: str,
+        evidence: str,
+        action: str,
+        cost_s: float = 0.0,
+        **extra: object,
     ) -> None:
         """Log a `FaultEvent` and publish it on both topics, if any fit is active.
 
         ``extra`` holds additional `FaultReport` fields, which are meant for fits rather than users.
         """
         if self._runs:
-            event = FaultEvent(time.time(), kind, worker, evidence, action, cost_s)
+            event = replace(make_fault_event(kind, worker, evidence, action), cost_s=cost_s)
             log_fault(event)
             state = {"unavailable": self._unavailable, "has_workers": bool(self._scheduler.running)}
             message = event.as_message() | extra | state
@@ -740,6 +803,12 @@ def _explain_loss(stimulus_id: str) -> str:
     return f"removed by the scheduler ({stimulus_id})"
 
 
+class _ReplicaRequest(NamedTuple):
+    keys: Collection[Key]
+    n_replicas: int
+    is_allowed: Callable[[WorkerState], bool]  # whether a worker may hold a replica
+
+
 class KeepReplicas(ActiveMemoryManagerPolicy):
     """Keeps several replicas of data that cannot be recomputed, for fits that request them.
 
@@ -749,9 +818,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        # Maps each fit's run ID to the keys to replicate, the number of replicas, and a function
-        # that returns whether a worker may hold them.
-        self._kept: dict[str, tuple[Collection[Key], int, Callable[[WorkerState], bool]]] = {}
+        self._requests: dict[str, _ReplicaRequest] = {}  # by run ID
         self._reducers: list[ReduceReplicas] = []
 
     def keep(
@@ -762,28 +829,33 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         is_allowed: Callable[[WorkerState], bool],
     ) -> None:
         """Maintain ``n_replicas`` copies of each key on permitted workers, until `drop`."""
-        if not self._kept:
+        if not self._requests:
             manager = self._scheduler.extensions["amm"]
             self._reducers = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
             manager.policies.difference_update(self._reducers)
             manager.add_policy(self)
-        self._kept[run] = keys, n_replicas, is_allowed
+        self._requests[run] = _ReplicaRequest(keys, n_replicas, is_allowed)
 
     def drop(self, run: str) -> None:
         """Stop maintaining the replicas that the fit ``run`` requested, if there are any."""
-        if self._kept.pop(run, None) is not None and not self._kept:
+        if run not in self._requests:
+            return
+        del self._requests[run]
+        if not self._requests:
             self.manager.policies.discard(self)
             self.manager.policies.update(self._reducers)
 
     def run(self) -> SuggestionGenerator:
         """Suggest to the active memory manager what to replicate and what to drop."""
         kept: set[Key] = set()
-        for keys, n_replicas, is_allowed in self._kept.values():
+        for keys, n_replicas, is_allowed in self._requests.values():
             kept.update(keys)
             allowed = {ws for ws in self._scheduler.running if is_allowed(ws)}
-            for task in filter(None, map(self._scheduler.tasks.get, keys)):
-                n_missing = n_replicas - len(task.who_has) if task.who_has else 0
-                for _ in range(n_missing):
+            for key in keys:
+                task = self._scheduler.tasks.get(key)
+                if task is None or not task.who_has:
+                    continue  # There is nothing to copy.
+                for _ in range(n_replicas - len(task.who_has)):
                     yield Suggestion("replicate", task, allowed)
         for policy in self._reducers:
             for suggestion in policy.run():

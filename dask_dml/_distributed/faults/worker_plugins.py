@@ -56,7 +56,10 @@ def run_in_background(
     """Start a coroutine. If it raises, log the traceback and pass a summary to ``on_failure``."""
 
     def check(task: asyncio.Task[object]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             name = getattr(work, "__qualname__", "a background task")
             evidence = f"{name} raised {type(error).__name__}: {error}"
             logger.error("%s", evidence, exc_info=error)
@@ -108,6 +111,7 @@ class Helpers:
 
     def install(self, worker: str, nanny: str | None) -> None:
         """Install the plugins on a worker and its nanny, in the background."""
+        # Dask spells the names of these handlers differently on workers and on nannies.
         self.spawn(self._install(worker, worker, "plugin-add", self._worker_helper))
         if nanny:
             self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
@@ -121,6 +125,7 @@ class Helpers:
     async def _install(
         self, worker: str, server: str, op: str, plugin: WorkerHelper | NannyHelper
     ) -> None:
+        """Install a plugin on ``server``, which is either ``worker`` itself or its nanny."""
         workers = self._scheduler.workers
         # Importing this package while the worker is still importing its own modules can deadlock,
         # and the nanny would then wait for the worker forever.
@@ -143,15 +148,19 @@ class Helpers:
             await asyncio.sleep(_RETRY_S)
         logger.warning(
             "%s did not accept plugin %s (%r): worker %s is watched by heartbeats and probes only",
-            server, plugin.name, reply, worker,
-        )  # fmt: skip
+            server,
+            plugin.name,
+            reply,
+            worker,
+        )
 
     async def _remove(self, server: str) -> None:
-        op = "plugin_remove"
-        plugin = self._nanny_helper.name
         if server in self._scheduler.workers:
             op = "plugin-remove"
             plugin = self._worker_helper.name
+        else:
+            op = "plugin_remove"
+            plugin = self._nanny_helper.name
         reply = await self.call(server, op, _INSTALL_S, name=plugin)
         if isinstance(reply, BaseException):
             logger.info("%s could not remove plugin %s: %r", server, plugin, reply)
@@ -188,7 +197,7 @@ class NannyHelper(NannyPlugin):
 
         If the process has used CPU time since the last check, the duration is reset to zero.
         """
-        before = None
+        last_activity = None
         since_s = 0.0
         # The nanny sets up its plugins again for each new worker process. If that replaces this
         # instance with another one, the loop ends.
@@ -197,8 +206,8 @@ class NannyHelper(NannyPlugin):
             pid = self._nanny.pid
             now_s = time.monotonic()
             state, cpu_s = inspect_process(pid)
-            if state != "stopped" or (pid, cpu_s) != before:
-                before = (pid, cpu_s)
+            if state != "stopped" or (pid, cpu_s) != last_activity:
+                last_activity = (pid, cpu_s)
                 since_s = now_s
                 continue
             try:
@@ -213,29 +222,33 @@ class NannyHelper(NannyPlugin):
         if self._is_starting:
             # The nanny still holds the previous worker's address until the new worker is up.
             return "unknown"
-        return (
-            inspect_process(self._nanny.pid)[0] if self._nanny.worker_address == worker else "gone"
-        )
+        if self._nanny.worker_address != worker:
+            return "gone"
+        state, _ = inspect_process(self._nanny.pid)
+        return state
 
     async def restart_worker(self, worker: str) -> str:
         """Replace the process of a worker, unless that has happened already.
 
         Returns the address of the new worker.
         """
-        nanny = self._nanny
-        if nanny.worker_address == worker:
+        if self._nanny.worker_address == worker:
             if not self._is_starting:
-                if nanny.status == Status.closing_gracefully:
-                    nanny.status = Status.running
-                # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped
-                # process resumed during that period, it would find that the scheduler had removed
-                # it and would shut down its nanny. That would also kill the replacement worker.
-                with suppress(psutil.NoSuchProcess):
-                    if nanny.pid is not None:
-                        psutil.Process(nanny.pid).kill()
-                await nanny.kill(timeout=_KILL_S, reason="dml-worker-evicted")
-            await nanny.instantiate()
-        return str(nanny.worker_address)
+                await self._kill_worker()
+            await self._nanny.instantiate()
+        return str(self._nanny.worker_address)
+
+    async def _kill_worker(self) -> None:
+        nanny = self._nanny
+        if nanny.status == Status.closing_gracefully:
+            nanny.status = Status.running
+        # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped process
+        # resumed during that period, it would find that the scheduler had removed it and would shut
+        # down its nanny. That would also kill the replacement worker.
+        with suppress(psutil.NoSuchProcess):
+            if nanny.pid is not None:
+                psutil.Process(nanny.pid).kill()
+        await nanny.kill(timeout=_KILL_S, reason="dml-worker-evicted")
 
     @property
     def _is_starting(self) -> bool:
@@ -252,7 +265,8 @@ def inspect_process(pid: int | None) -> tuple[str, float]:
         return "gone", 0.0
     try:
         process = psutil.Process(pid)
-        status, cpu = process.status(), process.cpu_times()
+        status = process.status()
+        cpu = process.cpu_times()
     except psutil.NoSuchProcess:
         return "gone", 0.0
     except psutil.AccessDenied:
@@ -281,7 +295,8 @@ class WorkerHelper(WorkerPlugin):
             "dml_state": self.read_status,
         }
         worker.handlers.update(self._handlers)
-        make_interrupt_guard()(worker)
+        ignore_interrupts = make_interrupt_guard()
+        ignore_interrupts(worker)
         # A worker without a nanny may be running inside the client's process.
         if getattr(worker, "nanny", None) is not None:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
@@ -372,13 +387,13 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
             # partially initialized module. The event loop enters this one to unpickle tasks.
             with suppress(ImportError):
                 importlib.import_module("dask.array")
-            first, *_ = [
-                await loop.run_in_executor(thread, importlib.import_module, name) for name in names
-            ]
+            for name in names:
+                await loop.run_in_executor(thread, importlib.import_module, name)
         finally:
             thread.shutdown(wait=False)
-        if run_id and first.__version__ == version:
+        installed_version = str(importlib.import_module("dask_dml").__version__)
+        if run_id and installed_version == version:
             importlib.import_module("dask_dml._distributed.rpc").serve_rpcs(dask_worker, run_id)
-        return str(first.__version__)
+        return installed_version
 
     return import_package

@@ -253,7 +253,7 @@ def test_a_worker_in_a_debugger_is_suspected_and_not_evicted(chief, until):
 
         def seen_for_s(dask_scheduler):
             member = dask_scheduler.plugins[NAME]._detector._workers[victim]
-            return member.seen_s - member.suspected_s
+            return member.nanny_reply_s - member.suspected_s
 
         due_s = HASTY.unreachable_s + 1.0
         until(lambda: chief.run_on_scheduler(seen_for_s) > due_s, "an eviction would be due")
