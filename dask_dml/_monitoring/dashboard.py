@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from collections import Counter, deque
@@ -27,7 +28,7 @@ _MAX_EVENTS = 500
 # The page plots at most this many rounds per fit; longer histories are downsampled evenly.
 _MAX_ROUNDS = 400
 # For fits other than the one selected in the browser, only these fields are sent.
-_NAMES = ("id", "estimator", "started_s", "ended_s")
+_BRIEF_FIELDS = ("id", "estimator", "started_s", "ended_s")
 # A worker is shown as new for this many seconds after it joins.
 _NEW_S = 30.0
 # The state that a worker is shown in after each kind of event. Other events leave it unchanged.
@@ -62,13 +63,14 @@ class Board:
     def record(self, client: str, fit: dict[str, Any]) -> None:
         """Store a client's update of a fit. Rounds are appended, and other fields are replaced."""
         self.n_rounds.update(fit["rounds"]["kind"])
-        if (known := self._fits.get(fit["id"])) is not None:
+        if (stored := self._fits.get(fit["id"])) is not None:
             for name, values in fit["rounds"].items():
-                known["rounds"][name] += values
-            fit |= {"rounds": known["rounds"], "steps": known["steps"]}
+                stored["rounds"][name] += values
+            fit |= {"rounds": stored["rounds"], "steps": stored["steps"]}
         self._fits[fit["id"]] = {"steps": {}, **fit, "client": client}
         while len(self._fits) > _MAX_FITS:
-            del self._fits[next(iter(self._fits))]
+            oldest = next(iter(self._fits))
+            del self._fits[oldest]
 
     def note(self, event: Mapping[str, Any]) -> None:
         """Store a fault event; see `FaultEvent`."""
@@ -95,12 +97,13 @@ class Board:
         fits = list(reversed(self._fits.values()))
         if chosen not in self._fits:
             chosen = fits[0]["id"] if fits else ""
-        return [
-            self._complete(fit, present)
-            if fit["id"] == chosen
-            else {name: fit[name] for name in _NAMES}
-            for fit in fits
-        ]
+        shown = []
+        for fit in fits:
+            if fit["id"] == chosen:
+                shown.append(self._complete(fit, present))
+            else:
+                shown.append({name: fit[name] for name in _BRIEF_FIELDS})
+        return shown
 
     def collect(self) -> Iterator[Metric]:
         """Yield the Prometheus metrics that the dashboard serves at `/metrics`."""
@@ -108,14 +111,16 @@ class Board:
 
         running = [fit for fit in self._fits.values() if fit["ended_s"] is None]
         yield GaugeMetricFamily("dask_dml_fits", "Number of running fits", value=len(running))
+
         gaps = GaugeMetricFamily(
             "dask_dml_gap", "Upper bound on the relative optimality gap", labels=["fit"]
         )
         for fit in running:
-            known = [gap for gap in fit["rounds"]["gap"] if gap is not None]
-            if known:
-                gaps.add_metric([fit["id"]], known[-1])
+            bounds = [gap for gap in fit["rounds"]["gap"] if gap is not None]
+            if bounds:
+                gaps.add_metric([fit["id"]], bounds[-1])
         yield gaps
+
         faulty = GaugeMetricFamily(
             "dask_dml_faulty_worker",
             "Unix time at which an audit last found a worker faulty",
@@ -125,6 +130,7 @@ class Board:
         for worker, event in latest.items():
             faulty.add_metric([worker, event["evidence"]], event["time_s"])
         yield faulty
+
         for name, what, counts in (
             ("rounds", "Rounds of all fits", self.n_rounds),
             ("faults", "Fault events during fits", self.n_events),
@@ -141,26 +147,41 @@ class Board:
         """
         end_s = fit["ended_s"] or time.time()
         reported_s = max((fault["time_s"] for fault in fit["faults"]), default=fit["started_s"])
-        later = [
+        unreported = [
             event
             for event in self._events
             if reported_s < event["time_s"] <= end_s and event["run"] in ("", fit["id"])
         ]
-        faults = [*fit["faults"], *later]
-        workers = {address: dict(worker, state="") for address, worker in fit["workers"].items()}
-        for address in fit["steps"].keys() & workers.keys():
-            workers[address]["steps"] = fit["steps"][address]
-        for fault in faults:
-            state = _STATES.get(fault["kind"])
-            if state is None or (state == "new" and fault["time_s"] < end_s - _NEW_S):
-                continue
-            if fault["worker"] in workers:
-                workers[fault["worker"]]["state"] = state
-        if fit["ended_s"] is None and fit["is_on_cluster"]:
-            for address in workers.keys() - {*present, "local"}:
-                workers[address]["state"] = "lost"
+        faults = [*fit["faults"], *unreported]
+        workers = _describe_workers(fit, faults, present, end_s)
         rounds = {name: _thin(values) for name, values in fit["rounds"].items()}
         return fit | {"faults": faults, "workers": workers, "rounds": rounds}
+
+
+def _describe_workers(
+    fit: Mapping[str, Any],
+    faults: Iterable[Mapping[str, Any]],
+    present: Collection[str],
+    end_s: float,
+) -> dict[str, dict[str, Any]]:
+    """Return a fit's workers, each with its asynchronous steps and its state at ``end_s``."""
+    workers = {address: dict(worker, state="") for address, worker in fit["workers"].items()}
+    for address in fit["steps"].keys() & workers.keys():
+        workers[address]["steps"] = fit["steps"][address]
+
+    for fault in faults:
+        state = _STATES.get(fault["kind"])
+        if state is None or fault["worker"] not in workers:
+            continue
+        is_no_longer_new = state == "new" and fault["time_s"] < end_s - _NEW_S
+        if not is_no_longer_new:
+            workers[fault["worker"]]["state"] = state
+
+    is_running_on_cluster = fit["ended_s"] is None and fit["is_on_cluster"]
+    if is_running_on_cluster:
+        for address in workers.keys() - {*present, "local"}:
+            workers[address]["state"] = "lost"
+    return workers
 
 
 def fill_page(
@@ -173,20 +194,26 @@ def fill_page(
     - ``more``: extra HTML for the end of the body, which a model report uses to render itself.
     """
     page = files("dask_dml._monitoring").joinpath("dashboard.html").read_text(encoding="utf-8")
-    for name, value, empty in (("pages", list(pages), "[]"), ("data", data, "null")):
-        # Escape "<", because a "</" in the JSON could close the script element early.
-        text = json.dumps(value).replace("<", "\\u003c")
-        page = page.replace(f'id="{name}">{empty}<', f'id="{name}">{text}<', 1)
+    page = _embed_json(page, "pages", list(pages), placeholder="[]")
+    page = _embed_json(page, "data", data, placeholder="null")
     if title:
         page = re.sub("<title>.*?</title>", lambda _: f"<title>{escape(title)}</title>", page)
-    start, end, rest = page.rpartition("</body>")
-    return start + more + end + rest
+    before, closing_tag, after = page.rpartition("</body>")
+    return before + more + closing_tag + after
+
+
+def _embed_json(page: str, element_id: str, value: object, placeholder: str) -> str:
+    """Replace the content of one of the page's script elements."""
+    # Escape "<", because a "</" in the JSON could close the script element early.
+    text = json.dumps(value).replace("<", "\\u003c")
+    return page.replace(f'id="{element_id}">{placeholder}<', f'id="{element_id}">{text}<', 1)
 
 
 def _thin(values: list[Any]) -> list[Any]:
     """Downsample evenly to at most `_MAX_ROUNDS` values, always keeping the last one."""
-    stride = -(-len(values) // _MAX_ROUNDS) or 1
-    return values[::-1][::stride][::-1]
+    stride = max(math.ceil(len(values) / _MAX_ROUNDS), 1)
+    newest_first = values[::-stride]
+    return list(reversed(newest_first))
 
 
 class DashboardPlugin(SchedulerPlugin):
@@ -213,17 +240,11 @@ class DashboardPlugin(SchedulerPlugin):
         if bokeh is not None:
             prefix = bokeh.prefix.rstrip("/")
             pages = _add_to_menus(scheduler, bokeh)
+        json_path = f"{prefix}/dml/json"
+        page_pattern = f"{prefix}/(?:dml|{_PLOT.strip('/')})"
         routes: list[Any] = [
-            (
-                f"{prefix}/dml/json",
-                _PageHandler,
-                {"read": self.snapshot, "kind": "application/json"},
-            ),
-            (
-                f"{prefix}/(?:dml|{_PLOT.strip('/')})",
-                _PageHandler,
-                {"read": lambda _: fill_page(pages)},
-            ),
+            (json_path, _PageHandler, {"read": self.snapshot, "kind": "application/json"}),
+            (page_pattern, _PageHandler, {"read": lambda _: fill_page(pages)}),
         ]
         server.add_application(Application(routes))
         extend_metrics(scheduler, self._render_metrics)

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import pandas as pd
@@ -60,6 +60,9 @@ _KINDS = ("sums", "gradients", "Hessians")
 # A worker's blocks are shown as ranges, such as "0-7, 12". If that would take more ranges than
 # this, only the number of blocks is shown.
 _MAX_RANGES = 4
+# The columns of `WorkerTimes._times_s`.
+_COMPUTING = 0
+_SUMS_AT_JOIN = slice(1, 3)
 # `diagnose` reports a delay only if it lasts at least `_MIN_LOST_S` seconds and takes at least
 # `_MIN_LOST_FRACTION` of the fit's time.
 _MIN_LOST_S = 1.0
@@ -95,31 +98,39 @@ class WorkerTimes:
     @property
     def addresses(self) -> list[str]:
         """The workers that have taken part so far."""
-        return [*self._rows]
+        return list(self._rows)
 
     def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
         """Record a round, and return the compute time of each worker in it."""
         workers = list(result.busy_s)
         if workers != self._last:
-            rows = self._rows
-            n_known = len(self._rows)
-            self._last = workers
-            self._last_rows = [rows.setdefault(worker, len(rows)) for worker in workers]
-            new = np.tile([0.0, *self._sums_s], (len(rows) - n_known, 1))
-            self._times_s = np.concatenate([self._times_s, new])
+            self._update_workers(workers)
         busy_s = np.fromiter(result.busy_s.values(), float, len(workers))
-        self._times_s[self._last_rows, 0] += busy_s
+        self._times_s[self._last_rows, _COMPUTING] += busy_s
         busiest_s = busy_s.max(initial=0.0)
-        self._sums_s += busiest_s, max(result.seconds, busiest_s)
+        wall_s = max(result.seconds, busiest_s)
+        self._sums_s += (busiest_s, wall_s)
         if result.placement and result.placement is not self._placement:
-            self._placement, self._blocks = result.placement, _name_blocks(result.placement)
+            self._blocks = _name_blocks(result.placement)
+            self._placement = result.placement
         return busy_s
+
+    def _update_workers(self, workers: list[str]) -> None:
+        """Look up the workers' rows of ``_times_s``, and add rows for those that are new."""
+        newcomers = [worker for worker in workers if worker not in self._rows]
+        for worker in newcomers:
+            self._rows[worker] = len(self._rows)
+        new_rows = np.zeros((len(newcomers), self._times_s.shape[1]))
+        new_rows[:, _SUMS_AT_JOIN] = self._sums_s
+        self._times_s = np.concatenate([self._times_s, new_rows])
+        self._last = workers
+        self._last_rows = [self._rows[worker] for worker in workers]
 
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
         times_s = self._times_s
-        computing_s = times_s[:, 0]
-        busiest_s, wall_s = (self._sums_s - times_s[:, 1:]).T
+        computing_s = times_s[:, _COMPUTING]
+        busiest_s, wall_s = (self._sums_s - times_s[:, _SUMS_AT_JOIN]).T
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
         sending_s = np.maximum(wall_s - busiest_s, 0.0)
         columns = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
@@ -131,7 +142,9 @@ class WorkerTimes:
                 "sending_s": sending,
                 "blocks": self._blocks.get(worker, ""),
             }
-            for worker, (computing, waiting, sending) in zip([*self._rows], columns, strict=False)
+            for worker, (computing, waiting, sending) in zip(
+                list(self._rows), columns, strict=False
+            )
         }
 
 
@@ -140,13 +153,15 @@ def _name_blocks(placement: Mapping[int, str]) -> dict[str, str]:
     blocks: dict[str, list[int]] = {}
     for block, worker in sorted(dict(placement).items()):
         blocks.setdefault(worker, []).append(block)
-    names = {}
-    for worker, own in blocks.items():
-        runs = np.split(own, np.flatnonzero(np.diff(own) > 1) + 1)
-        names[worker] = ", ".join(f"{r[0]}-{r[-1]}" if len(r) > 1 else str(r[0]) for r in runs)
-        if len(runs) > _MAX_RANGES:
-            names[worker] = f"{len(own):,} blocks"
-    return names
+    return {worker: _format_ranges(numbers) for worker, numbers in blocks.items()}
+
+
+def _format_ranges(blocks: list[int]) -> str:
+    starts_after_gaps = np.flatnonzero(np.diff(blocks) > 1) + 1
+    runs = np.split(blocks, starts_after_gaps)
+    if len(runs) > _MAX_RANGES:
+        return f"{len(blocks):,} blocks"
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
 @dataclass
@@ -191,37 +206,44 @@ class History:
             self.run = event.run
             self.ending = event.reason
         elif isinstance(event, RoundEnded):
-            if self.stage != _ROUNDS:  # a compilation stage interrupted this round
-                self._begin(_ROUNDS)
-            busy_s = self.workers.add(event.result)
-            busiest = int(busy_s.argmax())
-            mean_s = float(busy_s.mean())
-            max_s = float(busy_s[busiest])
-            self.add_faults(event.result.faults, event.round)
-            self.rows.append(
-                {
-                    "round": event.round,
-                    "time_s": time.time(),
-                    "objective": event.objective,
-                    "validation_loss": event.validation_loss,
-                    "gap": event.gap,
-                    "seconds": event.result.seconds,
-                    "busy_s": max_s,
-                    "balance": max_s / mean_s if mean_s > 0.0 else 1.0,
-                    "busiest": list(event.result.busy_s)[busiest],
-                    "bytes": event.result.nbytes,
-                    "passes": event.passes,
-                    "workers": len(event.result.busy_s),
-                    "faults": len(event.result.faults),
-                    "order": event.order,
-                    "n_iter": event.n_iter,
-                    "what": event.what,
-                    "kind": "sample" if event.share < 1.0 else _KINDS[event.order],
-                }
-            )
+            self._add_round(event)
+
+    def _add_round(self, event: RoundEnded) -> None:
+        if self.stage != _ROUNDS:  # a compilation stage interrupted this round
+            self._begin(_ROUNDS)
+        busy_s = self.workers.add(event.result)
+        busiest = int(busy_s.argmax())
+        mean_s = float(busy_s.mean())
+        max_s = float(busy_s[busiest])
+        self.add_faults(event.result.faults, event.round)
+        self.rows.append(
+            {
+                "round": event.round,
+                "time_s": time.time(),
+                "objective": event.objective,
+                "validation_loss": event.validation_loss,
+                "gap": event.gap,
+                "seconds": event.result.seconds,
+                "busy_s": max_s,
+                "balance": max_s / mean_s if mean_s > 0.0 else 1.0,
+                "busiest": list(event.result.busy_s)[busiest],
+                "bytes": event.result.nbytes,
+                "passes": event.passes,
+                "workers": len(event.result.busy_s),
+                "faults": len(event.result.faults),
+                "order": event.order,
+                "n_iter": event.n_iter,
+                "what": event.what,
+                "kind": "sample" if event.share < 1.0 else _KINDS[event.order],
+            }
+        )
 
     def _begin(self, stage: str) -> None:
-        self.stages_s, self.stage, self._began_s = self._measure_stages(), stage, time.time()
+        stages_s = self._measure_stages()
+        # The dashboard's thread reads `_began_s` as soon as there is a stage, so it is set first.
+        self._began_s = time.time()
+        self.stages_s = stages_s
+        self.stage = stage
 
     def _measure_stages(self) -> dict[str, float]:
         """Return the seconds spent in each stage so far, including the current one."""
@@ -257,11 +279,7 @@ class History:
             **{name: plain_json(getattr(self.run, name, 0)) for name in _SHOWN_SIZES},
             "rounds": {name: plain_json([row[name] for row in rows]) for name in _SHOWN_COLUMNS},
             "workers": self.workers.describe(),
-            "faults": [
-                {name: fault[name] for name in _SHOWN_FAULTS}
-                | {"time_s": cast(pd.Timestamp, fault["when"]).timestamp()}
-                for fault in list(self.faults)
-            ],
+            "faults": [_show_fault(fault) for fault in list(self.faults)],
         }
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
@@ -270,9 +288,8 @@ class History:
 
     def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
         """Record a fault event, unless an earlier run of the same call has done so."""
-        if all(
-            (row["time_s"], row["kind"], row["worker"]) != fault.identity for row in self.faults
-        ):
+        identities = [(row["time_s"], row["kind"], row["worker"]) for row in self.faults]
+        if fault.identity not in identities:
             self.add_faults((fault,), number)
 
     def frame(self) -> pd.DataFrame:
@@ -310,7 +327,8 @@ class History:
         frame = pd.DataFrame(columns)
         validation_loss = np.array([row["validation_loss"] for row in self.rows], np.float64)
         if np.isfinite(validation_loss).any():
-            frame.insert(2, "validation_loss", validation_loss)
+            after_objective = list(columns).index("objective") + 1
+            frame.insert(after_objective, "validation_loss", validation_loss)
         frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
         frame.attrs["driver"] = self.driver
         frame.attrs["audits"] = self.audits
@@ -324,6 +342,13 @@ class History:
     def faults_frame(self) -> pd.DataFrame:
         """Return a table with one row per fault event. Round -1 means before the first round."""
         return tabulate_faults(self.faults)
+
+
+def _show_fault(row: Mapping[str, object]) -> dict[str, object]:
+    """Select what the dashboard shows of a row of ``faults_``."""
+    shown = {name: row[name] for name in _SHOWN_FAULTS}
+    shown["time_s"] = cast(pd.Timestamp, row["when"]).timestamp()
+    return shown
 
 
 def describe_fault(fault: FaultEvent, round: int) -> dict[str, Any]:
@@ -348,6 +373,14 @@ class Finding:
 
     def __str__(self) -> str:
         return f"{self.cause}: {self.evidence}. {self.advice}."
+
+
+class _Symptom(NamedTuple):
+    """A `Finding` without its advice. It may be too small to be reported."""
+
+    cause: str
+    evidence: str
+    lost_s: float
 
 
 class Diagnosis(tuple[Finding, ...]):
@@ -397,10 +430,15 @@ def diagnose(
     training. It is used to avoid recommending settings that the estimator would reject.
     """
     min_s = max(_MIN_LOST_S, _MIN_LOST_FRACTION * float(history["seconds"].sum()))
-    candidates = [*_detect_faults(history, faults), *_detect_delays(history, faults)]
+    symptoms = [
+        *_detect_failed_audits(faults),
+        *_detect_bad_updates(history, faults),
+        *_detect_repeated_work(faults),
+        *_detect_delays(history, faults),
+    ]
     findings = [
         Finding(cause, evidence, _advise(cause, has_plan), float(lost_s))
-        for cause, evidence, lost_s in candidates
+        for cause, evidence, lost_s in symptoms
         if lost_s >= min_s
     ]
     # The sort is stable, so findings with an infinite `lost_s` keep the order of their detection.
@@ -417,64 +455,81 @@ def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
     return advice
 
 
-def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
-    """Yield (cause, evidence, seconds lost) for each problem that the fault events reveal."""
-    kinds = faults["kind"]
-    costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
-    for worker, evidence in faults.loc[kinds == FAULTY, ["worker", "evidence"]].to_numpy():
-        yield "faulty worker", f"{worker} miscalculates: {evidence}", math.inf
-    if not (events := faults[kinds == NOT_DETERMINISTIC]).empty:
-        yield "random answers", events["evidence"].iloc[0], math.inf
-    if not (events := faults[kinds == TOO_FAR]).empty:
-        # Steps that were too large may have spoilt the result. But if the last round has a bound on
-        # the optimality gap, the result can be trusted and the fit has only lost time.
+def _detect_failed_audits(faults: pd.DataFrame) -> Iterator[_Symptom]:
+    faulty = faults[faults["kind"] == FAULTY]
+    for worker, evidence in zip(faulty["worker"], faulty["evidence"], strict=True):
+        yield _Symptom("faulty worker", f"{worker} miscalculates: {evidence}", math.inf)
+
+    irreproducible = faults[faults["kind"] == NOT_DETERMINISTIC]
+    if not irreproducible.empty:
+        yield _Symptom("random answers", irreproducible["evidence"].iloc[0], math.inf)
+
+
+def _detect_bad_updates(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
+    too_far = faults[faults["kind"] == TOO_FAR]
+    if not too_far.empty:
+        # Steps that were too large may have spoiled the result. But if the last round has a bound
+        # on the optimality gap, the result can be trusted and the fit has only lost time.
         is_certified = history["gap"].notna().iloc[-1]
-        lost_s = events["cost_s"].sum() if is_certified else math.inf
-        yield LONG_STEPS, events["evidence"].iloc[-1], lost_s
-    if not (events := faults[kinds == TOO_LATE]).empty:
-        worst = events.sort_values("cost_s").iloc[-1]
+        lost_s = too_far["cost_s"].sum() if is_certified else math.inf
+        yield _Symptom(LONG_STEPS, too_far["evidence"].iloc[-1], lost_s)
+
+    too_late = faults[faults["kind"] == TOO_LATE]
+    if not too_late.empty:
+        worst = too_late.sort_values("cost_s").iloc[-1]
         evidence = f"{worst['worker']} is much slower than the others, and {worst['evidence']}"
-        yield "late changes", evidence, worst["cost_s"]
-    is_lost = costly["worker"].isin(faults["worker"][kinds.isin([*LOSSES, "driver-lost"])])
-    lost = costly[is_lost]
-    late = costly[~is_lost & costly["kind"].isin(_LATE)]
+        yield _Symptom("late changes", evidence, worst["cost_s"])
+
+
+def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
+    """Split the cost of faults between workers that were lost, and those that were only late."""
+    costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
+    losses = faults[faults["kind"].isin([*LOSSES, "driver-lost"])]
+    is_of_lost_worker = costly["worker"].isin(losses["worker"])
+
+    lost = costly[is_of_lost_worker]
     lost_s = lost["cost_s"].sum()
-    late_s = late["cost_s"].sum()
     evidence = f"repeating the work of {_list_workers(lost)} took {lost_s:.1f} s; see faults_"
-    yield "lost workers", evidence, lost_s
+    yield _Symptom("lost workers", evidence, lost_s)
+
+    late = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
     if not late.empty:
+        late_s = late["cost_s"].sum()
         evidence = (
             f"workers were late with their tasks, which took {late_s:.1f} s: "
             f"{late['evidence'].iloc[-1]}; see faults_"
         )
-        yield "busy workers", evidence, late_s
+        yield _Symptom("busy workers", evidence, late_s)
 
 
 def _list_workers(events: pd.DataFrame) -> str:
     return ", ".join(sorted(set(events["worker"])))
 
 
-def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
-    """Yield (cause, evidence, seconds lost) for each delay that the round timings reveal."""
+def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
+    """Yield each delay that the round timings reveal."""
     if history.empty:  # single-pass fits have no rounds
         return
-        # The mean waiting time in a round is the longest compute time minus the mean compute time.
+    # The mean waiting time in a round is the longest compute time minus the mean compute time.
     waits_s = history["busy_s"] * (1.0 - 1.0 / history["balance"])
     worst = history.iloc[int(waits_s.to_numpy().argmax())]
-    yield (
+    yield _Symptom(
         "uneven load",
         f"others waited {waits_s.sum():.1f} s for {worst['busiest']}, which computed "
         f"{worst['balance']:.1f} times as long as the mean",
         waits_s.sum(),
     )
+
+    # Time in which not even the busiest worker computed went into messages, or into faults.
     total_s = history["seconds"].sum()
     megabytes = history["bytes"].sum() / 1e6
     lost_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
     lost_s -= faults["cost_s"].sum()
     if link := history.attrs.get("slow_link"):
-        yield "slow link", f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting", lost_s
+        evidence = f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting"
+        yield _Symptom("slow link", evidence, lost_s)
     elif megabytes > 0.0 and lost_s >= 0.5 * total_s:
-        yield (
+        yield _Symptom(
             "messages",
             f"{lost_s:.1f} of {total_s:.1f} s passed without computing, while workers exchanged "
             f"{megabytes:.3g} MB in {len(history)} rounds",

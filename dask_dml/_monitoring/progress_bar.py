@@ -10,7 +10,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any, TextIO
 
-from dask_dml._engine.loop import Event, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._utils.config import DELAY_S, is_in_notebook
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ _FIT_LOGGERS = [
     logging.getLogger(f"dask_dml.{name}")
     for name in ("_engine", "_distributed", "_asynchronous", "_supervision")
 ]
-_DASK = tuple(map(logging.getLogger, ("distributed.scheduler", "distributed.nanny")))
+_DASK_LOGGERS = tuple(map(logging.getLogger, ("distributed.scheduler", "distributed.nanny")))
 # These Dask warnings about lost workers are suppressed, because the fit logs a shorter version.
 _REDUNDANT_WARNINGS = (
     "caused the cluster to lose already computed task",
@@ -50,7 +50,7 @@ class ProgressBar:
     def __init__(self) -> None:
         self._bar: tqdm[Any] | None = None
         # The (fraction done, time) after the first round, which is the baseline for the speed.
-        self._first: tuple[float, float] | None = None
+        self._baseline: tuple[float, float] | None = None
         self._is_in_rounds = False
 
     def __call__(self, event: Event) -> None:
@@ -60,43 +60,13 @@ class ProgressBar:
         if bar is None:
             return
         if isinstance(event, StageStarted):
-            # Restart the time estimate, because this stage would distort the time per round.
-            self._first = None
-            if self._is_in_rounds:
-                bar.set_postfix_str(event.what, refresh=False)
-            else:
-                bar.bar_format = _STAGE_FORMAT
-                bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
-            _redraw(bar)
+            self._show_stage(bar, event)
         elif isinstance(event, FitStarted):
             self._start(bar, event.run)
         elif isinstance(event, RoundEnded):
-            fraction = self._estimator.update(event)
-            now_s = time.monotonic()
-            # Measure the speed from the end of the first round that this bar sees. That round is
-            # slowed by compilation, and any rounds before it were restored from a checkpoint.
-            self._first = self._first or (fraction, now_s)
-            done = fraction - self._first[0]
-            elapsed_s = now_s - self._first[1]
-            text = f"round {event.round + 1}"
-            if not math.isnan(event.objective):
-                text += f", objective {event.objective:.6g}"
-            may_stop = math.isfinite(event.validation_loss)
-            if may_stop:
-                text += f", {event.validation_loss:.6g} on the validation set"
-            left_s = elapsed_s * (1.0 - fraction) / done if done > 0.0 else 0.0
-            if fraction > _MIN_FRACTION_FOR_ETA and left_s >= 1.0:
-                text += f", {'at most' if may_stop else 'about'} {left_s:,.0f} s left"
-            bar.set_postfix_str(text, refresh=False)
-            bar.update(100.0 * fraction - bar.n)
+            self._show_round(bar, event)
         else:
-            has_bound = math.isfinite(event.gap)
-            bound = f", at most {event.gap:.0e} above the optimum" if has_bound else ""
-            if not self._is_in_rounds:
-                bar.set_description_str(bar.desc.partition(",")[0], refresh=False)
-                bar.bar_format = _ROUNDS_FORMAT
-            bar.set_postfix_str(f"{event.reason}{bound}", refresh=False)
-            bar.update(100.0 - bar.n)
+            self._show_end(bar, event)
             self.close()
 
     def close(self) -> None:
@@ -121,8 +91,56 @@ class ProgressBar:
         bar.set_description_str(f"{run.solver}{size}", refresh=False)
         bar.set_postfix_str("", refresh=False)
         self._estimator = _ProgressEstimator(run)
-        self._first = None
+        self._baseline = None
         self._is_in_rounds = True
+
+    def _show_stage(self, bar: tqdm[Any], event: StageStarted) -> None:
+        # Restart the time estimate, because this stage would distort the time per round.
+        self._baseline = None
+        if self._is_in_rounds:
+            bar.set_postfix_str(event.what, refresh=False)
+        else:
+            bar.bar_format = _STAGE_FORMAT
+            bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
+        _redraw(bar)
+
+    def _show_round(self, bar: tqdm[Any], event: RoundEnded) -> None:
+        fraction = self._estimator.update(event)
+        left_s = self._estimate_left_s(fraction)
+        may_stop_early = math.isfinite(event.validation_loss)
+        text = f"round {event.round + 1}"
+        if not math.isnan(event.objective):
+            text += f", objective {event.objective:.6g}"
+        if may_stop_early:
+            text += f", {event.validation_loss:.6g} on the validation set"
+        if fraction > _MIN_FRACTION_FOR_ETA and left_s >= 1.0:
+            qualifier = "at most" if may_stop_early else "about"
+            text += f", {qualifier} {left_s:,.0f} s left"
+        bar.set_postfix_str(text, refresh=False)
+        bar.update(100.0 * fraction - bar.n)
+
+    def _estimate_left_s(self, fraction: float) -> float:
+        """Extrapolate the remaining time once ``fraction`` is done, or return 0 if we cannot."""
+        now_s = time.monotonic()
+        # Measure the speed from the end of the first round that this bar sees. That round is
+        # slowed by compilation, and any rounds before it were restored from a checkpoint.
+        if self._baseline is None:
+            self._baseline = (fraction, now_s)
+        first_fraction, first_s = self._baseline
+        progress = fraction - first_fraction
+        elapsed_s = now_s - first_s
+        return elapsed_s * (1.0 - fraction) / progress if progress > 0.0 else 0.0
+
+    def _show_end(self, bar: tqdm[Any], event: FitEnded) -> None:
+        if not self._is_in_rounds:
+            estimator, _, _stage = bar.desc.partition(",")
+            bar.set_description_str(estimator, refresh=False)
+            bar.bar_format = _ROUNDS_FORMAT
+        text = event.reason
+        if math.isfinite(event.gap):
+            text += f", at most {event.gap:.0e} above the optimum"
+        bar.set_postfix_str(text, refresh=False)
+        bar.update(100.0 - bar.n)
 
 
 class _ProgressEstimator:
@@ -136,22 +154,34 @@ class _ProgressEstimator:
     def __init__(self, run: RunSpec) -> None:
         self._run = run
         self._objective = math.nan
-        self._first = 0.0
+        self._initial_distance = 0.0
         self._fraction = 0.0
 
     def update(self, event: RoundEnded) -> float:
         """Update the estimate after a round, and return the fraction that is done."""
-        if self._run.tol <= 0.0:
-            return min(max(event.round + 1, event.n_iter) / self._run.max_iter, 1.0)
-        change = abs(event.objective - self._objective) / max(abs(event.objective), 1e-300)
-        self._objective = event.objective
-        distance = min(change if math.isfinite(change) else 1.0, event.gap or 1.0)
-        self._first = self._first or distance
-        # Ignore rounds on a subsample, whose objective is not comparable with the full one.
-        if event.share == 1.0 and max(distance, self._run.tol) < self._first and distance > 0.0:
-            fraction = math.log(self._first / distance) / math.log(self._first / self._run.tol)
+        tol = self._run.tol
+        if tol <= 0.0:
+            n_done = max(event.round + 1, event.n_iter)
+            return min(n_done / self._run.max_iter, 1.0)
+
+        distance = self._measure_distance(event)
+        if self._initial_distance == 0.0:
+            self._initial_distance = distance
+        initial = self._initial_distance
+        # The objective of a round on a subsample is not comparable with the full one.
+        is_on_all_rows = event.share == 1.0
+        if is_on_all_rows and 0.0 < distance < initial and tol < initial:
+            fraction = math.log(initial / distance) / math.log(initial / tol)
             self._fraction = max(self._fraction, min(fraction, 0.99))
         return self._fraction
+
+    def _measure_distance(self, event: RoundEnded) -> float:
+        """Estimate the relative distance to the optimum."""
+        change = abs(event.objective - self._objective) / max(abs(event.objective), 1e-300)
+        self._objective = event.objective
+        if not math.isfinite(change):
+            change = 1.0
+        return min(change, event.gap or 1.0)
 
 
 class _BarHandler(logging.Handler):
@@ -166,7 +196,7 @@ class _BarHandler(logging.Handler):
         self._is_over = threading.Event()
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
-        for logger in _DASK:
+        for logger in _DASK_LOGGERS:
             logger.addFilter(_should_log)
         threading.Thread(target=self._tick, name="dml-progress", daemon=True).start()
 
@@ -175,7 +205,7 @@ class _BarHandler(logging.Handler):
         self._is_over.set()
         for logger in _FIT_LOGGERS:
             logger.removeHandler(self)
-        for logger in _DASK:
+        for logger in _DASK_LOGGERS:
             logger.removeFilter(_should_log)
 
     def emit(self, record: logging.LogRecord) -> None:

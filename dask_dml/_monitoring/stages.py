@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Literal, ParamSpec, TypeVar
 from weakref import WeakSet, ref
 
 from distributed import Client
@@ -21,7 +21,7 @@ from distributed import Client
 from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.job_context import EventForwarder, current_driver
-from dask_dml._engine.loop import Callback, FitEnded, RunSpec, StageStarted
+from dask_dml._engine.loop import Callback, Event, FitEnded, RunSpec, StageStarted
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
@@ -40,24 +40,40 @@ _subscribed: WeakSet[Client] = WeakSet()
 class TrackedCall:
     """A running call to an estimator or transformer method, and the callbacks that observe it."""
 
-    owner: Any
+    owner: object
     history: History
     callbacks: Sequence[Callback]  # `history`, any progress bars and the user's callbacks
     size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
 
-    def emit(self, event: Any, *, internal_only: bool = False) -> None:
+    def emit(self, event: Event, *, internal_only: bool = False) -> None:
         """Send an event to the callbacks.
 
         With ``internal_only``, only the history and progress bars receive the event. Set it when
         calling from another thread, so that user callbacks always run in the caller's thread.
         """
         for callback in self.callbacks:
-            if isinstance(callback, History) or _is_bar(callback) or not internal_only:
+            is_internal = isinstance(callback, History) or _is_bar(callback)
+            if is_internal or not internal_only:
                 callback(event)
 
     def begin(self, stage: str) -> None:
         """Announce the start of a stage, such as "reading the rows"."""
         self.emit(StageStarted(self.history.estimator, stage))
+
+    def end_without_rounds(self) -> None:
+        """Send the `FitEnded` event for a call that had no training loop to do so."""
+        n_rows, n_columns, n_blocks = self.size
+        run = RunSpec(
+            run_id=self.history.run_id,
+            solver="",
+            why="",
+            n_rows=n_rows,
+            n_columns=n_columns,
+            n_blocks=n_blocks,
+            max_iter=0,
+            tol=0.0,
+        )
+        self.emit(FitEnded(run, reason=DONE, gap=math.nan), internal_only=True)
 
 
 # A weak reference to the call that is being tracked. Dask's asyncio tasks hold on to the context in
@@ -67,37 +83,45 @@ _call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 @contextmanager
 def track_call(
-    owner: Any, client: Client | Literal["local"] | None = None, callbacks: Sequence[Callback] = ()
+    owner: object,
+    client: Client | Literal["local"] | None = None,
+    callbacks: Sequence[Callback] = (),
 ) -> Iterator[TrackedCall]:
     """Report the progress of a call, such as ``fit``, on the estimator or function ``owner``.
 
     A nested call on the same ``owner`` is reported as part of the outer call.
     ``client`` has the same meaning as in `Runtime`.
     """
-    known = _call.get()
-    outer = None if known is None else known()
+    outer_ref = _call.get()
+    outer = None if outer_ref is None else outer_ref()
     if outer is not None and outer.owner is owner:
         yield outer
         return
-    history = History(getattr(owner, "__name__", type(owner).__name__), new_run_id())
-    driver = current_driver()
-    history.driver = "client" if driver is None else "worker"
-    call = TrackedCall(owner, history, [history, *_default_bars(history.run_id), *callbacks])
-    if driver is not None:
-        call.callbacks = [*call.callbacks, driver.record_progress]
+
+    call = _start_call(owner, callbacks)
     client = _get_dashboard_client(client)
     token = _call.set(ref(call))
     try:
-        with _report_compilation(client, call), shown_on_dashboard(client, history):
+        with _report_compilation(client, call), shown_on_dashboard(client, call.history):
             yield call
-            if not history.ending:  # no `FitEnded` was emitted, since there were no rounds
-                run = RunSpec(history.run_id, "", "", *call.size, max_iter=0, tol=0.0)
-                call.emit(FitEnded(run, DONE, math.nan), internal_only=True)
+            if not call.history.ending:
+                call.end_without_rounds()
     finally:
         _call.reset(token)
         for callback in call.callbacks:
             if isinstance(callback, ProgressBar):
                 callback.close()
+
+
+def _start_call(owner: object, user_callbacks: Sequence[Callback]) -> TrackedCall:
+    name = getattr(owner, "__name__", type(owner).__name__)
+    history = History(estimator=name, run_id=new_run_id())
+    callbacks: list[Callback] = [history, *_default_bars(history.run_id), *user_callbacks]
+    driver = current_driver()
+    if driver is not None:
+        history.driver = "worker"
+        callbacks.append(driver.record_progress)
+    return TrackedCall(owner, history, callbacks)
 
 
 def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
@@ -121,6 +145,7 @@ def _default_bars(name: str) -> list[Callback]:
 
 
 def _is_bar(callback: Callback) -> bool:
+    """Whether a callback is a progress bar, or forwards to the default one of a job's client."""
     is_forwarded = isinstance(callback, EventForwarder) and isinstance(callback.receiver, str)
     return is_forwarded or isinstance(callback, ProgressBar)
 
