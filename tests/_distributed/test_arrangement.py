@@ -69,6 +69,6 @@ def test_rows_too_large_for_a_worker_are_an_error_that_says_what_works():
 
 
 @pytest.mark.parametrize(("n_down", "is_recut"), [(1, True), (3, True), (64, False)])
-def test_row_chunks_are_cut_anew_if_there_are_fewer_than_workers(n_down, is_recut):
+def test_rows_are_rechunked_if_there_are_fewer_chunks_than_workers(n_down, is_recut):
     source = grid(MILLION, n_down, 4, 160e6)
     assert arrange(source, FLEET, "").is_recut is is_recut

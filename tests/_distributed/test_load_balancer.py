@@ -183,7 +183,7 @@ def test_shards_of_equal_blocks_are_equal():
     st.lists(st.tuples(st.integers(1, 100), st.sampled_from("abc")), max_size=40),
     st.dictionaries(st.sampled_from("abc"), st.floats(0.0, 3000.0)),
 )
-def test_blocks_that_stay_fit_in_the_memory_of_their_worker(blocks, room):
+def test_resident_blocks_fit_in_the_memory_of_their_worker(blocks, room):
     nbytes = [n for n, _ in blocks]
     placed = dict(enumerate(at for _, at in blocks))
     kept = choose_resident(nbytes, placed, room)
@@ -195,7 +195,7 @@ def test_blocks_that_stay_fit_in_the_memory_of_their_worker(blocks, room):
             assert len(of_kept) == len(own)
 
 
-def test_blocks_that_stay_are_spread_over_those_of_a_worker():
+def test_resident_blocks_are_spread_over_those_of_a_worker():
     placed = dict.fromkeys(range(10), "a")
     assert choose_resident([10.0] * 10, placed, {"a": 50.0}) == {1, 3, 5, 7, 9}
     assert choose_resident([10.0] * 10, placed, {"a": 9.0}) == set()

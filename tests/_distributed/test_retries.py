@@ -219,7 +219,7 @@ def test_a_computed_result_is_only_duplicated_if_its_worker_is_suspect():
         ((4e8, 4e8, 4e8, 4e8), 1e8, 10.5),  # twice 4 s to travel
     ],
 )
-def test_a_straggler_gets_time_for_its_size_and_for_the_way_of_its_blocks(
+def test_a_straggler_gets_time_for_its_size_and_for_the_transfer_of_its_blocks(
     nbytes, bandwidth, late_s
 ):
     planned = three_of_four_done(nbytes, bandwidth)
@@ -446,7 +446,7 @@ def test_retries_are_limited_without_known_deaths(retries):
     assert cluster.pass_time(5.0) == []
 
 
-def test_parts_of_a_training_are_repeated_whole_after_several_deaths():
+def test_shards_of_a_collective_query_are_not_split_after_several_deaths():
     """Tried alone, one block would wait for the others and they for it."""
     recovery = RoundRecovery(FaultPolicy(), [1.0] * 4, is_collective=True)
     recovery.start([("w0", (0, 1)), ("b", (2, 3))], 0.0)

@@ -89,7 +89,7 @@ def assert_nodes(answer, nodes):
         np.testing.assert_array_equal(one.gram, other.gram)
 
 
-def test_a_call_does_its_shards(worker):
+def test_an_rpc_evaluates_its_shards(worker):
     answer = answered(worker, THREE_BLOCKS)
     assert_nodes(answer, expected(worker.data, 0, 1, 2))
     assert [(at, number) for at, number, _, _ in answer.done] == [
@@ -99,7 +99,7 @@ def test_a_call_does_its_shards(worker):
     assert answer.undone == []
 
 
-def test_a_shard_whose_blocks_are_not_here_is_left(worker):
+def test_a_shard_whose_blocks_are_missing_is_left_undone(worker):
     del worker.data["kept", 2]
     answer = answered(worker, THREE_BLOCKS)
     assert_nodes(answer, expected(worker.data, 0, 1))
@@ -114,7 +114,7 @@ def test_a_worker_that_is_paused_does_nothing(worker):
     assert answer.undone == [("tcp://here", "is paused")]
 
 
-def test_what_takes_too_long_is_left(worker):
+def test_shards_that_time_out_are_left_undone(worker):
     shards = [shard(0, 0), shard(1, 1), shard(2, 2)]
     answer = answered(worker, shards, query=Stuck(), limit_s=0.01)
     Stuck.released.set()

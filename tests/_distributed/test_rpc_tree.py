@@ -58,7 +58,7 @@ floats = st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=40)
 
 
 @given(floats, st.integers(2, 9))
-def test_the_sum_has_the_same_bits_for_every_tree(values, fan_out):
+def test_the_sum_is_identical_for_every_tree(values, fan_out):
     expected = TreeSum(len(values))
     expected.update(((0, block), value) for block, value in enumerate(values))
     fleet = Fleet(values)

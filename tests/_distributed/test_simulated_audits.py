@@ -80,7 +80,7 @@ def leaves_a_sound_machine(schedule):
 
 @each_setting
 @each_fleet
-def test_a_corrupt_worker_is_named_and_changes_no_bit(setting, n_workers, seeds):
+def test_a_corrupt_worker_is_named_and_does_not_change_the_model(setting, n_workers, seeds):
     fits = [setting.fit(setting.corrupt(Schedule(seed, n_workers, ()))) for seed in seeds]
     assert list_failures(fits) == []
     assert sum(fit.was_misled for fit in fits) >= len(fits) / 5

@@ -166,7 +166,7 @@ def test_without_a_worker_the_fit_waits_as_long_as_the_policy_says():
 # In parts, so that several processes share the work.
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 1_000, 250))
-def test_fits_end_with_the_undisturbed_bits_under_a_thousand_schedules(first):
+def test_fits_end_with_the_undisturbed_model_under_a_thousand_schedules(first):
     fits = [simulate(seed, n_rounds=5) for seed in range(first, first + 250)]
     assert failures_of(fits) == []
     assert sum(fit.n_falsely_evicted for fit in fits) == 0
@@ -179,13 +179,13 @@ def test_fits_end_with_the_undisturbed_bits_under_a_thousand_schedules(first):
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, 10_000, 2_500))
-def test_fits_end_with_the_undisturbed_bits_under_ten_thousand_schedules(first):
+def test_fits_end_with_the_undisturbed_model_under_ten_thousand_schedules(first):
     assert failures_of(simulate(seed) for seed in range(first, first + 2_500)) == []
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("n_workers", "n_blocks"), [(1, 3), (2, 1), (3, 16), (7, 40)])
-def test_clusters_and_data_of_other_sizes(n_workers, n_blocks):
+def test_fits_survive_faults_with_clusters_and_data_of_other_sizes(n_workers, n_blocks):
     fits = [
         simulate(seed, n_workers=n_workers, n_blocks=n_blocks, n_rounds=4) for seed in range(25)
     ]

@@ -86,7 +86,7 @@ def test_a_review_believes_that_a_worker_is_much_slower_and_is_not_reviewed_itse
     assert capacity["a"] == pytest.approx(10 * capacity["b"])
 
 
-def test_a_round_is_uneven_when_an_able_worker_has_nothing():
+def test_a_round_is_uneven_when_a_fast_worker_is_idle():
     alone = dict.fromkeys(range(8), "a")
     assert speeds_of(a=1e6, b=1e6).is_uneven(THREADS, alone)
     assert speeds_of(a=1e6).is_uneven(THREADS, alone)

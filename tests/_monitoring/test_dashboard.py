@@ -28,7 +28,7 @@ def event(kind, time_s=110.0, run=""):
     return {"kind": kind, "worker": "two", "time_s": time_s, "run": run}
 
 
-def test_rounds_come_in_parts():
+def test_rounds_of_successive_updates_are_appended():
     board = Board()
     board.record("client", describe())
     board.record("client", describe(first=3))

@@ -49,7 +49,7 @@ def test_planted_troubles_are_named_first(trouble):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
-def test_changes_that_come_too_late_are_named():
+def test_stale_updates_are_named():
     descent = partial(SGDClassifier, "log_loss", max_iter=10, tol=None)
     slow = Machines((1.0, 1.0, 1.0, 30.0), spread=0.05)
     even = Machines(spread=0.05)

@@ -75,7 +75,7 @@ def test_warnings_of_the_fit_appear_once_beside_the_bar(shown, rows):
     assert "Restarting" not in text
 
 
-def test_trees_are_counted_and_held_out_rows_may_end_them_early(shown, rows):
+def test_trees_are_counted_and_a_validation_set_may_end_them_early(shown, rows):
     HistGradientBoostingClassifier(max_iter=4, early_stopping=True).fit(*rows)
     text = shown()
     assert {"25%", "50%", "75%", "100%"} <= set(re.findall(r"\d+%", text))

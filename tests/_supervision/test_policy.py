@@ -49,7 +49,7 @@ def test_a_time_or_threshold_that_is_not_positive_and_finite_is_refused(name, va
 
 @pytest.mark.parametrize("name", SHARES)
 @pytest.mark.parametrize("value", [0.0, -0.1, 1.5, math.nan])
-def test_a_share_outside_of_0_to_1_is_refused(name, value):
+def test_a_fraction_outside_of_0_to_1_is_refused(name, value):
     with pytest.raises(ValueError, match=rf"{name}=.*at most 1"):
         FaultPolicy(**{name: value})
 
@@ -61,7 +61,7 @@ def test_a_straggler_must_take_longer_than_the_median(value):
 
 
 @pytest.mark.parametrize(("name", "least"), COUNTS.items())
-def test_a_count_below_its_least_is_refused(name, least):
+def test_a_count_below_its_minimum_is_refused(name, least):
     FaultPolicy(**{name: least})
     with pytest.raises(ValueError, match=rf"{name}=.*at least {least}, got {least - 1}"):
         FaultPolicy(**{name: least - 1})
@@ -80,7 +80,7 @@ def test_a_count_below_its_least_is_refused(name, least):
         ("predictor", "model.npz"),
     ],
 )
-def test_a_value_of_the_wrong_kind_is_refused_by_name(name, value):
+def test_a_value_of_the_wrong_type_is_refused_by_name(name, value):
     with pytest.raises(TypeError, match=rf"FaultPolicy\({name}="):
         FaultPolicy(**{name: value})
 

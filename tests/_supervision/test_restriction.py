@@ -41,7 +41,7 @@ def test_a_restriction_is_strict_if_some_workers_must_not_be_used():
 
 
 @pytest.mark.parametrize("name", ["workers", "resources"])
-def test_a_function_of_tasks_is_refused(name):
+def test_a_callable_annotation_is_refused(name):
     with (
         dask.annotate(**{name: lambda key: {}}),
         pytest.raises(IncompatibleError, match=rf"dask\.annotate\({name}=\.\.\.\).*function"),

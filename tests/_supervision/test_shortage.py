@@ -23,7 +23,7 @@ def worker(status="running", executing=0, memory=300_000_000):
     ],
     ids=["running", "one runs", "paused, with a task to finish"],
 )
-def test_a_worker_can_take_a_task(workers):
+def test_there_is_no_shortage_if_a_worker_can_take_a_task(workers):
     assert detect_shortage(workers, "tcp://s") is None
 
 

@@ -22,7 +22,7 @@ def make_detector(intervals):
     return detector
 
 
-def test_phi_is_the_logarithm_of_the_tail():
+def test_phi_is_the_logarithm_of_the_tail_probability():
     detector = make_detector([0.5] * 2000)
     for silence_s in (1.9, 2.0, 2.2, 2.5):
         tail = norm.sf(silence_s, loc=0.5 + 1.5, scale=0.1)

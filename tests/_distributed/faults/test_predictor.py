@@ -55,7 +55,7 @@ def test_a_gauge_measures_the_growth_of_the_last_seconds():
     assert gauge.read(8.0, 350, 1000) == pytest.approx((0.35, 0.05))
 
 
-def test_without_a_memory_limit_there_are_no_shares():
+def test_without_a_memory_limit_the_fraction_in_use_is_zero():
     assert MemoryGauge().read(0.0, 200, 0) == (0.0, 0.0)
 
 

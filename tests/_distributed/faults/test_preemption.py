@@ -190,7 +190,7 @@ def test_a_foreign_web_server_is_no_metadata_service(answering, status, body, he
     assert watch.source == ""
 
 
-def test_proxies_of_the_environment_are_passed_by(monkeypatch, closed_url):
+def test_proxies_of_the_environment_are_bypassed(monkeypatch, closed_url):
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy"):
         monkeypatch.setenv(name, closed_url)
     monkeypatch.delenv("no_proxy", raising=False)
@@ -228,7 +228,7 @@ def test_by_default_only_cloud_machines_ask(dmi, variables, provider, tmp_path, 
         assert bool(metadata.requests) == bool(provider)
 
 
-def test_none_never_asks():
+def test_the_provider_none_disables_polling():
     with StandInMetadata("aws") as metadata:
         assert Watch("none", metadata.url).poll() is None
         assert metadata.requests == []
@@ -242,6 +242,6 @@ def test_none_never_asks():
         ({"base_url": "169.254.169.254"}, "base_url"),
     ],
 )
-def test_nonsense_is_refused_by_name(arguments, message):
+def test_invalid_arguments_are_refused_by_name(arguments, message):
     with pytest.raises(ValueError, match=message):
         Watch(**arguments)
