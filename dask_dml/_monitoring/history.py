@@ -1,27 +1,20 @@
-"""The history of a fit: tables of its rounds and faults, worker timings, and a diagnosis."""
+"""The history of a fit: tables of its rounds and faults, and worker timings."""
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._supervision.fault_events import (
-    FAULTY,
-    LOSSES,
-    NOT_DETERMINISTIC,
-    TOO_FAR,
-    TOO_LATE,
     FaultEvent,
 )
 from dask_dml._utils.display import plain_json
@@ -63,12 +56,6 @@ _MAX_RANGES = 4
 # The columns of `WorkerTimes._times_s`.
 _COMPUTING = 0
 _SUMS_AT_JOIN = slice(1, 3)
-# `diagnose` reports a delay only if it lasts at least `_MIN_LOST_S` seconds and takes at least
-# `_MIN_LOST_FRACTION` of the fit's time.
-_MIN_LOST_S = 1.0
-_MIN_LOST_FRACTION = 0.2
-# These events indicate that a worker was slow rather than lost.
-_LATE = ("worker-suspected", "work-duplicated")
 
 
 class WorkerTimes:
@@ -360,178 +347,3 @@ def describe_fault(fault: FaultEvent, round: int) -> dict[str, Any]:
 def tabulate_faults(rows: list[dict[str, Any]]) -> pd.DataFrame:
     """Join the results of `describe_fault` into a table."""
     return pd.DataFrame(rows, columns=list(FAULT_COLUMNS))
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem that `diagnose` detected, with its evidence and a suggested fix."""
-
-    cause: str  # a few words, such as "uneven load"
-    evidence: str
-    advice: str
-    lost_s: float  # seconds lost; infinite if the problem may have changed the result
-
-    def __str__(self) -> str:
-        return f"{self.cause}: {self.evidence}. {self.advice}."
-
-
-class _Symptom(NamedTuple):
-    """A `Finding` without its advice. It may be too small to be reported."""
-
-    cause: str
-    evidence: str
-    lost_s: float
-
-
-class Diagnosis(tuple[Finding, ...]):
-    """A tuple of findings, most important first, that prints as sentences."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return "\n".join(map(str, self)) or "Nothing slowed or disturbed this fit."
-
-
-LONG_STEPS = "steps that are too long"
-_ADVICE = {
-    "faulty worker": "The fit has redone its work without it, but later calls will use it again: "
-    "retire it, and check its memory, its libraries and its copy of the data. Then fit any "
-    "transformers again, since they are not audited",
-    "random answers": "Audits were stopped, and another fit may give another model: seed all "
-    "random numbers, or persist the data",
-    LONG_STEPS: "Scale the features to similar ranges; with SGD, "
-    "choose a smaller eta0 or learning_rate='optimal'; in an asynchronous fit, use "
-    "Runtime(consistency='bounded', staleness=1)",
-    "late changes": "Retire this worker, or make the others wait for it: "
-    "Runtime(consistency='bounded', staleness=4)",
-    "lost workers": "Check the logs of these workers: they were killed, ran out of memory, "
-    "or their machines were preempted",
-    "busy workers": "Check for other jobs on these workers and machines, and fit when they are "
-    "done or on dedicated workers",
-    "uneven load": "Split the data into more blocks, which can be moved to other workers",
-    "slow link": "Let a worker drive the fit, with Runtime(driver='auto'), or start the client on "
-    "a machine next to the workers",
-    "messages": "Use fewer workers, larger blocks or Runtime(client='local')",
-}
-# For some causes of delay, a description of an alternative fix and its `Runtime` settings. The fix
-# is only suggested if the estimator supports these settings.
-_OTHER_PLANS: dict[str, tuple[str, dict[str, Any]]] = {
-    "uneven load": ("do not wait for the slowest", {"consistency": "async"}),
-    "messages": ("send smaller ones", {"consistency": "async", "compression": "int8"}),
-}
-
-
-def diagnose(
-    history: pd.DataFrame, faults: pd.DataFrame, has_plan: Callable[[TrainingPlan], bool]
-) -> Diagnosis:
-    """Detect problems that affected the result of a fit or cost it significant time.
-
-    ``has_plan`` tells whether the estimator supports a `TrainingPlan`, such as asynchronous
-    training. It is used to avoid recommending settings that the estimator would reject.
-    """
-    min_s = max(_MIN_LOST_S, _MIN_LOST_FRACTION * float(history["seconds"].sum()))
-    symptoms = [
-        *_detect_failed_audits(faults),
-        *_detect_bad_updates(history, faults),
-        *_detect_repeated_work(faults),
-        *_detect_delays(history, faults),
-    ]
-    findings = [
-        Finding(cause, evidence, _advise(cause, has_plan), float(lost_s))
-        for cause, evidence, lost_s in symptoms
-        if lost_s >= min_s
-    ]
-    # The sort is stable, so findings with an infinite `lost_s` keep the order of their detection.
-    return Diagnosis(sorted(findings, key=lambda finding: -finding.lost_s))
-
-
-def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
-    advice = _ADVICE[cause]
-    if cause in _OTHER_PLANS:
-        remedy, settings = _OTHER_PLANS[cause]
-        if has_plan(TrainingPlan(**settings)):
-            named = ", ".join(f"{name}={value!r}" for name, value in settings.items())
-            advice += f", or {remedy}: Runtime({named})"
-    return advice
-
-
-def _detect_failed_audits(faults: pd.DataFrame) -> Iterator[_Symptom]:
-    faulty = faults[faults["kind"] == FAULTY]
-    for worker, evidence in zip(faulty["worker"], faulty["evidence"], strict=True):
-        yield _Symptom("faulty worker", f"{worker} miscalculates: {evidence}", math.inf)
-
-    irreproducible = faults[faults["kind"] == NOT_DETERMINISTIC]
-    if not irreproducible.empty:
-        yield _Symptom("random answers", irreproducible["evidence"].iloc[0], math.inf)
-
-
-def _detect_bad_updates(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
-    too_far = faults[faults["kind"] == TOO_FAR]
-    if not too_far.empty:
-        # Steps that were too large may have spoiled the result. But if the last round has a bound
-        # on the optimality gap, the result can be trusted and the fit has only lost time.
-        is_certified = history["gap"].notna().iloc[-1]
-        lost_s = too_far["cost_s"].sum() if is_certified else math.inf
-        yield _Symptom(LONG_STEPS, too_far["evidence"].iloc[-1], lost_s)
-
-    too_late = faults[faults["kind"] == TOO_LATE]
-    if not too_late.empty:
-        worst = too_late.sort_values("cost_s").iloc[-1]
-        evidence = f"{worst['worker']} is much slower than the others, and {worst['evidence']}"
-        yield _Symptom("late changes", evidence, worst["cost_s"])
-
-
-def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
-    """Split the cost of faults between workers that were lost, and those that were only late."""
-    costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
-    losses = faults[faults["kind"].isin([*LOSSES, "driver-lost"])]
-    is_of_lost_worker = costly["worker"].isin(losses["worker"])
-
-    lost = costly[is_of_lost_worker]
-    lost_s = lost["cost_s"].sum()
-    evidence = f"repeating the work of {_list_workers(lost)} took {lost_s:.1f} s; see faults_"
-    yield _Symptom("lost workers", evidence, lost_s)
-
-    late = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
-    if not late.empty:
-        late_s = late["cost_s"].sum()
-        evidence = (
-            f"workers were late with their tasks, which took {late_s:.1f} s: "
-            f"{late['evidence'].iloc[-1]}; see faults_"
-        )
-        yield _Symptom("busy workers", evidence, late_s)
-
-
-def _list_workers(events: pd.DataFrame) -> str:
-    return ", ".join(sorted(set(events["worker"])))
-
-
-def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
-    """Yield each delay that the round timings reveal."""
-    if history.empty:  # single-pass fits have no rounds
-        return
-    # The mean waiting time in a round is the longest compute time minus the mean compute time.
-    waits_s = history["busy_s"] * (1.0 - 1.0 / history["balance"])
-    worst = history.iloc[int(waits_s.to_numpy().argmax())]
-    yield _Symptom(
-        "uneven load",
-        f"others waited {waits_s.sum():.1f} s for {worst['busiest']}, which computed "
-        f"{worst['balance']:.1f} times as long as the mean",
-        waits_s.sum(),
-    )
-
-    # Time in which not even the busiest worker computed went into messages, or into faults.
-    total_s = history["seconds"].sum()
-    megabytes = history["bytes"].sum() / 1e6
-    lost_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
-    lost_s -= faults["cost_s"].sum()
-    if link := history.attrs.get("slow_link"):
-        evidence = f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting"
-        yield _Symptom("slow link", evidence, lost_s)
-    elif megabytes > 0.0 and lost_s >= 0.5 * total_s:
-        yield _Symptom(
-            "messages",
-            f"{lost_s:.1f} of {total_s:.1f} s passed without computing, while workers exchanged "
-            f"{megabytes:.3g} MB in {len(history)} rounds",
-            lost_s,
-        )

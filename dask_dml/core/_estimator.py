@@ -61,7 +61,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
 from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._monitoring.history import Diagnosis, diagnose
+from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
