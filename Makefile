@@ -13,12 +13,13 @@ TORCH := 2.13.0
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: help install demo test test-all test-newest test-lowest test-platforms test-deployments coverage lint format docs dist bench clean
+.PHONY: help install demo test test-sample test-all test-newest test-lowest test-platforms test-deployments coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo      fit a model on the New York flights of 2013, killing a worker on the way"
 	@echo "make test      run the quick tests      make test-all  with the slow ones"
+	@echo "make test-sample [SEED=...]  run the slow tests that CI draws for this commit"
 	@echo "make coverage  report what they cover   make test-newest, test-lowest  with other versions"
 	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
 	@echo "make test-deployments  run jobs on a real Slurm and dask-gateway, on this machine"
@@ -49,7 +50,7 @@ $(VENV)/.stamp-dev: pyproject.toml | $(BIN)/python $(BIN)/nats-server
 	$(BIN)/uv pip install -q -p $(BIN)/python --compile-bytecode --editable '.[dev]'
 	@touch $@ $(VENV)/.stamp-demo $(VENV)/.stamp-user
 
-# PyTorch is large, so only the slow tests need it. For its CPU build, point PIP_EXTRA_INDEX_URL or
+# PyTorch is large, so `make test` does without. For its CPU build, point PIP_EXTRA_INDEX_URL or
 # PIP_FIND_LINKS at the wheels that PyTorch's installation guide names.
 $(VENV)/.stamp-torch: | $(VENV)/.stamp-dev
 	$(PIP) install --quiet 'torch==$(TORCH)' safetensors
@@ -119,18 +120,22 @@ $(PYTEST) -n 2 --dist worksteal --ignore=tests/on_clusters
 $(PYTEST) -n 3 --dist loadfile tests/on_clusters
 endef
 
-MARKS := not slow
 test: $(VENV)/.stamp-dev
-	$(call run-tests,$(VENV),$(MARKS))
+	$(call run-tests,$(VENV),not slow)
+
+# The sample of the slow tests that CI runs. It changes with the commit.
+SEED ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null || date +%Y%m%d)
+test-sample: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+	$(call run-tests,$(VENV),slow,--sample-seed=$(SEED))
 
 test-all: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-tests,$(VENV))
 
 test-newest: $(NEWEST)/.stamp
-	$(call run-tests,$(NEWEST),$(MARKS))
+	$(call run-tests,$(NEWEST),not slow)
 
 test-lowest: $(LOWEST)/.stamp
-	$(call run-tests,$(LOWEST),$(MARKS))
+	$(call run-tests,$(LOWEST),not slow)
 
 # This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
 # takes about half an hour, since the kernels are compiled under emulation.
@@ -153,7 +158,7 @@ test-deployments: $(DEPLOYMENTS)/.stamp
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: $(NEWEST)/.stamp
 	$(NEWEST)/bin/coverage erase
-	$(call run-tests,$(NEWEST),$(MARKS),--cov --cov-append --cov-report=)
+	$(call run-tests,$(NEWEST),not slow,--cov --cov-append --cov-report=)
 	$(NEWEST)/bin/coverage html --quiet
 	$(NEWEST)/bin/coverage report
 

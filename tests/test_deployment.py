@@ -25,7 +25,7 @@ from dask_dml.preprocessing import TableVectorizer
 
 
 @pytest.mark.parametrize("name", saved_models.MODELS)
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 def test_skops_keeps_a_model_that_has_been_used(name):
     model, *data, _ = saved_models.MODELS[name]
     model = clone(model).fit(*data)

@@ -124,7 +124,6 @@ def run_commands(commands):
         assert done.exit_code == 0, f"{command}: {done.output}"
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_the_maps_of_the_xarray_guide_show_the_planted_patterns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -57,7 +57,7 @@ def failures(estimator):
     return dict.fromkeys(checks, "a row of weight 2 is one draw, step or row, and not two")
 
 
-@pytest.mark.sampled(70)
+@pytest.mark.slow(quick_cases=70)
 @parametrize_with_checks(
     [
         LogisticRegression(),

@@ -20,7 +20,6 @@ def test_a_fingerprint_ignores_timings_but_not_the_last_bit_of_a_coefficient():
     assert fingerprint(first) != fingerprint(second)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
 def test_two_runs_print_the_same_fingerprints():

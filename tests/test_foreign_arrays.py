@@ -69,11 +69,7 @@ MODELS = dict(list_models()) | {
         partial(networks.require_torch().nn.Linear, 4, 1), epochs=1
     ),
 }
-IN_CI = ("pipeline", "foreign search", "table", "wrappers.Incremental", "naive_bayes.GaussianNB")
-each_model = pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.exhaustive] * (name not in IN_CI)) for name in MODELS],
-)
+each_model = pytest.mark.parametrize("name", MODELS)
 each_form = pytest.mark.parametrize("is_lazy", [False, True], ids=["memory", "lazy"])
 
 
@@ -86,7 +82,7 @@ def call(model, method, X):
     return [*result] if method == "staged_predict" else result
 
 
-@pytest.mark.slow
+@pytest.mark.slow(ci_cases=4)
 @each_model
 @each_form
 def test_every_method_refuses_other_coordinates_and_packed_values(name, is_lazy, tmp_path):
@@ -108,7 +104,7 @@ def test_every_method_refuses_other_coordinates_and_packed_values(name, is_lazy,
     call(model.fit(X.data, Y), list_methods(model)[0], X.assign_coords(station=range(4)))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(ci_cases=4)
 @each_model
 @each_form
 def test_every_method_treats_a_masked_value_like_nan(name, is_lazy):
@@ -126,7 +122,6 @@ def test_every_method_treats_a_masked_value_like_nan(name, is_lazy):
         assert_array_equal(get_outcome(method, MASKED), get_outcome(method, FILLED), method)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     # These accept samples of several dimensions, or leave that to another library.

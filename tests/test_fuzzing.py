@@ -32,7 +32,7 @@ def test_random_inputs_are_read_right_or_refused(name):
 @pytest.mark.parametrize(
     "seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 4))]
 )
-@pytest.mark.sampled_in_ci(2)
+@pytest.mark.slow(quick_cases=1)
 def test_a_random_program_agrees_with_pandas_and_scikit_learn(seed, tmp_path):
     Program(np.random.default_rng(seed), tmp_path).run(without=["embeddings"])  # a download
 

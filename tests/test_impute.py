@@ -17,7 +17,7 @@ VISITS = make_visits()
 NUMBERS = VISITS.drop(columns="country")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("strategy", ["mean", "median", "most_frequent", "constant"])
 def test_numbers_are_filled_as_by_scikit_learn(strategy):
     theirs = sklearn.impute.SimpleImputer(strategy=strategy, add_indicator=True)
@@ -30,7 +30,7 @@ def test_numbers_are_filled_as_by_scikit_learn(strategy):
     assert_same_fit(mine, theirs)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("arguments", [{"strategy": "most_frequent"}, {"strategy": "constant"}])
 def test_text_is_filled_as_by_scikit_learn(arguments):
     expected = sklearn.impute.SimpleImputer(**arguments).fit_transform(VISITS)
@@ -64,7 +64,7 @@ def test_arguments_that_need_all_data_are_refused():
         SimpleImputer().fit(frame)
 
 
-@pytest.mark.sampled(34)
+@pytest.mark.slow(quick_cases=34)
 @parametrize_with_checks([SimpleImputer()])
 def test_it_passes_scikit_learns_checks(estimator, check):
     check(estimator)

@@ -26,7 +26,7 @@ MODELS = [
 ]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: type(model).__name__)
 def test_a_later_fit_does_not_change_lazy_results(model):
     X = pd.DataFrame(np.random.default_rng(0).normal(size=(200, 2)), columns=["a", "b"])

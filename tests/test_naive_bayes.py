@@ -40,7 +40,7 @@ def assert_alike(found, expected, X):
     np.testing.assert_array_equal(found.predict(X), expected.predict(X))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [

@@ -28,7 +28,6 @@ def code_cells(notebook):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
-@pytest.mark.sampled_in_ci(2)
 def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     from nbclient import NotebookClient
 

@@ -37,7 +37,7 @@ def dtypes(values):
     return set(values.dtypes) if hasattr(values, "dtypes") else {values.dtype}
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", MODELS)
 def test_float32_stays_where_scikit_learn_keeps_it(name, form):

@@ -171,7 +171,7 @@ def test_a_missing_method_is_named(rows):
         _ = model.predict_proba
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("kind", ["arrays", "arrays of unknown length", "frames", "datasets"])
 def test_an_estimator_learns_one_block_after_the_other(rows, frame, kind, tmp_path):
     X, y = rows

@@ -128,7 +128,6 @@ def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_datagrams", [False, True])
-@pytest.mark.sampled_in_ci(1)
 def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
     for seed in range(20):
         faults = {"seed": seed, "strikes": 1 + seed % 5, "loss": 0.05}

@@ -133,7 +133,7 @@ def test_custom_scorers_of_our_estimators_get_data_and_routed_metadata_in_memory
         np.testing.assert_allclose(actual[f"test_{name}"], expected[f"test_{name}"])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("kind", [Ridge, sklearn.linear_model.Ridge])
 def test_a_dataset_supplies_its_names_target_and_weights(tmp_path, kind):
     X = TABLE[["a", "b"]]

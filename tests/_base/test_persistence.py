@@ -70,7 +70,7 @@ def has_pickle(content: bytes) -> bool:
         return False
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_saved_model_comes_back_with_the_same_bits_and_without_pickle(name, tmp_path):
     model = MODELS[name]()

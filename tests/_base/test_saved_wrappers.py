@@ -92,7 +92,7 @@ def reload(model, folder):
     return dml.load_model(folder / "model.zip")
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_loaded_wrapper_predicts_the_same_in_memory_and_lazily(name, tmp_path):
     model = fit(name)
@@ -119,7 +119,7 @@ def test_calibrators_of_other_scores_are_not_loaded(saving, loading, tmp_path, m
         dml.load_model(tmp_path / "model.zip")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     "options",
     [

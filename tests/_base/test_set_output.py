@@ -88,7 +88,7 @@ def assert_is_frame(found, X, names):
         pd.testing.assert_index_equal(found.compute().index, ROWS.index)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", TRANSFORMERS)
 @pytest.mark.parametrize(
     "container", ["numpy", "pandas", "polars", "dask array", "dask frame", "dataset", "file"]
@@ -116,7 +116,7 @@ def test_results_have_the_container_of_the_rows(name, container, tmp_path):
     np.testing.assert_allclose(np.asarray(found), expected, atol=1e-9)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", TRANSFORMERS)
 @pytest.mark.parametrize("container", ["numpy", "polars", "dask array", "dask frame", "dataset"])
 @pytest.mark.parametrize("is_global", [False, True])
@@ -132,7 +132,7 @@ def test_frames_are_returned_if_set_output_asks(name, container, is_global, tmp_
     assert_is_frame(found, X, mine.get_feature_names_out().tolist())
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     "name", ["StandardScaler", "RobustScaler", "OrdinalEncoder", "OneHotEncoder"]
 )

@@ -91,7 +91,7 @@ def test_a_fit_of_other_data_forgets_the_owners(models, tmp_path):
         model.save(tmp_path / "s.zarr", owner="bank")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", MODELS)
 def test_slices_in_any_order_make_the_identical_model(models, slices, tmp_path, name):
     stores = slices(name)

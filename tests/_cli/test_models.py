@@ -61,7 +61,7 @@ class TestFit:
         assert [fault["kind"] for fault in again["faults"]] == ["checkpoint-resumed"]
         assert again["objective"] == first["objective"]
 
-    @pytest.mark.sampled(2)
+    @pytest.mark.slow(quick_cases=2)
     @pytest.mark.parametrize(
         ("options", "expected"),
         [

@@ -169,7 +169,7 @@ def test_a_vectorizer_in_a_branch_follows_the_options_of_its_model(tmp_path):
     assert "only unseen" in call(*line, "--on-mismatch", "warn").stderr
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
 def test_kept_columns_of_csv_files_stay_as_they_are_written(freight, tmp_path, suffix):
     kept = {

@@ -66,7 +66,7 @@ HOLDERS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_all_containers_have_the_same_rule_for_numbers(holder, tmp_path):
     source = HOLDERS[holder](ODD)
@@ -153,7 +153,7 @@ LABELS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", LABELS)
 @pytest.mark.parametrize("lazy", [False, True])
 def test_boolean_targets_stay_boolean(kind, lazy):
@@ -221,7 +221,7 @@ LAZY = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", LAZY)
 def test_arrays_in_stores_stay_lazy(kind, tmp_path):
     plain = PLAIN.to_numpy(float)
@@ -260,7 +260,7 @@ def shuffled(part, has_fewer=False):
     return pd.DataFrame({"x": x, "y": 3 * x, "weight": 1.0 + (x > 2)})
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("has_fewer", [False, True])
 def test_rows_keep_their_targets_if_the_source_changes_with_each_computation(has_fewer):
     rows = dd.from_map(shuffled, range(3), has_fewer=has_fewer, meta=shuffled(0))

@@ -23,7 +23,7 @@ def same(dataset, X, y) -> None:
     np.testing.assert_array_equal(dataset.y.compute(), y)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("dtype", ["float32", "float64", ">f8", ">f4"])
 def test_round_trip_in_every_layout_keeps_values_and_dtype(tmp_path, flights, layout, dtype):
@@ -42,7 +42,7 @@ def test_round_trip_in_every_layout_keeps_values_and_dtype(tmp_path, flights, la
         assert (dataset.n_rows, dataset.n_columns) == (1_000, 7)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("y", "classes"),
     [
@@ -179,7 +179,7 @@ def test_a_store_in_memory_is_filled_from_a_cluster(client, flights):
         same(dataset, X, y)
 
 
-@pytest.mark.sampled(25)
+@pytest.mark.slow(quick_cases=25)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -81,7 +81,6 @@ def test_a_split_by_count_of_a_frame_that_was_filtered_between_two_sorts(folder)
     ],
     ids=["repartitioned afterwards", "merged before"],
 )
-@pytest.mark.sampled_in_ci(1)
 def test_partitions_of_a_sorted_frame_do_not_depend_on_the_selected_columns(folder, sort):
     (frame,) = freeze_partitions(sort(dd.read_parquet(folder)))
     selections = frame, frame["number"], frame[["a", "b"]]

@@ -153,7 +153,7 @@ def test_a_graph_with_changing_values_is_refused(tmp_path, rows):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", ["data", "indices", "indptr"])
 @pytest.mark.parametrize("damage", ["flipped", "lost"])
 def test_a_damaged_chunk_is_named(tmp_path, rows, name, damage):

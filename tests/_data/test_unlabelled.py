@@ -22,7 +22,7 @@ IDS = [f"row {i}" for i in range(9)]
 X = np.random.default_rng(0).normal(size=(9, 4))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("layout", "chunks"), [("horizontal", (4, -1)), ("vertical", (-1, 2)), ("hybrid", (4, 3))]
 )

@@ -47,10 +47,10 @@ each_fleet = pytest.mark.parametrize(
     ("n_workers", "seeds"),
     [
         (4, range(5)),
-        pytest.param(3, range(100), marks=[pytest.mark.slow, pytest.mark.exhaustive]),
-        pytest.param(5, range(60), marks=[pytest.mark.slow, pytest.mark.exhaustive]),
+        pytest.param(3, range(100), marks=pytest.mark.exhaustive),
+        pytest.param(5, range(60), marks=pytest.mark.exhaustive),
         pytest.param(32, range(6), marks=pytest.mark.slow),
-        pytest.param(100, range(2), marks=[pytest.mark.slow, pytest.mark.exhaustive]),
+        pytest.param(100, range(2), marks=pytest.mark.exhaustive),
     ],
     ids=str,
 )

@@ -61,7 +61,7 @@ def test_a_fit_survives_every_kind_of_fault(kind):
     assert fit.n_falsely_evicted == 0
 
 
-@pytest.mark.sampled(12)
+@pytest.mark.slow(quick_cases=12)
 @pytest.mark.parametrize("kind", ["kill", "hang", "slow", "memory", *sorted(PARTITIONS)])
 @pytest.mark.parametrize("n_hit", [3, 4])
 def test_a_fit_survives_a_fault_of_all_workers_or_all_but_one(kind, n_hit):
@@ -183,7 +183,7 @@ def test_fits_end_with_the_undisturbed_model_under_ten_thousand_schedules(first)
     assert failures_of(simulate(seed) for seed in range(first, first + 2_500)) == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(("n_workers", "n_blocks"), [(1, 3), (2, 1), (3, 16), (7, 40)])
 def test_fits_survive_faults_with_clusters_and_data_of_other_sizes(n_workers, n_blocks):
     fits = [

@@ -112,7 +112,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
     model, target = MODELS[name]
@@ -193,7 +193,7 @@ def test_a_resumed_fit_rebuilds_the_same_preconditioner(tmp_path):
     assert_same_fit(model.fit(wide, TWO), expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("is_sampled", [True, False])
 def test_a_sample_is_solved_only_once(is_sampled, tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml.linear_model._base.choose_sample_fraction", lambda *_: 0.5)
@@ -264,7 +264,7 @@ def begun(tmp_path):
     return arguments
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -297,7 +297,7 @@ def nudged(values):
     return out
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("data", "said"),
     [

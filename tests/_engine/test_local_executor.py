@@ -63,7 +63,7 @@ def by_hand(given, request=REQUEST):
     return surveys.value, sums.value
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize(
     "memory_bytes", [None, 0, 4 * P * N], ids=["resident", "streamed", "half of each"]
 )

@@ -37,7 +37,7 @@ def options(request, tmp_path):
     return chosen
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_columns_of_all_types_pass(options):
     dml.export(fit_pipeline("poisson", 600), **options, check=make_table(300, is_new=True)[0])
     assert options["path"].exists()

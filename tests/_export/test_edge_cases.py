@@ -87,7 +87,7 @@ def test_a_steady_trend(tmp_path, step):
     ],
     ids=["one class and no split", "a long sum", "two targets", "float labels"],
 )
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_odd_models(tmp_path, model, y):
     table = TABLE[["size"]].rename(columns={"size": "_0"})
     assert_exports_agree(model.fit(table, y), table, tmp_path)

@@ -47,7 +47,7 @@ def reload(model, folder):
     ],
     ids=["svm", "boosting", "forest"],
 )
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 def test_calibrated_probabilities(tmp_path, classifier, method, y):
     pipeline = make_pipeline(TableVectorizer(), classifier)
     model = CalibratedClassifierCV(pipeline, method=method, cv=2).fit(TABLE, y)
@@ -65,7 +65,7 @@ def test_calibrated_probabilities(tmp_path, classifier, method, y):
         TunedThresholdClassifierCV(LOGISTIC, scoring=make_scorer(f1_score, pos_label="bad"), cv=2),
     ],
 )
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_decision_thresholds(tmp_path, model):
     assert_exports_agree(reload(clone(model).fit(TABLE, LOANS), tmp_path), NEW_ROWS, tmp_path)
 
@@ -104,7 +104,7 @@ def test_a_threshold_decides_nothing_without_a_probability(tmp_path):
         {"transformer": make_pipeline(FunctionTransformer(np.log, np.exp), StandardScaler())},
     ],
 )
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_transformed_targets(tmp_path, options, shape):
     model = TransformedTargetRegressor(make_pipeline(TableVectorizer(), Ridge()), **options)
     model.fit(TABLE, np.resize(np.exp(SCORE), shape))

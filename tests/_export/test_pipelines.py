@@ -23,8 +23,7 @@ def list_cases():
     for name in PIPELINES:
         for runtime in ("onnx", "sqlite", "duckdb", "postgresql", "node"):
             is_outside = runtime in ("postgresql", "node")
-            marks = [pytest.mark.slow] * (is_outside or name not in QUICK)
-            marks += [pytest.mark.exhaustive] * (is_outside and name not in TYPICAL)
+            marks = pytest.mark.slow if is_outside or name not in QUICK else ()
             yield pytest.param(name, runtime, marks=marks)
 
 

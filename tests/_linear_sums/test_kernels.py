@@ -116,7 +116,7 @@ def test_wide_blocks(p):
         assert_close(mine, reference_statistics(request, X, y, weight))
 
 
-@pytest.mark.sampled(33)
+@pytest.mark.slow(quick_cases=33)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("score", [-1e8, -1e4, -800.0, -40.0, -1.0, 0.0, 1.0, 40.0, 800.0, 1e8])
 def test_scores_of_any_size_give_the_loss_of_numpy(loss, score):
@@ -288,9 +288,8 @@ def hash_sums(cpu=None):
     return json.loads(run.stdout)
 
 
-@pytest.mark.slow  # every function is compiled anew
+@pytest.mark.exhaustive  # every function is compiled anew
 @pytest.mark.parametrize("cpu", ["generic", pytest.param("haswell", marks=pytest.mark.exhaustive)])
-@pytest.mark.exhaustive
 def test_bits_are_the_same_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 

@@ -36,7 +36,7 @@ def second_derivative(terms, row):
     return matrix
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @given(st.data())
 def test_residual_is_the_derivative_of_the_loss(loss, data):
@@ -53,7 +53,7 @@ def test_residual_is_the_derivative_of_the_loss(loss, data):
         np.testing.assert_allclose((up - down) / (2 * h), terms.gradient[:, k], atol=2e-8)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @given(st.data())
 def test_second_derivative_is_that_of_the_residual_and_is_within_its_bound(loss, data):
@@ -76,7 +76,7 @@ def test_second_derivative_is_that_of_the_residual_and_is_within_its_bound(loss,
         assert eigenvalues[-1] <= loss.hessian_bound + 1e-15
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @given(st.data())
 def test_the_loss_is_finite_and_convex_for_scores_of_any_size(loss, data):
@@ -128,7 +128,7 @@ def test_multinomial_loss_is_that_of_the_softmax_and_keeps_its_digits(scores, ta
     )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3), MultinomialLoss(5)], ids=repr)
 @given(st.data())
 def test_third_derivative_is_bounded_by_the_self_concordance(loss, data):

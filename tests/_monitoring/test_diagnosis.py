@@ -59,7 +59,7 @@ def test_stale_updates_are_named():
     assert not any(diagnose(even, seed, descent, "async") for seed in range(20))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("seed", range(20))
 def test_stochastic_steps_that_are_too_long_are_named(seed):
     X = np.eye(2)[[0, 1] * 500]

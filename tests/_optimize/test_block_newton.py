@@ -68,7 +68,7 @@ def solve_both(owners, tol=1e-10):
     return plain, n_plain, owners.solve(BlockNewton(owners.goal(tol))), len(owners.asked)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize("sizes", [(10, 10, 10), (40, 25, 60)])
 def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):

@@ -117,7 +117,7 @@ SAMPLING = {
 BY_GRADIENTS = {"lbfgs", "block-newton", "proximal-lbfgs", "gd"}
 
 
-@pytest.mark.sampled(11)
+@pytest.mark.slow(quick_cases=11)
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS)
@@ -132,7 +132,7 @@ def test_every_solver_reaches_the_optimum(name, loss, intercept):
         assert state.gap <= 1e-10
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", sorted(BY_GRADIENTS - {"gd"}))
 def test_gradients_lead_on_where_rounding_hides_the_decrease(name, loss):
@@ -211,7 +211,7 @@ def test_least_squares_of_nearly_equal_columns_has_a_true_gap_or_none(distance):
         assert np.isnan(state.gap)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("factor", [100.0, -1e4])
 @pytest.mark.parametrize("loss", LOSSES[:2], ids=repr)
 def test_newton_recovers_from_a_bad_start(loss, factor):
@@ -266,7 +266,7 @@ def test_a_solver_stops_if_no_trial_goes_down(name):
     np.testing.assert_array_equal(state.point, first.point)
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS | SAMPLING)
 def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(name, loss):

@@ -87,7 +87,7 @@ def test_coefficients_are_those_of_proximal_newton(n, p, share, ratio, loss, int
     np.testing.assert_array_equal(found == 0.0, expected == 0.0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize("share", [0.3, 0.03])
 def test_with_an_intercept_a_few_more_gradients_certify_the_result(loss, share):

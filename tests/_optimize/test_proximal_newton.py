@@ -80,7 +80,7 @@ def least_squares_objective(model, X, y, alpha, ratio):
     return left + alpha * (ratio * absolute + (1.0 - ratio) / 2.0 * squares)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("shape", [(3_000, 200), (80, 400)])
 @pytest.mark.parametrize(
     ("share", "ratio", "fit_intercept"),

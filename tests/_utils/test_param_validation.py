@@ -58,7 +58,7 @@ def test_a_constructor_has_scikit_learns_parameters_in_its_places(name):
     assert all(parameter in documented for parameter in ours)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", sorted(set(ESTIMATORS) - {"LinearSVR"}))
 def test_scikit_learns_default_arguments_are_accepted(name):
     given = sklearns(name)().get_params()
@@ -85,7 +85,7 @@ def test_an_argument_without_effect_is_kept_and_changes_nothing(tmp_path):
     assert dml.load_model(tmp_path / "other.zarr").random_state is None
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -125,7 +125,6 @@ def test_rows_may_be_fewer_than_clusters_if_some_are_equal():
 @pytest.mark.parametrize(
     ("last", "form"), [*((last, np.asarray) for last in range(5)), (1, scipy.sparse.csr_array)]
 )
-@pytest.mark.sampled_in_ci(3)
 def test_an_interrupted_fit_goes_on_to_the_same_bits(last, form, tmp_path):
     def interrupt(event):
         if isinstance(event, RoundEnded) and event.round == last:
@@ -179,7 +178,7 @@ def test_rows_that_cannot_be_clustered_are_named(rows):
         KMeans().fit(rows).fit(odd.fillna(0.0)).predict(odd)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("offset", [20240131.0, 1.7e18])
 @pytest.mark.parametrize("form", [np.asarray, scipy.sparse.csr_array])
 def test_a_constant_feature_far_from_zero_changes_nothing(form, offset):

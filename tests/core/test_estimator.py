@@ -61,7 +61,7 @@ def no_computing(dsk, keys, **kwargs):
 # -- kinds of input -------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("weighted", [False, True])
 @pytest.mark.parametrize("make", [LogisticRegression, Ridge])
 def test_dask_arrays_give_the_bits_of_numpy_in_the_same_blocks(make, rows, in_blocks, weighted):
@@ -155,7 +155,7 @@ def test_a_dataset_and_its_path_are_fitted_with_their_weights_and_names(rows, tm
     assert_same_fit(doubled, classifier().fit(X, labels, 2.0 * weight))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("solver", ["auto", "newton", "block-newton", "lbfgs"])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
 def test_a_dataset_in_parts_of_columns_has_the_same_optimum(rows, tmp_path, layout, solver):
@@ -189,7 +189,7 @@ def test_prediction_of_dask_input_is_lazy_and_that_of_numpy(rows, n_classes):
         ) else np.testing.assert_array_equal(found.compute(), expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("make", [LogisticRegression, Ridge, PoissonRegressor])
 def test_score_of_dask_input_is_that_of_numpy(make, rows):
     X, y, weight = rows

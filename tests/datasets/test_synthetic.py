@@ -34,7 +34,7 @@ def values(pair, scheduler="sync"):
     return dask.compute(*pair, scheduler=scheduler)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", [*MAKERS, "tabular"])
 def test_a_row_does_not_depend_on_chunks_threads_or_rows_behind_it(name):
     make = MAKERS.get(name, synthetic.tabular)

@@ -83,7 +83,7 @@ def test_singular_vectors_are_those_of_rows_that_are_not_centered(rows):
     assert_like(TruncatedSVD(4).fit(da.from_array(rows, chunks=(300, 12))), expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("chunks", [(150, 2_100), (40, 800)])
 def test_wide_rows_need_a_few_passes_and_no_matrix_of_all_columns(wide, chunks):
     X = da.from_array(wide, chunks=chunks)
@@ -101,7 +101,7 @@ def test_wide_rows_have_all_components_if_they_are_few(wide):
     assert PCA().fit(wide).n_components_ == 150
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_columns", [40, 2_100])
 def test_sparse_rows_are_decomposed_like_dense_ones(n_columns):
     rng = np.random.default_rng(2)
@@ -181,7 +181,7 @@ def test_weights_of_a_dataset_count_like_repeated_rows(rows, tmp_path):
     np.testing.assert_allclose(PCA(3).fit(X).components_, PCA(3).fit(repeated).components_)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("last", range(3))
 def test_an_interrupted_fit_goes_on_to_the_same_bits(wide, last, tmp_path):
     def interrupt(event):

@@ -37,7 +37,7 @@ def convert(request):
     return lambda values: dd.from_pandas(values, npartitions=min(2, len(values)))
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     ("column", "expected"),
     [
@@ -54,7 +54,7 @@ def test_a_table_of_one_odd_column(make, convert, column, expected):
     assert make().fit(convert(odd), convert(Y)).score(odd, Y) == pytest.approx(expected)
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("n_rows", [1, 300])
 def test_a_single_class_is_predicted(make, convert, n_rows):
     rows = X[:n_rows]
@@ -63,7 +63,7 @@ def test_a_single_class_is_predicted(make, convert, n_rows):
     np.testing.assert_array_equal(model.predict_proba(rows), np.ones((n_rows, 1)))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_classes_without_weight_are_not_predicted(make, convert):
     weight = (Y == "yes").astype(float)
     model = make().fit(convert(X), convert(Y), convert(weight))
@@ -72,7 +72,7 @@ def test_classes_without_weight_are_not_predicted(make, convert):
         model.fit(convert(X), convert(Y), convert(0.0 * weight))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 def test_other_columns_at_prediction_are_named(make, convert):
     model = make().fit(convert(X), convert(Y))
     for other, name in ((X.assign(more=1.0), "more"), (X[["x"]], "kind")):
@@ -98,7 +98,7 @@ def test_text_is_no_number(make_regressor, convert):
         make_regressor().fit(convert(X), convert(Y))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_classes_and_levels_only_among_held_out_rows(convert):
     model = BOOSTING(early_stopping=True)
     other = X[:20].assign(kind=pd.Categorical(["unseen"] * 20))

@@ -109,7 +109,7 @@ def test_offsets_stay_with_their_rows_in_a_filtered_frame(rates):
     np.testing.assert_array_equal(lazy.compute(), expected)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("convert", [np.asarray, da.from_array])
 @pytest.mark.parametrize("offset", [np.zeros(399), np.zeros((400, 2)), np.full(400, -np.inf)])
 def test_an_invalid_offset_is_named(rates, offset, convert):

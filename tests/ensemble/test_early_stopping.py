@@ -47,7 +47,7 @@ def test_a_warm_start_goes_on_from_the_best_iteration():
     np.testing.assert_allclose([*model.staged_predict(X)][best - 1], expected)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     ("y", "scoring"),
     [

@@ -181,7 +181,7 @@ def test_the_out_of_bag_score_does_not_depend_on_the_mean_of_the_target():
     assert far == pytest.approx(near, abs=0.01)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("criterion", ["gini", "entropy", "poisson", "squared_error"])
 def test_a_tree_of_all_rows_and_features_is_scikit_learns(criterion):
     is_classifier = criterion in ("gini", "entropy")
@@ -223,7 +223,7 @@ def test_samples_are_drawn_in_proportion_to_their_weight():
     assert model._ensemble.trees.weights.mean() == pytest.approx(500 * (0.18 + 0.83), rel=0.03)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_classes", [3, 2, None])
 def test_out_of_bag_predictions_give_the_out_of_bag_score(n_classes):
     X, y = draw_rows(300, 0, n_classes)

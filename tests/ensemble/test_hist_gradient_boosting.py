@@ -145,7 +145,7 @@ def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
         model.set_params(max_iter=5).fit(X, y)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_rows_beside_x_stop_the_fit_and_grow_no_trees(is_lazy):
     X, score = draw_rows(1_000, 0)
@@ -173,7 +173,7 @@ def test_scores_are_empty_without_early_stopping():
     assert model.train_score_[-1] == pytest.approx(expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_stages_are_the_predictions_of_shorter_fits(n_classes):
     X, score = draw_rows(300, 0)

@@ -65,7 +65,7 @@ def fit(request):
     return SimpleNamespace(block=block, queries=queries, answers=[each(block) for each in queries])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_a_block_that_knows_the_last_query_needs_no_more_than_the_news(fit):
     block, (first, *others) = forget(fit.block), fit.queries
     found = [first(block), *(query.delta(block) for query in others)]
@@ -81,7 +81,7 @@ def ask(block, query, is_brief):
         return query(block)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_threads", [1, 4])
 @pytest.mark.parametrize("disturb", [forget, move])
 def test_queries_in_any_order_have_the_same_answers(fit, n_threads, disturb):

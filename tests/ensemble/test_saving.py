@@ -48,7 +48,7 @@ def test_a_pipeline_is_saved_with_its_trees(tmp_path, rows):
     np.testing.assert_array_equal(found, model.predict(X))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     "name",
     [

@@ -21,7 +21,7 @@ TERMS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("option", ["min_df", "max_features", "vocabulary"])
 @pytest.mark.parametrize("kind", TERMS)
 def test_any_terms_of_an_analyzer_give_the_matrix_of_scikit_learn(kind, option, monkeypatch):

@@ -72,7 +72,7 @@ def assert_same(found, expected):
     np.testing.assert_allclose(found.toarray(), expected.toarray(), rtol=1e-14)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", containers([""]))
 def test_every_container_has_scikit_learns_features(reviews, name):
     texts = reviews["text"].tolist()
@@ -87,7 +87,7 @@ def test_every_container_has_scikit_learns_features(reviews, name):
         assert_same(ours.transform(X), expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -52,7 +52,7 @@ def test_all_statistics_follow_their_definitions(old, new):
     assert table["verdict"].tolist() == ["large", "moderate", "none"]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("shift", "verdict"), [(0.1, "none"), (0.25, "small"), (0.6, "large"), (1.0, "large")]
 )

@@ -39,7 +39,7 @@ def test_the_stability_index_follows_its_definition():
     assert p_value == pytest.approx(scipy.stats.chi2.sf(scaled, 2))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     "draw",
     [

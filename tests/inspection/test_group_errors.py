@@ -147,7 +147,6 @@ def errors_of_fitted_model(kind, seed, mean_rate, n_train=20_000, n_test=5_000):
     return list_errors(model, X[n_train:], y[n_train:])
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("errors_of", "kind"),
@@ -161,7 +160,6 @@ def test_few_of_200_correct_models_are_blamed(errors_of, kind, record_property):
     assert n_blamed <= 10
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS[:3])
 def test_most_of_200_planted_errors_are_listed(kind, record_property):

@@ -92,7 +92,7 @@ def test_columns_and_blocks_of_every_layout_have_the_statistics_of_pandas(tmp_pa
     pd.testing.assert_frame_equal(dml.profile(str(store)).blocks, found.blocks)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     "given",
     [
@@ -117,7 +117,7 @@ def test_arrays_and_frames_are_profiled_too(frame, given):
     assert found.target is None
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("dtype", ["float32", "int8", "uint16", "int64", "bool", ">f4"])
 def test_all_number_types_are_taken(dtype):
     X = np.random.default_rng(1).integers(0, 2, size=(500, 2)).astype(dtype)
@@ -140,7 +140,7 @@ def test_a_numeric_target_has_the_statistics_of_a_column(tmp_path, frame):
         assert_rows(row, pd.DataFrame({"delay": part}), exact=key != "all")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     "labels", [np.array([False, True]), np.array([3, 7, -1]), np.array(["a", "b & c"])]
 )
@@ -185,7 +185,7 @@ def test_sparse_datasets_are_profiled(tmp_path):
     assert_rows(found.blocks.loc[4], dense[800:])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_chunk_is_read_once(frame, layout):
     read = []

@@ -83,7 +83,7 @@ def test_the_stability_index_of_categories_has_its_closed_form():
 
 
 @pytest.mark.parametrize("source", ["pandas", "dask", "csv", "parquet"])
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_a_profile_agrees_with_pandas(tmp_path, source):
     table = data = OLD.drop(columns="shop")
     if source == "dask":

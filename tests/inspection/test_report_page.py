@@ -58,7 +58,6 @@ def reports(table, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "trees", "numbers", "bare"])
-@pytest.mark.sampled_in_ci(2)
 def test_all_fits_on_narrow_and_wide_screens(reports, name):
     with open_page() as page:
         for width in (400, 800, 1_600):

@@ -45,7 +45,7 @@ def scores_of(model, X):
     return model.decision_function(X) if hasattr(model, "decision_function") else model.predict(X)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", FREE)
 def test_collinear_and_constant_columns_change_no_prediction(name):
     X, y, _ = make_data(MODELS[name].target)
@@ -56,7 +56,7 @@ def test_collinear_and_constant_columns_change_no_prediction(name):
     assert np.abs(model.coef_).max() <= 2.0 * np.abs(expected.coef_).max()
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", FREE)
 def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
     X, y, _ = make_data(MODELS[name].target, p=3)
@@ -68,7 +68,7 @@ def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
     assert model.gap_ <= 1e-8
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", PENALIZED)
 @pytest.mark.parametrize("kind", ["collinear", "badly scaled", "far from zero", "wide"])
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
@@ -96,7 +96,7 @@ def test_with_a_penalty_difficult_columns_have_a_certified_optimum(name, kind):
     assert model.evaluate(ours, X, y) <= least * (1.0 + 1e-7)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", [name for name in MODELS if "folds" not in name])
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_rows_without_weight_and_empty_blocks_are_as_if_they_were_not_there(name):
@@ -112,7 +112,7 @@ def test_rows_without_weight_and_empty_blocks_are_as_if_they_were_not_there(name
     np.testing.assert_allclose(model.intercept_, expected.intercept_, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -197,7 +197,7 @@ SEPARABLE = [
 ]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", SEPARABLE)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 def test_separable_classes_without_a_penalty_give_a_warning(kind, fit_intercept):
@@ -235,7 +235,7 @@ def test_nearly_separable_classes_give_no_such_warning(n_wrong, max_iter):
     assert not any("separable" in str(warning.message) for warning in caught)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("model", [PoissonRegressor(), TweedieRegressor(power=1.5)])
 def test_counts_that_are_zero_wherever_a_column_is_not_are_said(model):
     X, y, _ = make_data("counts")
@@ -271,7 +271,7 @@ def test_targets_whose_squares_overflow_are_refused(name):
         without_penalty(name).fit(da.from_array(X, chunks=(90, -1)), da.from_array(1e200 * y, 90))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", [name for name in FREE if "logistic" not in name])
 def test_numbers_in_text_are_targets_as_others(name):
     X, y, _ = make_data(MODELS[name].target)

@@ -93,7 +93,7 @@ def test_scores_of_two_classes_are_scikit_learns(scoring):
         LogisticRegressionCV(scoring=scoring).fit(X, np.arange(len(X)) % 3)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -285,7 +285,7 @@ def regression(n=300, p=5, seed=2):
     return X, X @ rng.normal(size=p) + 4.0 * rng.normal(size=n) - 50.0, rng.exponential(size=n)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     ("scoring", "weighted", "fit_intercept"),
     [(None, False, True), ("r2", True, True), ("neg_mean_squared_error", True, False)],
@@ -342,7 +342,7 @@ def test_a_fold_with_a_constant_target_scores_as_in_scikit_learn():
     assert (mine.alpha_, mine.best_score_) == (other.alpha_, pytest.approx(other.best_score_))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_classes", [2, 3])
 @pytest.mark.filterwarnings("ignore:The parameter 'use_legacy_attributes' was dep:FutureWarning")
 @pytest.mark.parametrize("is_legacy", [True, False])

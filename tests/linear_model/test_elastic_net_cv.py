@@ -37,7 +37,7 @@ EXACT = {"tol": 1e-10, "max_iter": 10**6}
 
 # Columns far from 0 are well conditioned only once an intercept has centered them: coordinate
 # descent, which the expected values come from, does not get there otherwise.
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("fit_intercept", "is_weighted", "away"),
     [(True, False, 0.0), (True, True, 50.0), (False, True, 0.0)],
@@ -50,7 +50,7 @@ def test_the_lasso_agrees_with_scikit_learn(fit_intercept, is_weighted, away):
     agree(LassoCV(**arguments).fit(X, y, weight), expected, X)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("ratios", [0.5, [0.2, 0.9, 1.0]])
 @pytest.mark.parametrize("alphas", [20, [0.001, 0.3, 0.05, 0.0]])
 def test_the_elastic_net_agrees_with_scikit_learn(ratios, alphas):
@@ -65,7 +65,7 @@ def test_the_elastic_net_agrees_with_scikit_learn(ratios, alphas):
     assert model.l1_ratio_ == expected.l1_ratio_
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("splitter", [KFold(4), KFold(4, shuffle=True, random_state=0), GroupKFold])
 def test_splitters_divide_the_rows_as_they_do_for_scikit_learn(splitter):
     X, y, _ = make_data(seed=2)

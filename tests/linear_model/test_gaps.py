@@ -98,7 +98,7 @@ def test_a_tiny_penalty_counts_if_the_rows_are_fitted_exactly():
     assert model.n_passes_ == 2.0
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize(
     ("model", "single"),
@@ -154,7 +154,7 @@ def all_levels(rng, n):
     return X, 0.4 * region - 0.3 * kind + 0.3 * slope
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize(
     ("model", "draw"),
@@ -183,7 +183,7 @@ def test_indicators_of_all_levels_are_certified_without_a_penalty(model, draw, f
         assert model.history_["objective"].iloc[-1] == pytest.approx(objective, rel=2e-8)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("C", [10.0, 1000.0])
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_rare_levels_with_a_weak_penalty_take_few_passes(n_classes, C):
@@ -210,7 +210,7 @@ NO_PENALTY = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     "container", [np.asarray, scipy.sparse.csr_matrix], ids=["dense", "sparse"]
 )
@@ -257,7 +257,7 @@ def test_digits_that_are_lost_in_float32_are_not_fitted(seed):
     assert np.abs(model.coef_).max() < 1.0
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_columns_of_a_table_vectorizer_need_no_penalty(name):
     rng = np.random.default_rng(0)
@@ -292,7 +292,7 @@ def excess(x, y, model):
     )
 
 
-@pytest.mark.sampled(12)
+@pytest.mark.slow(quick_cases=12)
 @pytest.mark.parametrize("shift", [0.0, 1e6, 1e9, 1e11, 1e12, 1e13, 1e14, 1e15])
 @pytest.mark.parametrize("is_target", [False, True])
 @pytest.mark.parametrize("model", [LinearRegression(), Ridge(1e-12)], ids=["plain", "ridge"])
@@ -320,7 +320,7 @@ def test_a_target_far_from_zero_is_blamed(model, shift):
     assert not model.gap_ <= 1e-8
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("size", [1e-165, 1e-20, 1e165])
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
@@ -341,7 +341,7 @@ def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
         assert model.gap_ <= 1e-8
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
@@ -358,7 +358,7 @@ def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
     assert model.n_passes_ <= 40.0
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("size", [1e-165, 1e-155])
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_a_column_whose_squares_vanish_is_named(name, size):

@@ -50,7 +50,7 @@ def make_data(name, n=400, seed=0):
     return X, y, rng.integers(0, 4, n).astype(float)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.slow(quick_cases=7)
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize("weighted", [True, False])
@@ -115,7 +115,7 @@ def test_several_classes_are_relative_to_the_first(fit_intercept):
         np.testing.assert_allclose(summary.null_deviance, -2.0 * expected.llnull, rtol=1e-9)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", CASES)
 def test_collinear_columns_are_nan_and_do_not_change_the_rest(name):
     X, y, weight = make_data(name)
@@ -132,7 +132,7 @@ def test_collinear_columns_are_nan_and_do_not_change_the_rest(name):
     assert "2 not defined because of collinear columns" in str(summary)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.slow(quick_cases=7)
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("power", [3, 6, 8])
 def test_the_deviance_is_that_of_the_printed_estimates(name, power):

@@ -12,7 +12,7 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_partitions", [0, 3])
 def test_a_column_that_tells_the_classes_apart_is_named(n_partitions):
     rng = np.random.default_rng(0)

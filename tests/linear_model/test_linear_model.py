@@ -32,7 +32,7 @@ from dask_dml.linear_model import (
 LOCAL = dml.Runtime(client="local")
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize("weighted", [True, False])
@@ -67,7 +67,7 @@ def test_a_fit_is_scikit_learns(name, fit_intercept, weighted):
     assert ours.score(X, y, weight) == pytest.approx(expected, rel=rtol)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_the_gap_bounds_what_is_left_wherever_a_fit_stops(name):
@@ -120,7 +120,7 @@ def assert_scikit_learns(model, X, y, weight=None):
     assert model.gap_ <= 1e-12
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", ["badly scaled", "imbalanced"])
 @pytest.mark.parametrize("n_classes", [2, 5])
 @pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
@@ -138,7 +138,7 @@ def test_penalties_of_any_strength_have_scikit_learns_optimum(n_classes, C):
     assert_scikit_learns(LogisticRegression(C, tol=1e-14, runtime=LOCAL).fit(X, y), X, y)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.slow(quick_cases=7)
 @pytest.mark.parametrize(
     ("n_classes", "class_weight"),
     [(2, "balanced"), (2, {0: 1.0, 1: 30.0}), (2, {1: 0.2}), (3, "balanced"), (3, {2: 0.25})],
@@ -243,7 +243,7 @@ def deficient(kind):
     return X, rng.normal(size=len(X)) + 3.0
 
 
-@pytest.mark.sampled(15)
+@pytest.mark.slow(quick_cases=15)
 @pytest.mark.parametrize("weighted", [False, True])
 @pytest.mark.parametrize("fit_intercept", [False, True])
 @pytest.mark.parametrize(
@@ -277,7 +277,7 @@ def test_every_solver_finds_the_least_squares(solver, noise):
         assert noise == 0.0 or model.gap_ <= 1e-8
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("shape", [(300, 6), (100, 200)])
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize("alpha", [0.0, 0.5])
@@ -405,7 +405,7 @@ def test_quantiles_of_many_rows_are_sampled_first(quantile, alpha):
     assert model.n_passes_ < 1 + len(model.history_)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("kind", ["integers", "repeated rows", "constant target"])
 @pytest.mark.parametrize("alpha", [0.0, 0.05])
 def test_quantiles_whose_optimum_is_not_unique_have_the_least_objective(kind, alpha):

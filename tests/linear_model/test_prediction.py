@@ -57,7 +57,7 @@ def as_sparse(values, chunks):
     )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("storage", [as_dense, as_sparse])
 @pytest.mark.parametrize("chunks", [(50, 3), (N, (1, 2, 4)), ((7, 100, 13), 1)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
@@ -124,7 +124,7 @@ DATASETS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("name", DATASETS)
 def test_datasets_of_all_layouts_are_predicted(fitted, tmp_path, name):
     model, y = fitted["two classes"]

@@ -26,7 +26,7 @@ def rows():
     return X, y, rng.random(N)
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.slow(quick_cases=9)
 @pytest.mark.parametrize(
     ("name", "given"),
     [
@@ -67,7 +67,7 @@ def test_one_pass_is_enough_where_second_moments_are(rows):
         assert model.set_params(runtime=LOCAL).fit(X, y).n_passes_ == 1.0
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("given", [{}, {"solver": "lbfgs"}])
 def test_dask_arrays_of_several_targets_are_fitted_like_each_alone(rows, given):
     X, y, _ = rows

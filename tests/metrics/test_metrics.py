@@ -43,7 +43,7 @@ def rows():
     return X
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.slow(quick_cases=10)
 @pytest.mark.parametrize("name", [*CLASSIFIERS, *PROBABILITIES, *REGRESSORS])
 def test_lazy_rows_have_the_metrics_of_scikit_learn(rows, name):
     rng = np.random.default_rng(1)
@@ -151,7 +151,7 @@ def columns_of(frame):
     return frame[[0]], frame[1], frame[2]
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("missing", ["y", "sample_weight"])
 @pytest.mark.parametrize("container", CONTAINERS)
 @pytest.mark.parametrize("estimator", [LogisticRegression, Ridge, PoissonRegressor])

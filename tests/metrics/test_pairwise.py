@@ -19,7 +19,7 @@ X_BLOCKS = da.from_array(X, chunks=(50, 2))
 Y_BLOCKS = da.from_array(Y, chunks=(70, 4))
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize(
     "name",
     [

@@ -48,7 +48,7 @@ class MeanEncoder(sklearn.preprocessing.TargetEncoder):
     pass
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_an_unknown_encoder_cross_fits_the_training_rows(data, is_nested):
     step = MeanEncoder(cv=KFold(3))
@@ -57,7 +57,7 @@ def test_an_unknown_encoder_cross_fits_the_training_rows(data, is_nested):
     assert_like_scikit_learn(model, GRID, data[0].round(1), data[1])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("scaler", [StandardScaler, MinMaxScaler])
 def test_a_step_that_works_in_place_leaves_the_data_unchanged(data, scaler):
     X = data[0].copy()
@@ -65,7 +65,7 @@ def test_a_step_that_works_in_place_leaves_the_data_unchanged(data, scaler):
     np.testing.assert_array_equal(X, data[0])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("outlier", [1e9, 1e30])
 def test_an_outlier_in_the_test_set_does_not_scale_the_training_set(data, outlier):
     X, y = data
@@ -102,7 +102,7 @@ def test_a_custom_metric_is_not_taken_for_a_standard_one_of_its_name(data):
     assert_like_scikit_learn(Ridge(), {"alpha": [0.1, 9.0]}, X, y, scoring=make_scorer(r2_score))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("of_fit", [False, "other", True])
 def test_the_fit_and_the_scorer_get_the_weights_that_they_request(data, of_fit):
     weights = {"sample_weight": data[1] ** 2} | (
@@ -119,7 +119,7 @@ def test_a_model_that_works_in_place_does_not_affect_the_next_candidate(data):
     assert_like_scikit_learn(model, GRID, *data)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.filterwarnings("ignore:One or more of the")
 @pytest.mark.parametrize("scoring", [None, ["r2", "neg_max_error"]])
 def test_a_candidate_that_fails_on_shared_features_gets_the_error_score(data, scoring):
@@ -157,10 +157,9 @@ CROSS_FITTED = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("has_train_score", [False, True])
 @pytest.mark.parametrize("is_lazy", [False, True])
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("name", CROSS_FITTED)
 def test_candidates_share_cross_fitted_features(name, is_lazy, has_train_score):
     X, y, weight = make_visits(is_lazy)

@@ -42,7 +42,7 @@ def computed(*frames):
     return [each.compute() if hasattr(each, "compute") else each for each in frames]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize(
     "rule",
     [{}, {"stratify": "returned"}, {"groups": "customer"}, {"time": "at"}, {"shuffle": False}],
@@ -107,7 +107,7 @@ def test_tests_are_later_than_training(frame):
     assert train["at"].max() < test["at"].min()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("form", ["%d.%m.%Y", "%d/%m/%Y %H:%M", "%m/%d/%Y", "%Y-%m-%d"])
 def test_dates_in_text_are_ordered_as_times(frame, form):
     text = frame.assign(day=frame["at"].dt.strftime(form))
@@ -116,14 +116,14 @@ def test_dates_in_text_are_ordered_as_times(frame, form):
     assert len(test) == pytest.approx(0.1 * N_ROWS, abs=24)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_numbers_in_text_are_ordered_as_numbers(frame):
     text = frame.assign(week=frame["number"].astype(str))
     _, test = computed(*train_test_split(text, test_size=0.25, time="week"))
     assert test["number"].min() == 0.75 * N_ROWS
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("form", ["%Y-%m", "%G-W%V", "quarter", "ordered"])
 def test_periods_and_ordered_categories_have_an_order(orders, form):
     if form == "quarter":
@@ -231,7 +231,7 @@ def test_arrays_of_unknown_length_are_split_alike():
     np.testing.assert_array_equal(X[:, 0], y)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("sizes", [{}, {"test_size": 0.37}, {"train_size": 0.3, "test_size": 0.1}])
 def test_without_shuffling_a_frame_is_split_as_by_scikit_learn(orders, sizes):
     lazy = train_test_split(dd.from_pandas(orders, npartitions=7), shuffle=False, **sizes)
@@ -239,7 +239,7 @@ def test_without_shuffling_a_frame_is_split_as_by_scikit_learn(orders, sizes):
     assert [[*part["number"].compute()] for part in lazy] == [[*part] for part in expected]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("options", [{}, {"test_size": 100}, {"shuffle": False}])
 def test_rows_of_several_sources_stay_together(orders, options):
     X = dd.from_pandas(orders, npartitions=3)

@@ -44,7 +44,7 @@ def test_lbfgs_reaches_scipys_optimum_in_25_rounds(n_rows):
     [{}, {"topology": "peer-to-peer"}, {"topology": "hybrid"}, {"consistency": "async"}],
     ids=str,
 )
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_sgd_gets_close_in_every_topology(plan):
     model = Minimizer(weibull, START, solver="sgd", runtime=dml.Runtime("local", **plan))
     model.fit(da.from_array(X, ((900, 0, 1, 1_099), -1)), Y)
@@ -73,7 +73,7 @@ def test_encoded_tables_arrive_as_sparse_matrices():
 @pytest.mark.parametrize(
     ("solver", "shift", "tol"), [("lbfgs", 2.0, 1e-7), ("lbfgs", 500.0, 1e-7), ("sgd", 2.0, 5e-3)]
 )
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_badly_scaled_features_do_not_stop_a_solver_early(solver, shift, tol):
     scaled = (X + np.array([0.0, 0.0, 0.0, shift])) * [1.0, 1e-2, 1.0, 2e4]
     model = Minimizer(weibull, START, solver=solver).fit(scaled, Y)
@@ -140,7 +140,7 @@ def test_fits_that_do_not_converge_say_so():
 
 
 @pytest.mark.parametrize("solver", ["lbfgs", "sgd"])
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_path):
     def interrupt(event):
         if getattr(event, "round", -1) == 3:
@@ -158,7 +158,7 @@ def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_pa
 @pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (0, 1, 3, 3_996)])
 @pytest.mark.parametrize("shuffle", [True, False])
 @pytest.mark.filterwarnings("ignore:.*the blocks differ")
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chunks, shuffle):
     y = np.repeat([0.0, 1.0], [3_000, 1_000])
     ones = da.ones((4_000, 1), chunks=(chunks, 1))
@@ -183,7 +183,7 @@ def ridge(theta):
 
 @pytest.mark.parametrize(("solver", "tol"), [("lbfgs", 1e-5), ("sgd", 0.02)])
 @pytest.mark.parametrize("n_chunk_rows", [2_000, 100])
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_weights_and_a_penalty_give_ridge_regression_in_any_chunks(solver, tol, n_chunk_rows):
     target = np.log(Y[:, 0]) * np.linspace(-1.0, 2.0, len(X))
     weight = np.linspace(-1.0, 3.0, len(X)).clip(0.0)  # The first blocks have none.

@@ -94,9 +94,8 @@ STEPS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow(ci_cases=4)
 @pytest.mark.parametrize("is_lazy", [False, True])
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("name", STEPS)
 def test_composed_steps_cross_fit(table, name, is_lazy):
     rows = dd.from_pandas(table, npartitions=3) if is_lazy else table
@@ -162,7 +161,6 @@ def assert_cross_fitted(step, X, y, table):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [FOR_TREES, in_branch(FOR_TREES)])
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("name", CHANGES)
 def test_derived_frames_keep_their_folds(table, tmp_path, name, step):
     dd.from_pandas(table, npartitions=4).to_parquet(tmp_path)
@@ -172,7 +170,6 @@ def test_derived_frames_keep_their_folds(table, tmp_path, name, step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [TableVectorizer(), in_branch(TableVectorizer())])
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("name", CHANGES)
 def test_cross_fitted_rows_stay_paired_with_their_targets(table, tmp_path, name, step):
     dd.from_pandas(table, npartitions=4).to_parquet(tmp_path)

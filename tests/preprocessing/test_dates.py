@@ -22,7 +22,7 @@ def forecast(table, y, cut_off, **options):
     return model.predict(table[~past]) - y[~past]
 
 
-@pytest.mark.sampled(12)
+@pytest.mark.slow(quick_cases=12)
 @pytest.mark.parametrize("options", [{}, {"splines": True}, {"interactions": True}])
 @pytest.mark.parametrize(
     "cut_off", ["2021-02-01", "2021-08-01", "2021-08-17", "2022-01-01", "2022-06-10", "2024-01-01"]

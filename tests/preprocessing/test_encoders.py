@@ -25,7 +25,7 @@ LEVELS = VISITS[["country", "items", "shop"]]
 TOLERANT = {"handle_unknown": "infrequent_if_exist"}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -135,7 +135,7 @@ def test_empty_partitions_have_no_rows():
     assert found.compute().shape == (0, 3 + 5 + LEVELS["shop"].nunique())
 
 
-@pytest.mark.sampled(16)
+@pytest.mark.slow(quick_cases=16)
 @parametrize_with_checks([OneHotEncoder()])
 def test_an_encoder_passes_scikit_learns_checks(estimator, check):
     check(estimator)

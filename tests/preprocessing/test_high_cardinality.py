@@ -42,7 +42,7 @@ def make_model(for_trees):
     return make_pipeline(TableVectorizer(for_trees=for_trees), last)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("spelling", [*SPELLINGS])
 def test_customers_who_return_are_used_and_saved(spelling, for_trees, tmp_path):
@@ -197,7 +197,6 @@ def test_target_means_are_exported_or_refused_by_name(for_trees, tmp_path, monke
 
 
 @pytest.mark.slow
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("order", ["time", "id"])
 @pytest.mark.parametrize("ids", ["400", "8000", "zipf", "sessions"])
 @pytest.mark.parametrize("for_trees", [False, True])

@@ -31,7 +31,7 @@ from dask_dml.preprocessing import (
 NUMBERS = make_visits()[["amount", "items", "shop"]]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -121,7 +121,7 @@ def test_odd_input_is_refused():
     assert SplineTransformer().fit_transform(constant).compute().shape == (6, 14)
 
 
-@pytest.mark.sampled(39)
+@pytest.mark.slow(quick_cases=39)
 @pytest.mark.filterwarnings("ignore:Can't check dok")
 @parametrize_with_checks([PolynomialFeatures(), SplineTransformer()])
 def test_a_transformer_passes_scikit_learns_checks(estimator, check):

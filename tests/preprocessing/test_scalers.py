@@ -31,7 +31,7 @@ VISITS = make_visits()
 NUMBERS = VISITS.drop(columns="country")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -146,7 +146,7 @@ def test_what_is_no_number_is_refused_before_reading():
         scaler.transform(dd.from_pandas(NUMBERS[NUMBERS.columns[::-1]], npartitions=1))
 
 
-@pytest.mark.sampled(46)
+@pytest.mark.slow(quick_cases=46)
 @parametrize_with_checks([StandardScaler()])
 def test_a_scaler_passes_scikit_learns_checks(estimator, check):
     check(estimator)

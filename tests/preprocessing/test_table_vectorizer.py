@@ -253,7 +253,7 @@ def test_far_outliers_cost_no_rounds():
     assert model[1].n_passes_ < 15
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     "form", ["%d.%m.%Y", "%m/%d/%Y", "%d-%m-%Y %H:%M", "%Y/%m/%d %H:%M:%S", "%m/%d/%Y %I:%M %p"]
 )
@@ -360,7 +360,7 @@ def test_values_that_cannot_be_read_are_named(customers, column, value, expected
         np.testing.assert_array_equal(np.asarray(found)[:1], missing)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     "write",
     [
@@ -494,7 +494,7 @@ def test_steps_of_others_are_not_saved(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.sampled(17)
+@pytest.mark.slow(quick_cases=17)
 @parametrize_with_checks([TableVectorizer()])
 def test_it_passes_scikit_learns_checks(estimator, check):
     check(estimator)

@@ -74,7 +74,7 @@ def test_the_remaining_budget_can_be_spent_to_the_last_bit(ledger):
 
 
 @pytest.mark.parametrize("last_round", [10, 0, 4, 37])
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_an_interrupted_fit_keeps_its_answers_and_pays_once(ledger, last_round):
     table = open_table(PATIENTS, ledger, epsilon=1.0)
     with pytest.raises(KeyboardInterrupt) as interrupt:

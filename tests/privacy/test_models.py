@@ -77,7 +77,7 @@ def test_ranges_may_be_far_too_wide_and_people_may_have_several_rows(tmp_path, t
 
 
 @pytest.mark.parametrize("rare_class", [True, False])
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_the_risks_of_a_rare_class_add_up_and_have_the_right_ratio(tmp_path, rare_class):
     rng = np.random.default_rng(0)
     frame = pd.DataFrame({"age": rng.uniform(20, 90, 100_000)})
@@ -146,7 +146,7 @@ def test_the_sums_do_not_depend_on_the_container_or_the_partitions(tmp_path, uni
 @pytest.mark.parametrize("n_rows", [0, 1, 60])
 @pytest.mark.parametrize("target", KINDS)
 @pytest.mark.parametrize("is_lazy", [True, False])
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_a_tiny_table_gives_a_warning_and_a_usable_model(tmp_path, n_rows, target, is_lazy):
     source = dd.from_pandas(TRAIN[:n_rows], npartitions=2) if is_lazy else TRAIN[:n_rows]
     with pytest.warns(UserWarning, match="too small for epsilon=0.1.*noisy count"):

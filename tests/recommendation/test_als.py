@@ -205,7 +205,7 @@ def test_similar_items_are_the_nearest_others(model):
     ],
     ids=lambda ids: str(ids.dtype),
 )
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_ids_of_any_type_survive_saving(ids, tmp_path):
     table = pd.DataFrame({"user": ids.array[[0, 0, 1, 2]], "item": ids.array[[0, 1, 0, 2]]})
     ALS(n_factors=2).fit(table).save(tmp_path / "model")

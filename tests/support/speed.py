@@ -1,14 +1,12 @@
 """A pytest plugin that keeps `make test` short.
 
-`make test` runs the tests that are not marked `slow`. This plugin marks most cases of a `sampled`
-test as slow, fails a long test that has no mark, and has each kernel compiled by one process only.
+`make test` runs the tests that are not marked `slow`. This plugin fails a long test that has no
+mark, and has each kernel compiled by one process only.
 """
 
 from __future__ import annotations
 
 import time
-import zlib
-from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
@@ -20,8 +18,6 @@ from dask_dml._matrix.kernels import jit
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
 MAX_CPU_S = 15.0
 MAX_WALL_S = 45.0
-# CI runs a quarter of the slow cases of a test, but at least this many, to end within an hour.
-MIN_CI_CASES = 4
 
 
 class Compilations:
@@ -57,39 +53,6 @@ def compile_once(pytestconfig, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jit, "_compile", compilations)
         yield
-
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items):
-    for item in _list_unsampled(items, "sampled_in_ci", "exhaustive"):
-        item.add_marker("exhaustive")
-    for item in items:
-        if item.get_closest_marker("exhaustive"):
-            item.add_marker("slow")
-    for item in _list_unsampled(items, "sampled", "slow"):
-        item.add_marker("slow")
-    slow_cases = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("slow") and not item.get_closest_marker("exhaustive"):
-            slow_cases[item.nodeid.partition("[")[0]].append(item)
-    for group in slow_cases.values():
-        # A checksum picks the cases, since a fixed stride could always skip one parameter's value.
-        group.sort(key=lambda item: zlib.crc32(item.nodeid.encode()))
-        for item in group[max(len(group) // 4, MIN_CI_CASES) :]:
-            item.add_marker("exhaustive")
-
-
-def _list_unsampled(items, sampling: str, excluded: str) -> list:
-    """List the cases that the mark ``sampling`` leaves out, among those not marked ``excluded``."""
-    cases = defaultdict(list)
-    unsampled = []
-    for item in items:
-        if (mark := item.get_closest_marker(sampling)) and not item.get_closest_marker(excluded):
-            cases[item.nodeid.partition("[")[0], mark.args[0]].append(item)
-    for (_, n_kept), group in cases.items():
-        kept = np.linspace(0, len(group) - 1, n_kept).round()
-        unsampled += [item for index, item in enumerate(group) if index not in kept]
-    return unsampled
 
 
 def read_clocks(config) -> tuple[float, float]:

@@ -68,7 +68,7 @@ def open_end(request):
         wire.close()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_a_call_brings_values_and_arrays_there_and_back(open_end):
     here = open_end()
     there = open_end()
@@ -88,7 +88,7 @@ def test_a_call_brings_values_and_arrays_there_and_back(open_end):
     answer.arrays["long"] += 1.0  # the receiver may write
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 def test_calls_of_several_threads_get_their_own_answers(open_end):
     here = open_end()
     there = open_end()
@@ -107,7 +107,7 @@ def test_calls_of_several_threads_get_their_own_answers(open_end):
     assert found == {(number, step): (number, step) for number in range(4) for step in range(20)}
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 def test_a_call_that_is_not_answered_in_time_gives_none(open_end):
     is_over = threading.Event()
     here = open_end()
@@ -122,7 +122,7 @@ def test_a_call_that_is_not_answered_in_time_gives_none(open_end):
     assert here.call(hanging.address, Message("ask"), 30.0).kind == "answer"
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 def test_a_handler_that_fails_is_asked_again(open_end):
     def fail_once(message: Message) -> Message:
         if message.values["is_bad"]:

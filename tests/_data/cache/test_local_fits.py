@@ -52,7 +52,7 @@ def apply(model, X):
     return getattr(model, method)(X)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: type(model).__name__)
 def test_the_source_is_read_once_and_the_model_is_the_same(model, rows, folder, monkeypatch):
     expected = clone(model).fit(rows.X, rows.y)

@@ -45,7 +45,7 @@ def tonight():
     return pd.DataFrame({"km": [250_000, 950], "day": days, "load": [1.5, 2.0]})
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("way", ["file", "lazy", "computed", "merged", "parquet"])
 def test_marks_and_date_formats_are_those_of_the_training_files(tmp_path, trips, tonight, way):
     X = german(trips, tmp_path / "past.csv")
@@ -80,7 +80,7 @@ def test_integers_beside_decimal_commas_may_get_points_between_thousands(tmp_pat
     np.testing.assert_array_equal(features(fitted, path), features(fitted, tonight))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.filterwarnings("ignore:.*some columns stay text")
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_a_wrong_guess_of_read_frame_is_named_and_if_possible_undone(
@@ -100,7 +100,7 @@ def test_a_wrong_guess_in_training_is_named_when_a_later_file_shows_it(tmp_path,
         features(fitted, german(trips, tmp_path / "new.csv"))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("for_trees", [False, True])
 def test_durations_are_read_in_any_notation(tmp_path, for_trees):
     table = pd.DataFrame({"wait": pd.to_timedelta(np.arange(N) * 45 - 45, "min")})
@@ -157,7 +157,7 @@ def plans():
     return pd.DataFrame({"plan": np.where(rows % 2, "basic", "plus"), "age": rows / 2, "day": days})
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("n_partitions", [0, 7])
 def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees, n_partitions):

@@ -24,7 +24,7 @@ def read(path, **options):
     return dataset.feature_names, dataset.X.compute(), dataset.y.compute()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("text", "encoding", "expected"),
     [
@@ -158,7 +158,7 @@ def read_column(folder, cells, **options):
     return read_frame(folder / "a.csv", **options).compute()["x"]
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.slow(quick_cases=8)
 @pytest.mark.parametrize(
     ("cells", "dtype", "values"),
     [
@@ -182,7 +182,7 @@ def test_a_column_has_the_type_that_all_of_its_values_fit(tmp_path, cells, dtype
     pd.testing.assert_series_equal(found, expected, check_dtype=dtype != "str")
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     ("cells", "reason"),
     [
@@ -204,7 +204,7 @@ def test_text_that_is_nearly_numbers_or_dates_is_named_once(tmp_path, cells, rea
     assert read_column(tmp_path, cells, dtype={"x": str}).tolist() == cells
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.slow(quick_cases=9)
 @pytest.mark.parametrize(
     "content",
     [

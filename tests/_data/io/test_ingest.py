@@ -121,7 +121,7 @@ def test_other_layouts(tmp_path, kind, layout):
     np.testing.assert_array_equal(dataset.X.compute(), EXPECTED)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("kind", READERS)
 @pytest.mark.parametrize(
     ("target", "classes"),
@@ -135,7 +135,7 @@ def test_targets_of_text_integers_and_floats(tmp_path, kind, target, classes):
     assert (None if dataset.classes is None else dataset.classes.tolist()) == classes
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("kind", READERS)
 def test_integers_and_booleans_can_be_one_hot(tmp_path, kind):
     dataset = ingest(
@@ -287,7 +287,7 @@ def test_dask_partitions_are_ingested_on_the_cluster(tmp_path, client):
 # mistakes
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", READERS)
 def test_columns_that_are_not_numeric_are_all_named(tmp_path, kind):
     frame = FRAME.assign(day=pd.Timestamp("2013-01-01"))

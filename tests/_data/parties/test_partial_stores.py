@@ -58,7 +58,7 @@ def test_calls_that_need_a_target_name_the_stores(folder, model):
             call(new)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("position", range(3))
 @pytest.mark.parametrize("solver", ["block-newton", "lbfgs", "gd"])
 def test_a_party_may_hold_only_the_target(folder, solver, position):

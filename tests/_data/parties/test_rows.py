@@ -57,7 +57,7 @@ def test_joined_rows_are_fitted_like_one_dataset(north, write, owners):
     assert fitted.score(joined) == pytest.approx(expected.score(X, Y, WEIGHT))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("options", "match"),
     [
@@ -75,7 +75,7 @@ def test_stores_that_differ_are_refused(north, write, options, match):
         dml.open_dataset([north, write(**options)], join="rows", owners=["north", "south"])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("stores", "options", "match"),
     [

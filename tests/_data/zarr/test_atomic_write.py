@@ -256,7 +256,7 @@ def test_a_store_with_its_arrays_in_the_root_is_read_and_replaced_at_a_url(tmp_p
     assert_nothing_else(store)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize(
     "spelled",
     [

@@ -60,7 +60,7 @@ def assert_refused(root, write, path):
     assert read_files(root) == before
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("path", ["up", "up/f", "up/f/X", "up/f/new", "up/f/new.zip"])
 def test_no_writer_touches_a_foreign_store(root, version, path):
@@ -85,7 +85,7 @@ def test_a_link_does_not_hide_the_store_around_its_target(tmp_path):
         write_parquet(tmp_path / "link" / "0", overwrite=True)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("n_bytes", [None, 0, 1, 45, 200])
 def test_a_damaged_store_is_replaced_only_if_it_is_ours_and_of_that_kind(root, n_bytes):
     files = fsspec.get_mapper(root)
@@ -102,7 +102,7 @@ def test_a_damaged_store_is_replaced_only_if_it_is_ours_and_of_that_kind(root, n
     assert "coef_" in load_arrays(f"{root}/model")[0]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("write", [write_dataset, write_model])
 def test_arrays_that_were_added_to_our_store_are_not_lost(root, write, version):
@@ -161,7 +161,7 @@ def test_our_archive_is_replaced_if_truncated_but_not_if_added_to(tmp_path):
     assert_refused(tmp_path, write_model, "m.zip")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("write", [write_foreign, write_dataset])
 def test_a_store_with_the_name_of_a_checkpoint_is_kept(root, write):
     write(f"{root}/saved/round-000001")
@@ -178,7 +178,6 @@ def test_fitting_a_foreign_store_lists_its_arrays(root, version):
         Ridge().fit(f"{root}/X")
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_foreign_store_in_s3_is_kept(s3):
     write_foreign(f"{s3}/up/f")

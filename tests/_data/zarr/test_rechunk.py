@@ -158,7 +158,7 @@ def test_rows_that_are_whole_keep_all_bits(tmp_path, make, rows):
             assert type(block) is type(other)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
 def test_rows_that_are_whole_are_not_cut(tmp_path, make, layout):
@@ -394,7 +394,7 @@ def test_memory_that_makes_no_sense(memory_bytes):
 # -- bad input ------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [

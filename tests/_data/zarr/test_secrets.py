@@ -74,7 +74,7 @@ def url(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("error", [PermissionError, TimeoutError, OSError, RuntimeError])
 def test_no_error_and_no_log_shows_a_secret(url, error, monkeypatch, caplog):
     model = Ridge().fit(X, X[:, 0])
@@ -94,7 +94,7 @@ def test_no_error_and_no_log_shows_a_secret(url, error, monkeypatch, caplog):
             assert_hidden(everything(raised.value) + caplog.text)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 def test_nothing_that_is_shown_or_saved_has_a_secret(url, tmp_path):
     dataset = dml.write_dataset(url, X, X[:, 0])
     place = dml.Checkpoint(f"odd://lab/fits{url[url.find('?') :] if '?' in url else ''}")

@@ -77,7 +77,7 @@ def test_all_values_come_back(tmp_path):
     assert dataset.y.compute().tolist() == list(Y)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("name", CHUNKS)
 @pytest.mark.parametrize("position", [0, -5, -1])
@@ -90,7 +90,7 @@ def test_a_flipped_byte_names_the_store_the_array_and_the_chunk(tmp_path, name, 
         read_all(dataset)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("name", CHUNKS)
 def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(tmp_path, name):
@@ -101,7 +101,7 @@ def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(tmp_path, name):
         read_all(dataset)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("size", [0, 1, 4, 5, 30])
 def test_a_cut_chunk_is_an_error(tmp_path, size):
@@ -174,7 +174,7 @@ def test_an_older_format_without_checksums_names_the_version_that_wrote_it():
         open_dataset(store)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("content", ["{", "[]", '{"zarr_format": 3}'])
 def test_unreadable_metadata(tmp_path, content):
     write(tmp_path / "d.zarr")
@@ -242,7 +242,7 @@ ODD_ARRAYS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("change", ODD_ARRAYS.values(), ids=ODD_ARRAYS)
 def test_what_this_package_does_not_write_is_refused_and_not_read(tmp_path, change):
     write(tmp_path / "other.zarr")
@@ -254,7 +254,7 @@ def test_what_this_package_does_not_write_is_refused_and_not_read(tmp_path, chan
         open_dataset(tmp_path / "d.zarr")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("linked", ["X", "X/zarr.json", "X/c", "X/c/0/0"])
 def test_a_link_out_of_a_store_is_not_followed(tmp_path, linked):
     write(tmp_path / "other.zarr")
@@ -272,7 +272,7 @@ def test_a_link_to_a_store_is_followed(tmp_path):
     read_all(open_dataset(tmp_path / "link.zarr"))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", ["zarr.json", "X/zarr.json", "X/c/0/0"])
 def test_a_pipe_in_place_of_a_file_is_not_waited_for(tmp_path, name):
     write(tmp_path / "d.zarr")
@@ -328,7 +328,7 @@ def test_a_failing_writer_leaves_nothing(tmp_path, error):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
 def test_a_failing_writer_keeps_what_was_there(tmp_path, error):
     write(tmp_path / "d.zarr")
@@ -423,7 +423,7 @@ def test_an_existing_store_is_refused_and_untouched(tmp_path):
     assert {p: p.read_bytes() for p in tmp_path.rglob("*") if p.is_file()} == before
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("make", ["folder", "store", "path", "memory"])
 def test_overwrite_replaces_all_of_a_store(tmp_path, make):
     memory = MemoryStore()

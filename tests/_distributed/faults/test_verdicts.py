@@ -41,7 +41,7 @@ from dask_dml._distributed.faults.detector import (
 )
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("n", [1, 2, 3, 10, 1000])
 def test_a_stopped_process_is_suspect_within_1_s_and_evicted_after_3_s(n):
     world = make_world(n)

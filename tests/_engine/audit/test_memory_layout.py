@@ -49,7 +49,7 @@ def strided(values):
     return np.column_stack([values, values])[:, 0] if values.ndim == 1 else values
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", ESTIMATORS)
 def test_answers_depend_on_neither_alignment_nor_strides(name, monkeypatch):
     rng = np.random.default_rng(0)

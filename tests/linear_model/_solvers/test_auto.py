@@ -91,7 +91,7 @@ def test_nothing_certifies_columns_that_are_free_too():
     assert type(choose_for_grid("auto", free, 1e-8, 100, (10, 10)).optimizer) is BlockNewton
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(("spread", "needs_hessians"), [(0.0, False), (3.0, True)])
 def test_the_condition_number_decides_between_gradients_and_hessians(spread, needs_hessians):
     rng = np.random.default_rng(0)
@@ -116,7 +116,7 @@ def orders_case(strength, n_rows=12_000, size=60):
     return Case(LogisticLoss(), CategoricalBlock(numbers, codes, (3, size)), y, multiplier=strength)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("strength", [1e-3, 1.0, 100.0, 1e6])
 def test_tables_with_rare_levels_take_few_hessians_at_any_strength(strength, monkeypatch):
     monkeypatch.setattr(choice, "_LARGE", 50_000)

@@ -33,7 +33,7 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("X", [CODED, CSR], ids=["codes", "csr"])
 @pytest.mark.parametrize("name", CASES)
 def test_one_hot_features_take_few_passes(name, X):

@@ -34,7 +34,6 @@ def fit_until_stopped(client, problem):
     return fit
 
 
-@pytest.mark.sampled_in_ci(4)
 @pytest.mark.parametrize("make", [make_endless_sgd, make_endless_minimizer])
 @pytest.mark.parametrize("driver", ["client", "worker"])
 @pytest.mark.parametrize("plan", PLANS)

@@ -99,10 +99,8 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
     assert any(each[0][:1] != each[1][:1] for each in hosts if len(each) == 2)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 200))]
-)
+@pytest.mark.slow(ci_cases=1)
+@pytest.mark.parametrize("seed", range(200))
 def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
     client, data, local, seed
 ):
@@ -114,7 +112,7 @@ def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plan", [PLANS[1], pytest.param(PLANS[2], marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("plan", [PLANS[1], PLANS[2]])
 def test_workers_that_reach_only_the_scheduler_end_the_fit_and_say_what_helps(client, data, plan):
     def close_ports(dask_worker):
         import socket

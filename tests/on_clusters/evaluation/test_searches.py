@@ -92,7 +92,6 @@ def test_an_interrupted_search_leaves_nothing_on_the_cluster(client, estimator):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("as_frame", [False, True])
-@pytest.mark.sampled_in_ci(1)
 def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     client, tmp_path, monkeypatch, as_frame
 ):

@@ -131,7 +131,6 @@ SCRIPT = """
     ],
 )
 @pytest.mark.slow
-@pytest.mark.sampled_in_ci(1)
 def test_control_c_leaves_the_cluster_usable(client, scheduler_tasks, model):
     script = textwrap.dedent(SCRIPT).replace("{model}", model)
     command = [sys.executable, "-W", "ignore", "-c", script]

@@ -45,7 +45,6 @@ def fit(model, runtime, *data):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(("grid", "name"), list(zip(cycle(GRIDS), MODELS, strict=False)))
-@pytest.mark.sampled_in_ci(3)
 def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_bits, grid, name):
     model, target = MODELS[name]
     X = in_parts(problem.X, GRIDS[grid])
@@ -61,7 +60,6 @@ def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_b
     "name", ["ridge", "lasso", "logistic", "logistic, l1", "multinomial", "poisson"]
 )
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
-@pytest.mark.sampled_in_ci(4)
 def test_this_process_finds_the_optimum_of_whole_rows(local, name, dtype):
     kind = models.MODELS[name]
     X, y, weight = models.make_data(kind.target, n=1_000, p=6)
@@ -156,7 +154,6 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("lbfgs", marks=pytest.mark.slow), "block-newton"])
-@pytest.mark.sampled_in_ci(1)
 def test_a_lost_worker_changes_no_bit(client, problem, local, same_bits, on_round, solver):
     X = in_parts(problem.X, (250, 2))
     y = problem.lazy(problem.two, 250)

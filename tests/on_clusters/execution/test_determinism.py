@@ -42,7 +42,7 @@ def fit(model, runtime, X, y, weight=None):
     return type(model)(**model.get_params() | {"runtime": runtime}).fit(X, y, sample_weight=weight)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.usefixtures("small_blocks")
 def test_dask_arrays(client, problem, local, model_and_target, same_bits):
     model, y = model_and_target

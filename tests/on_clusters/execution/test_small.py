@@ -18,7 +18,7 @@ def small():
         yield
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("given", ["numpy", "persisted", "lazy"])
 def test_a_small_problem_is_fetched_and_has_the_same_bits(client, problem, small, given):
     X = problem.X

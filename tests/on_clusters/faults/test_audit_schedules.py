@@ -46,7 +46,6 @@ def undisturbed(three):
     return cache(lambda name: fit(name, three, policy=dml.FaultPolicy(audit=0)))
 
 
-@pytest.mark.sampled_in_ci(2)
 @pytest.mark.parametrize("name", MODELS)
 def test_audits_change_nothing_on_healthy_workers(three, undisturbed, name):
     model = fit(name, three, policy=EVERY_ANSWER)
@@ -55,7 +54,7 @@ def test_audits_change_nothing_on_healthy_workers(three, undisturbed, name):
     assert n_audited == n_answers
 
 
-@pytest.mark.sampled_in_ci(9)
+@pytest.mark.slow(ci_cases=4)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", MODELS)
 def test_the_default_catches_a_worker_that_is_always_wrong(three, undisturbed, name, seed):
@@ -83,7 +82,6 @@ def test_auditing_everything_catches_one_flipped_bit(three, undisturbed, name, s
 
 
 # ALS shuffles its table, so its blocks are copied and not read again.
-@pytest.mark.sampled_in_ci(6)
 @pytest.mark.parametrize("policy", [None, EVERY_ANSWER], ids=["default", "everything"])
 @pytest.mark.parametrize("name", [name for name in MODELS if name != "als"])
 def test_a_worker_that_reads_other_data_is_caught(three, undisturbed, name, policy):

@@ -281,7 +281,7 @@ def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
 
 
 @pytest.mark.parametrize("n_calls", [30, 31, 32, 33])
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 def test_a_single_nan_is_audited_at_once(three, n_calls):
     faulty = address(three, "c")
 
@@ -315,7 +315,7 @@ def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
 # -- no false accusations -------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("policy", [EVERY_ANSWER, dml.FaultPolicy()], ids=["everything", "default"])
 @pytest.mark.parametrize("cause", ["function", "source", "worker"])
 def test_random_answers_are_reported_once_and_the_fit_goes_on(three, cause, policy):
@@ -434,7 +434,7 @@ def test_it_is_an_error_if_all_workers_are_found_faulty(start):
 
 
 @slow
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", ["lbfgs", "block-newton"])
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_column_blocks_are_audited(three, solver, name):

@@ -34,12 +34,10 @@ LAYOUTS = {
 
 
 def draw_cases():
-    """Every kind of data, with a seed of its own; all of them where there is time."""
+    """Every kind of data, with a seed of its own."""
     kinds = ("lazy", "persisted", "streamed", *LAYOUTS)
     for seed in range(200):
-        yield pytest.param(
-            seed, kinds[seed % 6], marks=() if seed in (1, 3, 5) else pytest.mark.exhaustive
-        )
+        yield seed, kinds[seed % 6]
 
 
 @pytest.mark.parametrize("kind", ["stop", "slow"])
@@ -67,9 +65,8 @@ def test_a_fault_that_cannot_be_injected_is_an_error(monkeypatch):
     assert faults.faults == []
 
 
-@pytest.mark.slow
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize(("seed", "kind"), list(draw_cases()))
-@pytest.mark.sampled_in_ci(2)
 def test_workers_are_killed_stopped_and_slowed_down(
     client, problem, descent, tmp_path, monkeypatch, seed, kind
 ):

@@ -9,9 +9,7 @@ from __future__ import annotations
 import gc
 import itertools
 import os
-import random
 import re
-import subprocess
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -46,17 +44,9 @@ READS = {"first": 0.0, "middle": 0.5, "last": 1.0}
 
 
 def in_tiers(cells, quick=(), n_in_ci=N_CELLS_IN_CI):
-    """Mark the cells that are not ``quick`` as exhaustive, except for this commit's sample."""
-    commit = subprocess.run(
-        ["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, check=False
-    ).stdout
-    others = [cell for cell in cells if cell not in quick]
-    sample = random.Random(commit).sample(others, n_in_ci)
-    return [
-        *(mark_cell(cell) for cell in quick),
-        *(mark_cell(cell, pytest.mark.slow) for cell in sample),
-        *(mark_cell(cell, pytest.mark.exhaustive) for cell in others if cell not in sample),
-    ]
+    """Mark the cells that are not ``quick`` as slow."""
+    slow = pytest.mark.slow(ci_cases=n_in_ci)
+    return [mark_cell(cell) if cell in quick else mark_cell(cell, slow) for cell in cells]
 
 
 def mark_cell(cell, *marks):

@@ -137,7 +137,7 @@ def test_all_workers_die_at_once_and_new_ones_take_over(
     assert kinds(fitted).count("worker-lost") == 2
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("when", ["summary", "round"])
 @pytest.mark.usefixtures("no_disk")
 def test_a_worker_killed_in_the_middle_of_a_round(

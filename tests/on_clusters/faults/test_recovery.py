@@ -54,14 +54,7 @@ def stop(client, on_round):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param("numpy", marks=pytest.mark.exhaustive),
-        pytest.param("persisted", marks=pytest.mark.exhaustive),
-        "streamed",
-    ],
-)
+@pytest.mark.parametrize("kind", ["numpy", "persisted", "streamed"])
 def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     client, problem, store, descent, local, same_bits, small_blocks, monkeypatch, stop, kind
 ):

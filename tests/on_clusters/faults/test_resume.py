@@ -106,8 +106,7 @@ def learned(model):
         "HistGradientBoostingClassifier(max_iter=6)",
     ],
 )
-@pytest.mark.slow
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow(ci_cases=1)
 def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, place, model, last):
     expected = eval(model).fit(data)
     kill_client(data, place, model, last)

@@ -60,11 +60,8 @@ def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, t
         assert same_bits(fit(rows), expected)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed",
-    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(100)],
-)
+@pytest.mark.slow(ci_cases=1)
+@pytest.mark.parametrize("seed", range(100))
 def test_trees_have_the_same_bits_while_workers_are_killed_and_stopped(client, rows, seed):
     X, y = rows
     two = X, (y > 1).astype(np.int8)  # fewer trees, so that faults come at more moments of a fit

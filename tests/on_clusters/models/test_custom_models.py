@@ -54,7 +54,6 @@ def test_a_faulty_loss_is_refused_on_a_worker_too(client):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled_in_ci(2)
 @pytest.mark.parametrize(
     "plan",
     [

@@ -32,11 +32,8 @@ def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, ac
         assert same_bits(there.transform(X).compute(), here.transform(X).compute())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed",
-    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(10)],
-)
+@pytest.mark.slow(ci_cases=1)
+@pytest.mark.parametrize("seed", range(10))
 def test_components_have_the_same_bits_while_workers_are_killed(client, seed, monkeypatch):
     """Every other time, nothing fits into the workers' memory."""
     if seed % 2:

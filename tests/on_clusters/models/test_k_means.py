@@ -28,11 +28,8 @@ def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
     assert same_bits(there.labels_.compute(), here.labels_.compute())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed",
-    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(50)],
-)
+@pytest.mark.slow(ci_cases=1)
+@pytest.mark.parametrize("seed", range(50))
 def test_clusters_have_the_same_bits_while_workers_are_killed(client, rows, seed):
     X = da.from_array(rows, chunks=(1_000, 8))
 

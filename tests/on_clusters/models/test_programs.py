@@ -7,7 +7,7 @@ import pytest
 from fuzzing.programs import Program
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.filterwarnings("ignore")  # both sides warn, of convergence for example
 @pytest.mark.parametrize(
     "choices",
@@ -18,7 +18,6 @@ from fuzzing.programs import Program
     ],
     ids=lambda choices: choices["model"],
 )
-@pytest.mark.sampled_in_ci(1)
 def test_a_program_agrees_with_pandas_and_scikit_learn(client, choices, tmp_path):
     program = Program(np.random.default_rng(1), tmp_path)
     program.run(source="Parquet", split="at random", fit="plain", **choices)

@@ -79,7 +79,6 @@ def whole(target):
     ],
     ids=["logistic", "streamed", "poisson", "moments", "asynchronous", "peers"],
 )
-@pytest.mark.sampled_in_ci(3)
 def test_no_row_leaves_its_owner(
     client, stores, local, observers, received, monkeypatch, model, target, fits_in_memory
 ):
@@ -120,7 +119,6 @@ def test_no_row_leaves_its_owner(
     [KMeans(4), PCA(2), GaussianNB(), make_pipeline(PCA(), KMeans(2))],
     ids=["k-means", "pca", "bayes", "pipeline"],
 )
-@pytest.mark.sampled_in_ci(1)
 def test_other_models_fit_and_score_on_aggregates(client, stores, received, model):
     dataset = dml.open_dataset(stores["two"], join="rows", owners=[*ROWS])
     received.clear()

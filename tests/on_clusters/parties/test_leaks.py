@@ -266,7 +266,7 @@ def test_the_supported_calls_are_entry_points():
 
 @every_entry_point
 @parametrize("federation", LAYOUTS)
-@pytest.mark.sampled_in_ci(16)
+@pytest.mark.slow(ci_cases=4)
 def test_an_entry_point_given_the_dataset_leaks_nothing(watched, federation, name, tmp_path):
     outcome = check_entry_point(watched, federation, name, DatasetSource, tmp_path)
     if name in SUPPORTED[federation.layout] and isinstance(outcome, Exception):
@@ -276,7 +276,7 @@ def test_an_entry_point_given_the_dataset_leaks_nothing(watched, federation, nam
 @every_entry_point
 @pytest.mark.parametrize("source", [ArraySource, FrameSource, OwnerSource])
 @parametrize("federation", LAYOUTS)
-@pytest.mark.sampled_in_ci(16)
+@pytest.mark.slow(ci_cases=4)
 def test_an_entry_point_given_its_parts_leaks_nothing(watched, federation, source, name, tmp_path):
     check_entry_point(watched, federation, name, source, tmp_path)
 
@@ -311,7 +311,6 @@ def list_bank_workers():
 
 
 @parametrize("federation", FEDERATIONS)
-@pytest.mark.sampled_in_ci(1)
 def test_a_users_own_reads_are_refused_also_while_a_fit_holds_the_blocks(
     watched, federation, on_round
 ):
@@ -388,7 +387,7 @@ def mark_model(federation, model):
 
 
 @parametrize(("federation", "name"), MODEL_CASES)
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow(ci_cases=1)
 def test_a_model_is_fitted_scored_and_applied_at_the_parties(watched, federation, name):
     expected = fit(clone(MODELS[name]), federation)
     with watched.watch():
@@ -406,7 +405,7 @@ def test_a_model_is_fitted_scored_and_applied_at_the_parties(watched, federation
 
 
 @parametrize(("federation", "name"), MODEL_CASES)
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow(ci_cases=1)
 def test_a_local_runtime_does_not_bring_the_rows_to_the_client(watched, federation, name):
     model = fit(configure(clone(MODELS[name]), runtime=LOCAL), federation)
     calls = [
@@ -561,7 +560,6 @@ def test_only_the_commands_that_are_tested_here_take_parties():
 
 
 @parametrize("federation", ["vertical", "vertical mixed"])
-@pytest.mark.sampled_in_ci(1)
 def test_the_commands_fit_predict_and_evaluate_at_the_parties(watched, federation, tmp_path):
     stores = list_store_arguments(federation, tmp_path)
     saved = tmp_path / "model.zarr"
@@ -671,7 +669,7 @@ DISTURBANCES = [retire, replace_all, drain, kill, join, rebalance, replicate_and
         ("vertical", "logistic", "bank"),
     ],
 )
-@pytest.mark.sampled_in_ci(2)
+@pytest.mark.slow(ci_cases=2)
 def test_a_disturbed_fit_leaks_nothing_and_changes_no_bit(
     watched, federation, on_round, name, party, disturb
 ):
@@ -730,7 +728,7 @@ def remove_workers(watched, party):
         ("horizontal", "pca, logistic", "score", "shop"),
     ],
 )
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow(ci_cases=1)
 def test_a_supervised_prediction_gives_up_on_a_party_without_workers(
     watched, federation, name, method, party, lose
 ):
@@ -772,7 +770,6 @@ def test_a_command_gives_up_on_a_party_without_workers(
 
 @pytest.mark.parametrize("process", ["client", "shop", "command"])
 @parametrize("federation", ["vertical"])
-@pytest.mark.sampled_in_ci(1)
 def test_a_planted_read_is_noticed(watched, federation, tmp_path, process):
     store = federation.get_store("bank", "label")
     total = dml.open_dataset(store).y.sum()
@@ -788,7 +785,6 @@ def test_a_planted_read_is_noticed(watched, federation, tmp_path, process):
 
 
 @parametrize("federation", ["horizontal", "horizontal categorical", "vertical mixed"])
-@pytest.mark.sampled_in_ci(1)
 def test_a_planted_copy_of_unsealed_blocks_is_noticed_everywhere(watched, federation):
     unguarded = dml.open_dataset(federation.get_store("bank", "label"))
     with watched.watch() as client:
@@ -835,7 +831,7 @@ def test_a_planted_query_that_returns_rows_is_noticed(watched, federation, monke
         ("horizontal", "predictions", "client"),
     ],
 )
-@pytest.mark.sampled_in_ci(1)
+@pytest.mark.slow(ci_cases=1)
 def test_a_row_that_is_missing_from_the_table_is_noticed(
     watched, federation, monkeypatch, kind, recipient
 ):

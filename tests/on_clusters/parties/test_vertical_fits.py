@@ -115,7 +115,6 @@ MODELS = {
     "name",
     ["binary, lbfgs", *(pytest.param(n, marks=pytest.mark.slow) for n in ("lasso", "multinomial"))],
 )
-@pytest.mark.sampled_in_ci(1)
 def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name):
     model, target = MODELS[name]
     arguments = model.get_params() | TIGHT
@@ -162,7 +161,6 @@ def seen_of(values, frames):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("block-newton", marks=pytest.mark.slow), "lbfgs"])
-@pytest.mark.sampled_in_ci(1)
 def test_no_row_leaves_its_owner(client, stores, observers, received, solver):
     dataset = owned(stores, "two")
     look, count, look_away = observers
@@ -205,7 +203,6 @@ def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, store
     ("solver", "lost"),
     [pytest.param("block-newton", "bank-0", marks=pytest.mark.slow), ("lbfgs", "a")],
 )
-@pytest.mark.sampled_in_ci(1)
 def test_a_lost_worker_of_an_owner_changes_no_bit(
     client, owned_cluster, stores, without_cluster, local, same_bits, on_round, solver, lost
 ):

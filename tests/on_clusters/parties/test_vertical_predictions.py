@@ -115,7 +115,6 @@ def named(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.sampled_in_ci(2)
 def test_owners_workers_alone_predict_and_score(client, models, target):
     model = models[target]
     dataset = owned(target)
