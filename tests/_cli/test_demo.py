@@ -49,7 +49,7 @@ def test_the_optimum_is_that_of_scikit_learn(result):
 
 
 @pytest.mark.slow
-def test_the_model_is_good_on_held_out_days(result):
+def test_the_model_is_good_on_the_test_days(result):
     assert result["test_metrics"]["roc_auc"] > 0.8
 
 

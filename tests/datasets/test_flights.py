@@ -59,7 +59,7 @@ def test_nothing_is_a_column_that_is_known_only_after_departure(data):
 
 
 @pytest.mark.slow
-def test_days_are_held_out_whole(data, table):
+def test_the_test_set_has_whole_days(data, table):
     train = dates_of(table, data.train_X.index)
     test = dates_of(table, data.test_X.index)
     assert train.isdisjoint(test)
@@ -102,7 +102,7 @@ def stores(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_owners_know_their_flights(data, stores):
+def test_parties_know_their_flights(data, stores):
     datasets = [dml.open_dataset(path) for path in stores[0] + stores[1]]
     for owner, train, test in zip(flights.OWNERS, datasets[:3], datasets[3:], strict=True):
         assert train.feature_names == test.feature_names
@@ -118,7 +118,7 @@ def test_a_plane_is_known_if_it_is_registered(data, table):
 
 
 @pytest.mark.slow
-def test_the_joined_stores_of_owners_have_the_features_of_their_tables(data, stores):
+def test_the_joined_stores_of_parties_have_the_features_of_their_tables(data, stores):
     """Numbers are scaled by the owner's own training rows."""
     for paths, rows, y in zip(
         stores, (data.train_X, data.test_X), (data.train_y, data.test_y), strict=True
@@ -139,7 +139,7 @@ def test_the_joined_stores_of_owners_have_the_features_of_their_tables(data, sto
 
 
 @pytest.mark.slow
-def test_stores_of_owners_lie_by_split_and_name(stores):
+def test_stores_of_parties_lie_by_split_and_name(stores):
     places = [(Path(path).parent.name, Path(path).stem) for paths in stores for path in paths]
     expected = [(split, owner) for split in ("train", "test") for owner in flights.OWNERS]
     assert places == expected

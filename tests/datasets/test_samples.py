@@ -60,7 +60,7 @@ def test_blobs_have_the_sizes_that_are_asked_for():
     assert (np.diff(y.compute()) >= 0).all()
 
 
-def test_classes_have_their_shares_and_can_be_told_apart():
+def test_classes_have_their_proportions_and_can_be_told_apart():
     X, y = make_classification(
         9_000, 12, n_informative=4, n_redundant=3, n_repeated=2, n_classes=3,
         n_clusters_per_class=1, weights=[0.5, 0.3], flip_y=0.0, class_sep=3.0, random_state=0,

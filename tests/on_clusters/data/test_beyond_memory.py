@@ -59,9 +59,7 @@ def small_cluster():
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("name", MODELS)
-def test_models_of_data_beyond_memory_have_the_same_bits_if_a_worker_dies(
-    name, small_cluster, tmp_path
-):
+def test_models_of_data_beyond_memory_are_identical_if_a_worker_dies(name, small_cluster, tmp_path):
     alive = tmp_path / "alive"
 
     def make_block(block_info=None):

@@ -46,7 +46,7 @@ def fit_bits(kind, X, runtime=None):
 
 
 @pytest.mark.slow(quick_cases=2)
-def test_each_way_to_shuffle_gives_the_local_bits(client, local, way, quiet):
+def test_each_way_to_shuffle_gives_the_local_result(client, local, way, quiet):
     lazy = da.from_array(X, (CHUNKS, -1))
     expected = fit_bits("linear", lazy, local)
     assert fit_bits("linear", lazy.persist() if way == "persisted" else lazy) == expected

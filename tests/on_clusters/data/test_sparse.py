@@ -1,4 +1,4 @@
-"""Sparse rows on a cluster: they stay sparse, and give the bits that this process gives."""
+"""Sparse rows on a cluster: they stay sparse, and give the result that this process gives."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def sparse(problem):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["two", "three"])
-def test_rows_of_this_process(client, problem, local, same_bits, sparse, target):
+def test_in_memory_rows_are_fitted_on_the_cluster(
+    client, problem, local, same_bits, sparse, target
+):
     y = getattr(problem, target)
     fitted = LogisticRegression().fit(sparse, y, problem.weight)
     same_bits(fitted, LogisticRegression(runtime=local).fit(sparse, y, problem.weight))

@@ -29,7 +29,9 @@ def streamed(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("streamed", "small_blocks")
 @pytest.mark.parametrize("kind", ["lazy", "store"])
-def test_the_same_bits_as_from_memory(client, problem, local, same_bits, tmp_path, kind):
+def test_the_model_is_identical_to_one_from_memory(
+    client, problem, local, same_bits, tmp_path, kind
+):
     y = problem.three
     weight = problem.weight
     expected = LogisticRegression(class_weight="balanced", runtime=local)
@@ -87,7 +89,7 @@ def half_stays(client, problem, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "small_blocks", "no_disk")
 @pytest.mark.usefixtures("unaudited")
-def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
+def test_blocks_that_fit_are_read_once_and_the_model_is_identical(
     client, problem, local, same_bits, reads
 ):
     X = reads.of(problem.lazy(problem.X))
@@ -157,7 +159,7 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
 
 
 @pytest.mark.parametrize(("size", "stays"), [(0.9, True), (1.1, False)])
-def test_blocks_stay_up_to_a_share_of_the_memory(client, monkeypatch, size, stays):
+def test_blocks_stay_up_to_a_fraction_of_the_memory(client, monkeypatch, size, stays):
     share = 1e-4
     monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
     workers = fetch_workers(client).values()
@@ -178,7 +180,7 @@ def test_persisted_data_is_not_read_again(client, problem):
     client.cancel([X, y])
 
 
-def test_rows_of_this_process_that_do_not_fit_are_refused(client, problem, monkeypatch):
+def test_in_memory_rows_that_do_not_fit_are_refused(client, problem, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 1e-6)
     with pytest.raises(ClusterError, match=r"write_dataset.*client='local'"):
         LogisticRegression().fit(problem.X, problem.two)

@@ -1,4 +1,4 @@
-"""Features of text have the same bits on a cluster, and after workers are lost."""
+"""Features of text are identical on a cluster, and after workers are lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WORDS = np.array(["good", "bad", "tea", "coffee", "cup", "water", "warm", "cold"
 
 
 @pytest.mark.slow
-def test_words_have_the_same_bits_while_workers_are_killed(client):
+def test_words_are_identical_while_workers_are_killed(client):
     drawn = WORDS[np.random.default_rng(0).integers(0, 10, (4_000, 8))]
     friendly = (drawn == "good").sum(axis=1) > (drawn == "bad").sum(axis=1)
     documents = db.from_sequence([" ".join(words) for words in drawn], npartitions=20)

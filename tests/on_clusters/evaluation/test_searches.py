@@ -28,7 +28,7 @@ from dask_dml.preprocessing import StandardScaler
 
 
 @pytest.mark.slow
-def test_a_search_has_the_same_bits_while_workers_are_killed(client):
+def test_a_search_gives_an_identical_result_while_workers_are_killed(client):
     rows = np.random.default_rng(0).normal(size=(20_000, 5))
     X = da.from_array(rows, chunks=(2_000, 5))
     y = (rows.sum(axis=1) > 0.3).astype(int)

@@ -1,4 +1,4 @@
-"""Columns in several parts on a cluster: bits of this process, few bytes sent, lost workers."""
+"""Columns in several parts on a cluster: result of this process, few bytes sent, lost workers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def fit(model, runtime, *data):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(("grid", "name"), list(zip(cycle(GRIDS), MODELS, strict=False)))
-def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_bits, grid, name):
+def test_a_cluster_gives_the_local_result(client, problem, local, same_bits, grid, name):
     model, target = MODELS[name]
     X = in_parts(problem.X, GRIDS[grid])
     y = problem.lazy(getattr(problem, target))
@@ -60,7 +60,7 @@ def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_b
     "name", ["ridge", "lasso", "logistic", "logistic, l1", "multinomial", "poisson"]
 )
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
-def test_this_process_finds_the_optimum_of_whole_rows(local, name, dtype):
+def test_a_local_fit_finds_the_optimum_of_whole_rows(local, name, dtype):
     kind = models.MODELS[name]
     X, y, weight = models.make_data(kind.target, n=1_000, p=6)
     X = X.astype(dtype)
@@ -73,7 +73,7 @@ def test_this_process_finds_the_optimum_of_whole_rows(local, name, dtype):
 
 
 @pytest.mark.slow
-def test_persisted_parts_stay_where_they_are(client, problem, local, same_bits):
+def test_persisted_column_blocks_stay_where_they_are(client, problem, local, same_bits):
     workers = workers_of(client)
     X = in_parts(problem.X, (1_000, 3))
     left, right = (
@@ -139,7 +139,7 @@ def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits,
 
 
 @pytest.mark.slow
-def test_more_than_fits_is_read_again_and_has_the_same_bits(
+def test_more_than_fits_is_read_again_and_gives_an_identical_result(
     client, problem, local, same_bits, tmp_path, monkeypatch
 ):
     dataset = dml.write_dataset(
@@ -154,7 +154,9 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("lbfgs", marks=pytest.mark.slow), "block-newton"])
-def test_a_lost_worker_changes_no_bit(client, problem, local, same_bits, on_round, solver):
+def test_a_lost_worker_does_not_change_the_model(
+    client, problem, local, same_bits, on_round, solver
+):
     X = in_parts(problem.X, (250, 2))
     y = problem.lazy(problem.two, 250)
     model = LogisticRegression(solver=solver, tol=1e-10)

@@ -1,4 +1,4 @@
-"""Fits on a cluster have the bits of fits in this process, for every kind of data."""
+"""Fits on a cluster have the result of fits in this process, for every kind of data."""
 
 from __future__ import annotations
 

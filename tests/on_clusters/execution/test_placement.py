@@ -241,7 +241,7 @@ def test_nothing_is_left_after_bad_data(client, problem, scheduler_tasks, kind, 
 
 
 @pytest.mark.slow
-def test_large_rows_of_this_process_are_sent_without_a_warning(client, local, same_bits):
+def test_large_in_memory_rows_are_sent_without_a_warning(client, local, same_bits):
     """40 MB, of which Dask would warn in one piece; a warning fails the test."""
     X = np.random.default_rng(0).normal(size=(500_000, 10))
     y = X @ np.arange(10.0)
@@ -266,7 +266,9 @@ def test_few_chunks_are_shared_evenly_and_only_rows_that_move_are_copied(client,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("split")
-def test_few_chunks_have_the_same_bits_wherever_they_are(client, few, problem, local, same_bits):
+def test_few_chunks_give_an_identical_model_wherever_they_are(
+    client, few, problem, local, same_bits
+):
     data = [problem.lazy(each, 350) for each in (problem.X, problem.three, problem.weight)]
     expected = LogisticRegression(solver="lbfgs", runtime=local).fit(*data)
     for given in (few, data):

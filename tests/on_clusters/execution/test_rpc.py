@@ -1,4 +1,4 @@
-"""Rounds by call on a real cluster: the same bits, whatever becomes of a call."""
+"""Rounds by RPC on a real cluster: the same result, whatever becomes of a call."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def on_worker(client, worker, function):
 
 
 @pytest.mark.slow
-def test_short_rounds_go_by_call_with_the_same_bits(
+def test_short_rounds_go_by_rpc_with_identical_results(
     client, data, descent, expected, same_bits, called
 ):
     fitted = descent().fit(*data)
@@ -67,7 +67,7 @@ def test_short_rounds_go_by_call_with_the_same_bits(
 
 
 @pytest.mark.slow
-def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
+def test_a_worker_that_dies_of_an_rpc_is_replaced_by_tasks(
     client, data, descent, expected, same_bits, called, on_round
 ):
     def arm_worker():
@@ -88,7 +88,7 @@ def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
 
 @pytest.mark.slow
 @pytest.mark.stragglers
-def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
+def test_a_worker_that_does_not_finish_an_rpc_is_not_waited_for(
     client, data, descent, expected, same_bits, called, on_round
 ):
     def hang():
@@ -125,7 +125,7 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unaudited")
-def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called, on_round):
+def test_what_an_rpc_raises_is_raised_by_the_task(client, data, descent, called, on_round):
     """The call only leaves the shard; the task's error says what is wrong."""
 
     def fail(*arguments):

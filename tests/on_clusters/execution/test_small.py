@@ -1,4 +1,4 @@
-"""Small problems are fitted in this process, with the bits that the cluster would give."""
+"""Small problems are fitted in this process, with the result that the cluster would give."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def small():
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("given", ["numpy", "persisted", "lazy"])
-def test_a_small_problem_is_fetched_and_has_the_same_bits(client, problem, small, given):
+def test_a_small_problem_is_fetched_and_gives_an_identical_result(client, problem, small, given):
     X = problem.X
     y = problem.two
     weight = problem.weight

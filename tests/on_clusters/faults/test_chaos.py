@@ -1,4 +1,4 @@
-"""Fits under faults of every kind on real processes: all end, with unchanged bits.
+"""Fits under faults of every kind on real processes: all end, with unchanged result.
 
 Kills, hangs, retired, preempted and new workers are in `test_faults.py`, `test_recovery.py` and
 `test_monitor.py`. Thousands of combinations of faults run on the simulated cluster of

@@ -1,4 +1,4 @@
-"""Workers die, leave and join during a fit: the bits stay, and the fit reports the faults."""
+"""Workers die, leave and join during a fit: the model stays, and the fit reports the faults."""
 
 from __future__ import annotations
 

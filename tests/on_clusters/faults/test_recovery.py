@@ -1,4 +1,4 @@
-"""Workers hang, lag or take data with them: other workers take over, and the bits stay."""
+"""Workers hang, lag or take data with them: other workers take over, and the model stays."""
 
 from __future__ import annotations
 
@@ -262,7 +262,7 @@ def test_a_fit_without_workers_goes_on_when_one_comes(problem, descent, local, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
-def test_large_sums_that_workers_add_up_have_the_same_bits(
+def test_large_sums_that_workers_add_up_are_identical(
     client, problem, descent, local, same_bits, small_blocks, monkeypatch, on_round, killed
 ):
     """The client gets one sum in each round, also when a worker dies on the way."""

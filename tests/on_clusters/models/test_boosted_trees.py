@@ -1,4 +1,4 @@
-"""Trees have the same bits on any workers, and after any loss."""
+"""Trees are identical on any workers, and after any loss."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def expected(rows, local):
     return fit(rows, runtime=local)
 
 
-def test_trees_have_the_same_bits_on_a_cluster(client, rows, expected):
+def test_trees_are_identical_on_a_cluster(client, rows, expected):
     assert same_bits(fit(rows), expected)
 
 
@@ -62,7 +62,7 @@ def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, t
 
 @pytest.mark.slow(ci_cases=1)
 @pytest.mark.parametrize("seed", range(100))
-def test_trees_have_the_same_bits_while_workers_are_killed_and_stopped(client, rows, seed):
+def test_trees_are_identical_while_workers_are_killed_and_stopped(client, rows, seed):
     X, y = rows
     two = X, (y > 1).astype(np.int8)  # fewer trees, so that faults come at more moments of a fit
     grow = grow_forest if seed % 4 == 1 else fit

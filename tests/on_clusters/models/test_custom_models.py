@@ -39,7 +39,7 @@ def test_a_query_of_some_blocks_sums_lists_by_tasks_and_by_rpc(client, local):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("solver", "driver"), [("lbfgs", "worker"), ("sgd", "client")])
-def test_a_custom_loss_gives_the_same_bits_after_a_kill(client, local, kill, solver, driver):
+def test_a_custom_loss_gives_an_identical_result_after_a_kill(client, local, kill, solver, driver):
     model = Minimizer(weibull, np.zeros(5), solver=solver, runtime=local)
     expected = model.fit(LAZY, Y).theta_
     model.set_params(runtime=dml.Runtime(driver=driver), callbacks=[kill])
@@ -87,7 +87,7 @@ def test_sgd_without_a_driver_converges_although_a_worker_dies(client, local, pl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("driver", ["client", "worker"])
-def test_als_gives_the_same_bits_after_a_kill(client, local, kill, monkeypatch, driver):
+def test_als_gives_an_identical_result_after_a_kill(client, local, kill, monkeypatch, driver):
     table = make_interactions()
     expected = ALS(value="value", max_iter=5, runtime=local).fit(table)
     monkeypatch.setattr("dask_dml.recommendation._als._CHUNK_ENTRIES", 1_000)
@@ -101,7 +101,7 @@ def test_als_gives_the_same_bits_after_a_kill(client, local, kill, monkeypatch, 
 
 
 @pytest.mark.exhaustive
-def test_a_network_gives_the_same_bits_after_a_kill(client, local, kill):
+def test_a_network_gives_an_identical_result_after_a_kill(client, local, kill):
     require_torch()
     digits = load_digits()
     images = da.from_array(digits.images[:, None], (150, -1, -1, -1))

@@ -1,4 +1,4 @@
-"""Components have the same bits on any number of workers, and after any loss."""
+"""Components are identical on any number of workers, and after any loss."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def make_rows(n_columns, n_rows=4_000):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("n_columns", "across"), [(20, 20), (2_010, 2_010), (2_010, 1_100)])
-def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, across):
+def test_components_are_identical_on_a_cluster(client, local, n_columns, across):
     X = da.from_array(make_rows(n_columns, 600), chunks=(100, across))
     for kind in (PCA, IncrementalPCA, TruncatedSVD):
         there = kind(4).fit(X)
@@ -34,7 +34,7 @@ def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, ac
 
 @pytest.mark.slow(ci_cases=1)
 @pytest.mark.parametrize("seed", range(10))
-def test_components_have_the_same_bits_while_workers_are_killed(client, seed, monkeypatch):
+def test_components_are_identical_while_workers_are_killed(client, seed, monkeypatch):
     """Every other time, nothing fits into the workers' memory."""
     if seed % 2:
         monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)

@@ -1,4 +1,4 @@
-"""k-means has the same bits on any number of workers, and after any loss."""
+"""k-means is deterministic on any number of workers, and after any loss."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def rows():
 
 
 @pytest.mark.slow
-def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
+def test_clusters_are_identical_on_a_cluster(client, rows, local):
     X = da.from_array(rows, chunks=(1_000, 8))
     there = KMeans(10).fit(X)
     here = KMeans(10, runtime=local).fit(X)
@@ -30,7 +30,7 @@ def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
 
 @pytest.mark.slow(ci_cases=1)
 @pytest.mark.parametrize("seed", range(50))
-def test_clusters_have_the_same_bits_while_workers_are_killed(client, rows, seed):
+def test_clusters_are_identical_while_workers_are_killed(client, rows, seed):
     X = da.from_array(rows, chunks=(1_000, 8))
 
     def fit(client):

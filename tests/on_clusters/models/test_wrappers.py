@@ -1,4 +1,4 @@
-"""Estimators that learn block by block, or in one pass, have the same bits on any workers."""
+"""Estimators that learn block by block, or in one pass, are identical on any workers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def expected(rows):
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize("share", [0.5, 0.0])
-def test_models_have_the_same_bits_in_and_beyond_the_workers_memory(
+def test_models_are_identical_in_and_beyond_the_workers_memory(
     expected, rows, share, monkeypatch
 ):
     monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
@@ -46,7 +46,7 @@ def test_models_have_the_same_bits_in_and_beyond_the_workers_memory(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
-def test_models_have_the_same_bits_while_workers_are_killed(client, rows, seed):
+def test_models_are_identical_while_workers_are_killed(client, rows, seed):
     (trial,) = compare(lambda _: learn(rows), client, seeds=[seed], length_s=2.0)
     assert trial.is_same, trial
 

@@ -1,4 +1,4 @@
-"""Owners' data is read by their own workers, and ids that are hashed stay there."""
+"""Parties' data is read by their own workers, and ids that are hashed stay there."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ HOME = ["~/data.zarr", "~/data.zarr"]  # which each worker finds at a place of i
 @pytest.mark.slow
 @pytest.mark.usefixtures("blind")
 @pytest.mark.parametrize("key", [None, "secret"])
-def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, key):
+def test_parties_workers_alone_read_what_is_needed_to_match_rows(client, key):
     joined = dml.open_dataset(HOME, join="id", owners=["bank", "shop"], key=key)
     assert joined.alignment["matched"].tolist() == [N, N]
     assert joined.alignment["reordered"].tolist() == [False, True]
@@ -98,7 +98,7 @@ def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, key):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "secret"])
-def test_ids_leave_their_owners_as_hashes_if_there_is_a_key(client, received, key):
+def test_ids_leave_their_parties_as_hashes_if_there_is_a_key(client, received, key):
     dml.open_dataset(HOME, join="id", owners=["bank", "shop"], key=key)
     seen = sum(text.encode() in frame for frame in received for text in IDS)
     assert received
@@ -126,7 +126,7 @@ def test_targets_are_compared_where_they_are(client):
 
 
 @pytest.mark.slow
-def test_a_store_that_a_worker_cannot_read_is_named_with_worker_and_owner(client):
+def test_a_store_that_a_worker_cannot_read_is_named_with_worker_and_party(client):
     worker = address_of(client, "w1")
     with pytest.raises(StoreError, match=rf"worker {worker} of party 'town' cannot read ~/bank"):
         dml.open_dataset(["~/bank.zarr", "~/data.zarr"], join="id", owners=["town", "shop"])
@@ -152,7 +152,7 @@ def test_damage_that_a_worker_finds_is_said_as_it_is(client, homes):
         dml.open_dataset([HOME[0], "~/torn.zarr"], join="id", owners=["bank", "shop"])
 
 
-def test_an_owner_without_workers_is_named_before_anything_is_read(client):
+def test_a_party_without_workers_is_named_before_anything_is_read(client):
     message = (
         r"party 'clinic' has no worker, .* there are .*bank-0 \(town\).* "
         r"Start one with dask worker --name clinic-0, or with --resources clinic=1"
@@ -161,7 +161,7 @@ def test_an_owner_without_workers_is_named_before_anything_is_read(client):
         dml.open_dataset(HOME, join="id", owners=["bank", "clinic"])
 
 
-def test_owners_that_are_not_named_are_read_here(client, homes):
+def test_parties_that_are_not_named_are_read_here(client, homes):
     stores = [homes["bank"] / "data.zarr", homes["shop"] / "data.zarr"]
     joined = dml.open_dataset(stores, join="id")
     assert not any(owner.is_pinned for owner in joined.owners)

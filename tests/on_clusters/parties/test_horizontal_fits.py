@@ -1,4 +1,4 @@
-"""Rows of several owners are fitted where they are, and give the bits of one dataset."""
+"""Rows of several parties are fitted where they are, and give the result of one dataset."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def whole(target):
     ],
     ids=["logistic", "streamed", "poisson", "moments", "asynchronous", "peers"],
 )
-def test_no_row_leaves_its_owner(
+def test_no_row_leaves_its_party(
     client, stores, local, observers, received, monkeypatch, model, target, fits_in_memory
 ):
     """Neither small data, a sample, nor uneven loads bring rows to other processes."""
@@ -141,7 +141,7 @@ def test_the_cluster_refuses_a_query_that_is_no_aggregate(client, stores):
 
 
 @pytest.mark.slow
-def test_a_lost_worker_of_an_owner_changes_no_bit(
+def test_a_lost_worker_of_a_party_does_not_change_the_model(
     client, owned_cluster, stores, local, same_bits, on_round
 ):
     """Nobody else may have its rows: the fit waits until the nanny has started another one."""
@@ -158,6 +158,6 @@ def test_stores_are_opened_although_a_partys_only_worker_is_frozen(client, owned
     assert dml.open_dataset(stores["two"], join="rows", owners=[*ROWS]).n_rows == N
 
 
-def test_an_owner_without_workers_is_named(client, stores):
+def test_a_party_without_workers_is_named(client, stores):
     with pytest.raises(NoWorkersError, match=r"party 'west' has no worker.*--name west-0"):
         dml.open_dataset(stores["two"], join="rows", owners=["north", "west"])

@@ -670,7 +670,7 @@ DISTURBANCES = [retire, replace_all, drain, kill, join, rebalance, replicate_and
     ],
 )
 @pytest.mark.slow(ci_cases=2)
-def test_a_disturbed_fit_leaks_nothing_and_changes_no_bit(
+def test_a_disturbed_fit_leaks_nothing_and_does_not_change_the_model(
     watched, federation, on_round, name, party, disturb
 ):
     with watched.watch() as client:

@@ -1,4 +1,4 @@
-"""Fits on columns of several owners find the optimum, and no row leaves its owner."""
+"""Fits on columns of several parties find the optimum, and no row leaves its party."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ MODELS = {
     "name",
     ["binary, lbfgs", *(pytest.param(n, marks=pytest.mark.slow) for n in ("lasso", "multinomial"))],
 )
-def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name):
+def test_parties_find_the_optimum_of_the_joined_rows(client, stores, local, name):
     model, target = MODELS[name]
     arguments = model.get_params() | TIGHT
     fitted = type(model)(**arguments).fit(owned(stores, target))
@@ -161,7 +161,7 @@ def seen_of(values, frames):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("block-newton", marks=pytest.mark.slow), "lbfgs"])
-def test_no_row_leaves_its_owner(client, stores, observers, received, solver):
+def test_no_row_leaves_its_party(client, stores, observers, received, solver):
     dataset = owned(stores, "two")
     look, count, look_away = observers
     client.run(look)
@@ -203,7 +203,7 @@ def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, store
     ("solver", "lost"),
     [pytest.param("block-newton", "bank-0", marks=pytest.mark.slow), ("lbfgs", "a")],
 )
-def test_a_lost_worker_of_an_owner_changes_no_bit(
+def test_a_lost_worker_of_a_party_does_not_change_the_model(
     client, owned_cluster, stores, without_cluster, local, same_bits, on_round, solver, lost
 ):
     """The bank has another worker; the fit waits until the shop's nanny has started one."""
@@ -218,7 +218,7 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
 
 
 @pytest.mark.exhaustive
-def test_a_fit_waits_for_a_lost_owner_and_continues_when_called_again(
+def test_a_fit_waits_for_a_lost_party_and_continues_when_called_again(
     stores, without_cluster, local, same_bits, tmp_path, on_round, no_collector, until
 ):
     workers = {owner: {"resources": {owner: 1}} for owner in OWNERS}
@@ -271,7 +271,7 @@ def test_models_that_need_whole_rows_are_refused_before_data_is_read(
 
 
 @pytest.mark.slow
-def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
+def test_a_party_without_workers_is_named(client, stores, monkeypatch):
     dataset = owned(stores, "two")
     monkeypatch.setattr(
         "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
@@ -282,7 +282,7 @@ def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
 
 
 @pytest.mark.slow
-def test_any_worker_may_read_the_columns_of_owners_without_a_name(client, stores, local):
+def test_any_worker_may_read_the_columns_of_parties_without_a_name(client, stores, local):
     dataset = dml.open_dataset(stores["two"], join="id")
     fitted = LogisticRegression(tol=1e-12).fit(dataset)
     whole = LogisticRegression(tol=1e-12, runtime=local).fit(*joined(stores, "two"))

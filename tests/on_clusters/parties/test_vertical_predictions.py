@@ -1,4 +1,4 @@
-"""Predictions from columns of several owners: scores leave their owners, and no row does."""
+"""Predictions from columns of several parties: scores leave their parties, and no row does."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def named(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
-def test_owners_workers_alone_predict_and_score(client, models, target):
+def test_parties_workers_alone_predict_and_score(client, models, target):
     model = models[target]
     dataset = owned(target)
     for method in ("predict", "predict_proba", "decision_function"):
@@ -153,7 +153,7 @@ def fetched(client):
 
 
 @pytest.mark.slow
-def test_no_row_leaves_its_owner(client, models, observers, received):
+def test_no_row_leaves_its_party(client, models, observers, received):
     model = models["two"]
     dataset = owned("two")
     look, count, look_away = observers
@@ -212,7 +212,7 @@ class Done(SchedulerPlugin):
 
 
 @pytest.mark.slow
-def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, models):
+def test_tasks_run_with_the_parties_whose_data_they_have(client, owned_cluster, models):
     model = models["three"]
     dataset = owned("three")
     done = Done()
@@ -244,7 +244,7 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
+def test_a_worker_that_is_started_again_does_what_its_party_has_left(
     client, owned_cluster, models, until
 ):
     """All workers of an owner are gone meanwhile, and the new one has another address."""
@@ -262,7 +262,7 @@ def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
 
 
 @pytest.mark.slow
-def test_an_owner_without_workers_is_named_before_anything_runs(client, models, monkeypatch):
+def test_a_party_without_workers_is_named_before_anything_runs(client, models, monkeypatch):
     model = models["two"]
     dataset = owned("two")
     monkeypatch.setattr(
@@ -301,7 +301,7 @@ def test_without_a_client_all_is_lazy(models, homes):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
-def test_a_runtime_of_this_process_predicts_here(models):
+def test_a_local_runtime_predicts_in_the_client(models):
     dataset = owned("two")
     model = models["two"].set_params(runtime=dml.Runtime(client="local"))
     tasks = model.predict(dataset).__dask_graph__().to_dict().values()
