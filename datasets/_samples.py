@@ -52,6 +52,7 @@ def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
     The generator takes ``random_state`` and ``chunks`` in place of the ``rng`` argument.
     """
 
+    @accepts_dask_ml_arguments
     @wraps(prepare)
     def make(*args: Any, random_state: Any = None, chunks: Any = "auto", **options: Any) -> Any:
         if not isinstance(random_state, Integral):
@@ -71,15 +72,21 @@ def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
         parts = [(values.dtype, *values.shape[1:]) for values in no_rows]
         return (*make_lazy_arrays(make_chunk, row_chunks, *parts), *extras)
 
-    own, added = (inspect.signature(f, follow_wrapped=False) for f in (prepare, make))
-    _, *parameters = own.parameters.values()
-    parameters += [added.parameters[name] for name in ("random_state", "chunks")]
-    vars(make)["__signature__"] = added.replace(parameters=parameters)
+    _rng, *parameters = inspect.signature(prepare).parameters.values()
+    parameters += [
+        inspect.Parameter("random_state", inspect.Parameter.KEYWORD_ONLY, default=None),
+        inspect.Parameter("chunks", inspect.Parameter.KEYWORD_ONLY, default="auto"),
+    ]
+    vars(make)["__signature__"] = inspect.Signature(parameters)
     return make
 
 
-def _prepare(make: Any, seed: int, args: Any, options: Any) -> _Problem:
-    return make.__wrapped__(random_generator(seed, 0), *args, **options)  # type: ignore[no-any-return]
+def _prepare(
+    make: Callable[..., object], seed: int, args: tuple[object, ...], options: dict[str, object]
+) -> _Problem:
+    """Call the function behind a public generator. Only the latter can be pickled by its name."""
+    prepare: Callable[..., _Problem] = inspect.unwrap(make)
+    return prepare(random_generator(seed, 0), *args, **options)
 
 
 def _make_chunk(start: int, stop: int, make_problem: Callable[[], _Problem], seed: int) -> Segment:
@@ -283,7 +290,6 @@ def make_classification_df(
     return frame, dd.from_dask_array(y, columns="target")
 
 
-@accepts_dask_ml_arguments
 @_in_chunks
 def make_regression(
     rng: Generator,
