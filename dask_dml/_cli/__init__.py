@@ -57,11 +57,23 @@ def _commands() -> dict[str, click.Command]:
         cluster_commands,
         dataset_commands,
         deploy_commands,
+        doctor_command,
+        fit_command,
         job_commands,
         model_commands,
+        predict_command,
     )
 
-    modules = (model_commands, job_commands, deploy_commands, dataset_commands, cluster_commands)
+    modules = (
+        fit_command,
+        predict_command,
+        model_commands,
+        job_commands,
+        deploy_commands,
+        dataset_commands,
+        doctor_command,
+        cluster_commands,
+    )
     members = (value for module in modules for value in vars(module).values())
     return {str(value.name): value for value in members if isinstance(value, click.Command)}
 

@@ -16,7 +16,8 @@ from dask_dml._cli.common import (
     print_result,
     use_cluster,
 )
-from dask_dml._cli.model_commands import open_inputs, parse_pos_label, pos_label_option
+from dask_dml._cli.inputs import open_inputs
+from dask_dml._cli.model_commands import parse_pos_label, pos_label_option
 from dask_dml._data.io.read_frame import are_table_files
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export

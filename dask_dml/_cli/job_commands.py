@@ -13,7 +13,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._base.persistence import save
 from dask_dml._cli.common import json_option, open_cluster, overwrite_option, print_result
-from dask_dml._cli.model_commands import describe_fit
+from dask_dml._cli.fit_command import describe_fit
 from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._jobs.api import attach, jobs
 from dask_dml._jobs.estimators import get_saved_part

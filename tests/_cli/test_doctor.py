@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from distributed import LocalCluster
 
 import dask_dml as dml
-from dask_dml._cli import cluster_commands as commands
+from dask_dml._cli import doctor_command as commands
 from dask_dml._cli import main
 
 SUBJECTS = ["versions", "plugins", "ports", "link", "clocks", "memory", "reading", "blocks"]

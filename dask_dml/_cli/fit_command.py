@@ -1,0 +1,344 @@
+"""The command `dask dml fit`."""
+
+from __future__ import annotations
+
+import ast
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import click
+import dask
+import numpy as np
+from sklearn.base import BaseEstimator, is_classifier
+from sklearn.pipeline import make_pipeline
+
+from dask_dml import ensemble, linear_model
+from dask_dml._base.persistence import save
+from dask_dml._base.runtime import default_runtime
+from dask_dml._cli.common import (
+    Command,
+    cluster_options,
+    columns_option,
+    get_option,
+    json_option,
+    overwrite_option,
+    print_result,
+    print_status,
+    use_cluster,
+)
+from dask_dml._cli.inputs import open_inputs, stores_argument
+from dask_dml._compat.distributed import fetch_workers
+from dask_dml._data.compute import compute
+from dask_dml._data.dataset import count_target_numbers
+from dask_dml._data.io.read_frame import (
+    are_table_files,
+)
+from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._data.targets import count_numbers
+from dask_dml._data.zarr.archive import check_model_free
+from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._jobs.api import submit
+from dask_dml._monitoring.history import History
+from dask_dml._utils.config import shows_progress_bars
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.pipelines import iter_steps
+from dask_dml.ensemble._base import TreeEstimator
+from dask_dml.errors import IncompatibleError
+from dask_dml.linear_model._base import OWN_SOLVERS
+from dask_dml.preprocessing import TableVectorizer
+
+# `--estimator` looks for supervised estimators in these packages.
+_PACKAGES = (linear_model, ensemble)
+_POSITIVE = click.FloatRange(min=0.0, min_open=True)
+_NOT_NEGATIVE = click.FloatRange(min=0.0)
+_FRACTION = click.FloatRange(0.0, 1.0)
+# Options of `fit` that only some estimators accept, as {parameter: (option type, help text)}.
+PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
+    "C": (_POSITIVE, "Inverse regularization strength of classifiers and linear-svr, usually 1."),
+    "alpha": (_NOT_NEGATIVE, "Regularization strength; for logistic-regression, it is 1 / C."),
+    "l1_ratio": (_FRACTION, "Fraction of the L1 norm in the elastic net penalty."),
+    "quantile": (_FRACTION, "Quantile that quantile-regression predicts; by default the median."),
+    "power": (click.FLOAT, "Variance power for tweedie-regression."),
+    "epsilon": (
+        _NOT_NEGATIVE,
+        "Error size up to which linear-svr ignores errors and huber-regression squares them.",
+    ),
+    "class_weight": (click.Choice(["balanced"]), "Weight classes inversely to their frequency."),
+}
+# Options of `fit` for the `TableVectorizer` that turns the columns of files into features.
+VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
+    "min_frequency": {
+        "type": click.IntRange(min=1),
+        "help": "Minimum number of rows for a category to get its own feature; by default 2 to 50.",
+    },
+    "max_categories": {
+        "type": click.IntRange(min=1),
+        "help": "Maximum number of categories per column; by default 1000.",
+    },
+    "text": {
+        "type": click.Choice(["drop", "hash"]),
+        "help": "Drop free text, which is the default, or hash its words.",
+    },
+    "splines": {"is_flag": True, "help": "Bin numbers and times, for non-linear effects."},
+    "interactions": {"is_flag": True, "help": "Add features for pairs of columns that interact."},
+    "on_mismatch": {
+        "type": click.Choice(["warn", "raise"]),
+        "help": "What the model does if new files do not match these; by default it warns.",
+    },
+}
+# A classifier rejects a numeric target with more distinct values than this. For speed, the values
+# are counted only in a sample of a dataset, or in the first partition if the input is files.
+_MAX_CLASSES = 100
+
+
+def parameter_options(command: Command) -> Command:
+    """Add a command-line option for each entry of `PARAMETERS` and `VECTORIZER_OPTIONS`."""
+    for name, settings in reversed(VECTORIZER_OPTIONS.items()):
+        command = click.option(f"--{name.replace('_', '-')}", **settings)(command)
+    for name, (kind, meaning) in reversed(PARAMETERS.items()):
+        option = f"--{name.replace('_', '-')}"
+        command = click.option(option, name, type=kind, help=meaning)(command)
+    return command
+
+
+def _get_estimator_class(name: str) -> Any:
+    """Look up an estimator class by its name, or by an alias such as linear-regression."""
+
+    def plain(name: str) -> str:
+        return name.lower().replace("-", "").replace("regression", "regressor")
+
+    classes = {n: package for package in _PACKAGES for n in package.__all__ if n[0].isupper()}
+    for known, package in classes.items():
+        if plain(known) == plain(name):
+            return getattr(package, known)
+    raise click.UsageError(f"--estimator {name}: unknown name; use one of {', '.join(classes)}")
+
+
+def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, Any]:
+    """Parse the NAME=VALUE strings of `--set`, and validate the parameter names."""
+    parsed = dict[str, Any]()
+    known = estimator_class().get_params().keys() - {"runtime", "callbacks", "checkpoint"}
+    for setting in settings:
+        name, equals, text = setting.partition("=")
+        if not equals or name not in known:
+            raise click.UsageError(
+                f"--set {setting}: use NAME=VALUE with a parameter of {estimator_class.__name__}, "
+                f"which has {', '.join(sorted(known))}"
+            )
+        parsed[name] = text
+        # The value stays a string unless it can be parsed. `literal_eval` runs last so that
+        # integers stay integers; `float` is needed for values such as "inf".
+        for read in (float, ast.literal_eval):
+            with suppress(ValueError, SyntaxError):
+                parsed[name] = read(text)
+    return parsed
+
+
+@click.command("fit")
+@stores_argument
+@click.option(
+    "--model",
+    metavar="STORE",
+    help="Output path for the fitted model. With --detach, a folder or URL that the workers write; "
+    "the same command continues an interrupted job from there.",
+)
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Start the fit on the cluster at --scheduler, and return at once; see `dask dml attach`.",
+)
+@click.option(
+    "--name", metavar="NAME", help="Name of the detached fit; by default a generated one."
+)
+@click.option(
+    "--estimator",
+    metavar="NAME",
+    default="logistic-regression",
+    help="Estimator class from this package, such as Ridge or HistGradientBoostingClassifier.",
+)
+@parameter_options
+@click.option(
+    "--tol",
+    type=_POSITIVE,
+    help="Tolerance for the relative gap, (objective - optimum) / objective. By default 1e-8.",
+)
+@click.option("--max-iter", type=click.IntRange(min=1), help="Iteration limit, usually 100.")
+@click.option("--solver", type=click.Choice(OWN_SOLVERS), help="Solver to use; by default auto.")
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Any parameter of the class, such as max_leaf_nodes=63. Repeatable.",
+)
+@click.option(
+    "--no-intercept",
+    "fit_intercept",
+    is_flag=True,
+    callback=lambda *given: False if given[-1] else None,
+    help="Do not fit an intercept.",
+)
+@click.option(
+    "--checkpoint",
+    metavar="PATH",
+    help="Path or URL for checkpoints; after an interruption the same command resumes the fit.",
+)
+@cluster_options
+@click.option(
+    "--target", metavar="COLUMN", help="Column to predict, if the input is CSV or Parquet."
+)
+@columns_option("--drop", "Column of the input files to exclude.")
+@click.option(
+    "--missing",
+    type=click.Choice(["error", "drop"]),
+    default="error",
+    help="If rows of the input files have no target: raise an error, or drop them.",
+)
+@overwrite_option
+@json_option
+def fit_command(
+    stores: tuple[str, ...],
+    model: str | None,
+    detach: bool,
+    name: str | None,
+    estimator: str,
+    settings: tuple[str, ...],
+    target: str | None,
+    drop: tuple[str, ...],
+    missing: str,
+    overwrite: bool,
+    **parameters: Any,
+) -> None:
+    """Fit a model on a dataset or on files, and save it.
+
+    Several stores are treated as parties that hold different columns of the same rows, and are
+    joined by id. CSV and Parquet files may have columns of any type. The columns are converted to
+    features automatically, and the saved model applies the same conversion when it predicts.
+    """
+    if detach and get_option("scheduler") is None:
+        raise click.UsageError("--detach needs --scheduler, a cluster that outlives this command")
+    if detach and overwrite:
+        raise click.UsageError(
+            "--overwrite does not go with --detach, because a job continues what it finds at "
+            "--model: to start again, remove that folder or choose another"
+        )
+    if detach and get_option("owner"):
+        raise IncompatibleError(
+            "--detach runs the fit on a worker, which would see the sums of all parties: leave it "
+            "out for data with an --owner"
+        )
+    if not detach and (model is None or name is not None):
+        raise click.UsageError("give --model to save the model, or --detach to --name the fit")
+    encoding = {key: value for key in VECTORIZER_OPTIONS if (value := parameters.pop(key))}
+    given = {option: value for option, value in parameters.items() if value is not None}
+    kind = _get_estimator_class(estimator)
+    options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
+    for option in given.keys() - kind().get_params().keys():
+        raise click.UsageError(f"{options[option]} is not an option of {estimator}")
+    if encoding and not are_table_files(stores):
+        raise click.UsageError(
+            f"{options[next(iter(encoding))]} is for CSV and Parquet files, but a dataset already "
+            "has its features: leave it out"
+        )
+    for option in encoding.keys() & {"splines", "interactions"}:
+        if issubclass(kind, TreeEstimator):
+            raise click.UsageError(f"--{option} is for linear models, and trees do not need it")
+    given |= _read_settings(kind, settings)
+    if not detach:
+        check_model_free(model, overwrite)
+    fitted = kind(**given, callbacks=[_print_progress])
+    client = use_cluster()
+    # A job may wait for its first worker for hours, and this command must not wait with it.
+    reads_locally = detach and client is not None and not fetch_workers(client)
+    if reads_locally:
+        print_status("the cluster has no worker yet, so this process checks the input")
+    with dask.config.set({"scheduler": "threads"} if reads_locally else {}):
+        X, y = open_inputs(stores, target, drop, missing)
+        if is_classifier(fitted):
+            _check_classes(X, y)
+    table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator), **encoding)
+    whole: Any = fitted if y is None else make_pipeline(table, fitted)
+    if detach:
+        job = submit(whole, X, y, name=name, output=model)
+        print_result({"job": job.name} | ({} if job.output is None else {"model": job.output}))
+        return
+    started = time.perf_counter()
+    whole.fit(X, y)
+    elapsed_s = time.perf_counter() - started
+    save(whole, model, overwrite=overwrite)
+    summary = describe_fit(whole) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+    print_result({"model": without_secrets(model), **summary})
+
+
+def describe_fit(model: BaseEstimator) -> dict[str, object]:
+    """Describe the fit of a model's last step, with None for what that step does not record.
+
+    Transformers, loaded models and the estimators of other libraries have no history.
+    """
+    *_, fitted = iter_steps(model)
+    summary: dict[str, object] = {
+        "estimator": type(fitted).__name__,
+        "stopped": None,
+        "objective": None,
+        "gap": getattr(fitted, "gap_", None),
+        "rounds": None,
+        "passes": getattr(fitted, "n_passes_", None),
+        "seconds": None,
+        "n_rows": None,
+        "n_features": getattr(fitted, "n_features_in_", None),
+        "classes": getattr(fitted, "classes_", None),
+        "faults": None,
+    }
+    if not isinstance(getattr(fitted, "_history", None), History):
+        return summary
+    fit = fitted._history.describe()
+    rounds = fitted.history_
+    return summary | {
+        "stopped": fit["reason"],
+        "objective": None if rounds.empty else rounds["objective"].iloc[-1],
+        "rounds": len(rounds),
+        "seconds": round(float(rounds["seconds"].sum()), 3),
+        "n_rows": fit["n_rows"],
+        "faults": fitted.faults_.astype({"when": str}).to_dict("records"),
+    }
+
+
+def _print_progress(event: Event) -> None:
+    """Print a progress line for each round of a fit, unless a progress bar is shown."""
+    if shows_progress_bars():
+        return
+    if isinstance(event, FitStarted):
+        run = event.run
+        print_status(f"{run.solver}: {run.n_rows:,} rows in {run.n_blocks} blocks")
+    elif isinstance(event, RoundEnded):
+        faults = "".join(f", {fault.kind}" for fault in event.result.faults)
+        measures = {"validation": event.validation_loss, "gap": event.gap}
+        known = "".join(f", {name} {v:.4g}" for name, v in measures.items() if not np.isnan(v))
+        print_status(
+            f"round {event.round}: objective {event.objective:.10g}{known}, "
+            f"{event.result.seconds:.2f} s{faults}"
+        )
+
+
+def _check_classes(X: Any, y: Any) -> None:
+    """Raise a usage error if a classifier's target is numeric with too many distinct values."""
+    if y is not None:
+        name = y.name
+        n_values = count_numbers(compute(y.partitions[0])[0].dropna())
+    else:
+        require_target(X)
+        name = X.target or "y"
+        dataset = X.target_party.dataset if isinstance(X, OwnedDataset) else X
+        if dataset.owner is None:
+            n_values = count_target_numbers(dataset)
+        else:
+            reader = default_runtime().place(X.parties).reader
+            n_values = reader.run(dataset.owner, count_target_numbers, dataset)
+    if n_values > _MAX_CLASSES:
+        raise click.UsageError(
+            f"the target {name!r} is numeric with at least {n_values:,} distinct values, too many "
+            "for classification: use --estimator ridge or another regressor, or convert the values "
+            "to strings if they really are classes"
+        )

@@ -1,0 +1,100 @@
+"""Opens the files and datasets that a command is given."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import click
+import pandas as pd
+
+from dask_dml import open_dataset
+from dask_dml._cli.common import (
+    Command,
+    get_option,
+    print_status,
+    shared_option,
+)
+from dask_dml._data.compute import compute
+from dask_dml._data.dataset import Dataset
+from dask_dml._data.io.read_frame import (
+    are_table_files,
+    open_for_model,
+)
+from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml.errors import DataError
+
+
+def stores_argument(command: Command) -> Command:
+    """Add the STORE... argument and the --owner and --key options to a command.
+
+    STORE... may be table files, one Zarr store, or one store for each of several parties.
+    """
+    key = "File with a secret shared by the parties; ids are then compared as keyed hashes."
+    owner = "Party that owns a STORE; only its workers read it. Give one per store, in order."
+    command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key)(command)
+    command = shared_option("--owner", multiple=True, metavar="NAME", help=owner)(command)
+    return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
+
+
+def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
+    """Open the STORE... arguments as one dataset; several stores are joined by row id."""
+    owners = get_option("owner")
+    key_file = get_option("key")
+    if len(stores) == 1 and not owners and key_file is None:
+        return open_dataset(stores[0])
+    key = None if key_file is None else key_file.read().strip()
+    return open_dataset(stores, join="id", owners=owners or None, key=key)
+
+
+def open_inputs(
+    stores: tuple[str, ...],
+    target: str | None,
+    drop: Sequence[str] = (),
+    missing: str = "drop",
+    fitted: Any = None,
+) -> tuple[Any, Any]:
+    """Open the inputs. Return (X, y) for table files, or (dataset, None) for Zarr stores.
+
+    A dataset already contains its target. If a ``fitted`` model is given, files are parsed in the
+    same way as its training data.
+    """
+    if not are_table_files(stores):
+        return open_stores(stores), None
+    if target is None:
+        raise click.UsageError(f"{stores[0]} is a table: name the column to predict with --target")
+    frame = open_for_model(fitted, list(stores)).frame
+    require_columns(frame, "--target", [target])
+    require_columns(frame, "--drop", drop)
+    if missing == "drop":
+        has_target = frame[target].notnull()
+        n_missing = int(compute((~has_target).sum())[0])
+        if n_missing:
+            print_status(f"dropped {n_missing:,} rows with a missing target")
+            frame = frame[has_target]
+    y = frame[target]
+    if missing == "error":
+        y = y.map_partitions(_refuse_missing, meta=y._meta)
+    return frame.drop(columns=[target, *drop]), y
+
+
+def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
+    """Raise a usage error if an option names a column that the files do not have."""
+    if unknown := [name for name in names if name not in frame.columns]:
+        raise click.UsageError(
+            f"{option} {unknown[0]}: there is no such column; the columns are "
+            f"{', '.join(map(str, frame.columns[:30]))}"
+        )
+
+
+def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
+    """Raise an error if any target is missing.
+
+    Before the message is printed, `one_line` replaces ``missing='drop'`` with ``--missing drop``.
+    """
+    if n_missing := int(y.isna().sum()):
+        raise DataError(
+            f"the target {y.name!r} has {n_missing:,} missing labels in one partition: "
+            "drop those rows with missing='drop'"
+        )
+    return y

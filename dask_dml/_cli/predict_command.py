@@ -1,0 +1,159 @@
+"""The command `dask dml predict`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+import dask
+import numpy as np
+from sklearn.base import is_classifier
+from sklearn.pipeline import Pipeline
+
+from dask_dml._base.persistence import load_model
+from dask_dml._cli.common import (
+    check_output_free,
+    cluster_options,
+    columns_option,
+    json_option,
+    overwrite_option,
+    print_result,
+    use_cluster,
+)
+from dask_dml._cli.inputs import open_stores, require_columns, stores_argument
+from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
+from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._data.io.read_frame import (
+    are_table_files,
+    open_for_model,
+)
+from dask_dml._supervision.client import current_client
+from dask_dml._supervision.scope import using_cluster
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
+from dask_dml._utils.resources import n_cores
+from dask_dml.wrappers import ParallelPostFit
+
+
+def _parse_out(value: str) -> str:
+    if Path(value).suffix.lower() not in WRITERS:
+        raise click.BadParameter(f"{value} must end in {', '.join(WRITERS)}")
+    return value
+
+
+@click.command("predict")
+@click.argument("model")
+@stores_argument
+@click.option(
+    "--out",
+    required=True,
+    metavar="FILE",
+    type=_parse_out,
+    help="Output file or URL; its extension selects the format: .csv, .parquet or .npy.",
+)
+@click.option("--proba", is_flag=True, help="Also write the probability of each class.")
+@columns_option("--keep", "Column of the input files to copy to the output unchanged.")
+@click.option(
+    "--on-mismatch",
+    type=click.Choice(["warn", "raise"]),
+    help="What to do if files do not match the training data; by default the model's setting.",
+)
+@cluster_options
+@overwrite_option
+@json_option
+def predict_command(
+    model: str,
+    stores: tuple[str, ...],
+    out: str,
+    proba: bool,
+    keep: tuple[str, ...],
+    on_mismatch: str | None,
+    overwrite: bool,
+) -> None:
+    """Write a prediction for each row of a dataset or of files, in input order.
+
+    CSV and Parquet output has the columns id (if the dataset has ids), prediction and, with
+    --proba, proba_CLASS for each class. NPY output has the predictions, shape (n,), or with --proba
+    the probabilities, shape (n, K), in the order of the model's classes.
+    """
+    fitted = load_model(model)
+    if proba and not is_classifier(fitted):
+        raise click.UsageError(
+            f"--proba needs a classifier, but {model} holds a {type(fitted).__name__}"
+        )
+    if on_mismatch is not None:
+        vectorizers = [step for step in walk_steps(fitted) if hasattr(step, "on_mismatch")]
+        if not vectorizers:
+            raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {model} has none")
+        for vectorizer in vectorizers:
+            vectorizer.set_params(on_mismatch=on_mismatch)
+    check_output_free(out, overwrite)
+    use_cluster()
+    columns: dict[str, Any] = {}
+    if are_table_files(stores):
+        rows, parts, read_verbatim = open_for_model(fitted, list(stores))
+        require_columns(rows, "--keep", keep)
+        if keep:
+            read = dask.delayed(partial(read_verbatim, columns=[*dict.fromkeys(keep)]))
+            columns["kept"] = [read(dask.delayed(part, traverse=False)) for part in parts]
+    elif keep:
+        raise click.UsageError(
+            "--keep copies columns of CSV or Parquet files, but the input is a dataset: leave it "
+            "out, since a dataset's ids are always written"
+        )
+    else:
+        rows = open_stores(stores)
+        if rows.ids is not None:
+            # A party's ids can be read only on its own workers, where `persist` puts them.
+            columns["id"] = rows.ids if rows.parties is None else rows.ids.persist()
+    if any(map(is_wrapper, iter_steps(fitted))):
+        fitted = ParallelPostFit(fitted)  # scikit-learn's wrappers need each block in memory.
+    # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
+    # validate the input.
+    if isinstance(fitted, Pipeline) and len(fitted) > 1:
+        rows = fitted[:-1].transform(rows)
+        fitted = fitted[-1]
+    rows = _read_once(rows)
+    columns["prediction"] = fitted.predict(rows)
+    if proba:
+        columns["proba"] = fitted.predict_proba(rows)
+    if Path(out).suffix.lower() == ".npy":
+        only = "proba" if proba else "prediction"
+        columns = {only: columns[only]}
+    labels = [f"proba_{label}" for label in fitted.classes_] if proba else []
+    n_rows = write_frames(out, (prediction_frame(block, labels) for block in _compute(columns)))
+    print_result({"predictions": without_secrets(out), "n_rows": n_rows})
+
+
+def _read_once(rows: Any) -> Any:
+    """Optimize the graph now, so that predictions and probabilities share one read of the files."""
+    if isinstance(rows, EncodedRows):
+        return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
+    if not is_dask_frame(rows):
+        return rows
+    import dask.dataframe as dd
+
+    return dd.from_delayed(rows.to_delayed(), rows._meta, verify_meta=False)
+
+
+def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Compute lazy columns and yield their blocks in order, with only a few in memory at a time."""
+    parts = [
+        values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
+        for values in columns.values()
+    ]
+    blocks = [dict(zip(columns, block, strict=True)) for block in zip(*parts, strict=True)]
+    client = current_client()
+    n_threads = n_cores() if client is None else sum(client.nthreads().values()) or 1
+    with click.progressbar(length=len(blocks), label="predicting", file=sys.stderr) as bar:
+        for start in range(0, len(blocks), 2 * n_threads):
+            with using_cluster():
+                computed = dask.compute(*blocks[start : start + 2 * n_threads])
+            for block in computed:
+                yield block
+                bar.update(1)
