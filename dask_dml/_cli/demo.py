@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 KILL_AFTER_ROUND = 4
 
 
-def run(
+def run_demo(
     directory: str | os.PathLike[str], days: int | None, log: Callable[[str], object]
 ) -> dict[str, Any]:
     """Run the demo in a folder, overwriting the files of any earlier demo there.

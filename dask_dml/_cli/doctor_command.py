@@ -37,10 +37,10 @@ _NEIGHBORS = 3
 # Clocks may differ by at most this much, because event timestamps are compared across machines.
 _MAX_CLOCK_SKEW_S = 1.0
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
-_SLOW_READING = 100e6
+_MIN_READ_BYTES_PER_S = 100e6
 
 # The result of one `doctor` check: what it observed, and a remedy ("" if there is no problem).
-Finding: TypeAlias = tuple[str, str]
+Diagnosis: TypeAlias = tuple[str, str]
 
 
 @click.command("doctor")
@@ -69,7 +69,7 @@ def doctor_command(dataset: str | None) -> None:
         sys.exit(1)
 
 
-def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Finding]]:
+def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Diagnosis]]:
     with Scope() as scope:
         yield from _run_checks(client, dataset)
     # A check that waits for a frozen worker has it replaced, and then passes.
@@ -79,7 +79,7 @@ def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[s
             yield "workers", (observation, "look at its logs and its machine, and check again")
 
 
-def _run_checks(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Finding]]:
+def _run_checks(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Diagnosis]]:
     yield "versions", _check_versions(client)
     if client is None:
         print_status(
@@ -98,13 +98,15 @@ def _run_checks(client: Client | None, dataset: Dataset | None) -> Iterator[tupl
         yield "blocks", (observation, "; ".join(dataset.overview().advice))
 
 
-def _on_all(client: Client, function: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
+def _run_on_workers(
+    client: Client, function: Callable[..., Any], *arguments: Any
+) -> dict[str, Any]:
     """Run a function on every worker, and return each worker's result or exception."""
     results: dict[str, Any] = client.run(function, *arguments, on_error="return")
     return results
 
 
-def _check_versions(client: Client | None) -> Finding:
+def _check_versions(client: Client | None) -> Diagnosis:
     here = _read_versions(get_versions(_PACKAGES))
     ours = ", ".join(here)
     if client is None:
@@ -127,7 +129,7 @@ def _read_versions(reported: Mapping[str, Any]) -> list[str]:
     return [f"python {python}", *(f"{name} {versions[name] or 'missing'}" for name in _PACKAGES)]
 
 
-def _check_plugins(client: Client) -> Finding:
+def _check_plugins(client: Client) -> Diagnosis:
     try:
         client.run_on_scheduler(int)
     except SCHEDULER_ERRORS as error:
@@ -138,9 +140,9 @@ def _check_plugins(client: Client) -> Finding:
     return "the scheduler accepts them", ""
 
 
-def _check_ports(client: Client) -> Finding:
+def _check_ports(client: Client) -> Diagnosis:
     addresses = list(fetch_workers(client))
-    for worker, missed in _on_all(client, _list_unreachable, addresses).items():
+    for worker, missed in _run_on_workers(client, _list_unreachable, addresses).items():
         if isinstance(missed, Exception) or missed:
             return (
                 f"{worker} cannot connect to {missed}",
@@ -164,7 +166,7 @@ async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> li
     return missed
 
 
-def _check_link(client: Client) -> Finding:
+def _check_link(client: Client) -> Diagnosis:
     link = measure_link(client)
     # A slow link needs no remedy, since fits avoid it by themselves.
     verdict = (
@@ -175,9 +177,9 @@ def _check_link(client: Client) -> Finding:
     return f"{link}: {verdict}", ""
 
 
-def _check_clocks(client: Client) -> Finding:
+def _check_clocks(client: Client) -> Diagnosis:
     started_s = time.time()
-    times = _on_all(client, time.time)
+    times = _run_on_workers(client, time.time)
     ended_s = time.time()
     for worker, at in times.items():
         # The worker read its clock while ours was between `started_s` and `ended_s`. If the reading
@@ -189,8 +191,8 @@ def _check_clocks(client: Client) -> Finding:
     return "synchronized to within a second", ""
 
 
-def _check_memory(client: Client) -> Finding:
-    machines = _on_all(client, memory_bytes)
+def _check_memory(client: Client) -> Diagnosis:
+    machines = _run_on_workers(client, memory_bytes)
     by_host: Counter[str] = Counter()
     for worker, info in fetch_workers(client).items():
         limit = info["memory_limit"]
@@ -215,7 +217,7 @@ def _check_memory(client: Client) -> Finding:
     return f"{format_bytes(by_host.total())} on {len(machines)} workers", ""
 
 
-def _check_reading(client: Client | None, dataset: Dataset) -> Finding:
+def _check_reading(client: Client | None, dataset: Dataset) -> Diagnosis:
     speed = (
         _measure_read_speed(dataset)
         if client is None
@@ -223,7 +225,7 @@ def _check_reading(client: Client | None, dataset: Dataset) -> Finding:
     )
     remedy = "keep the dataset near the workers, or give them enough memory to cache it"
     observation = f"{format_bytes(int(speed))}/s per thread"
-    return observation, remedy if speed < _SLOW_READING else ""
+    return observation, remedy if speed < _MIN_READ_BYTES_PER_S else ""
 
 
 def _measure_read_speed(dataset: Dataset) -> float:

@@ -268,11 +268,11 @@ def fit_command(
     whole.fit(X, y)
     elapsed_s = time.perf_counter() - started
     save(whole, model, overwrite=overwrite)
-    summary = describe_fit(whole) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+    summary = summarize_fit(whole) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
     print_result({"model": without_secrets(model), **summary})
 
 
-def describe_fit(model: BaseEstimator) -> dict[str, object]:
+def summarize_fit(model: BaseEstimator) -> dict[str, object]:
     """Describe the fit of a model's last step, with None for what that step does not record.
 
     Transformers, loaded models and the estimators of other libraries have no history.

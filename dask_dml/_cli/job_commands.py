@@ -13,7 +13,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._base.persistence import save
 from dask_dml._cli.common import json_option, open_cluster, overwrite_option, print_result
-from dask_dml._cli.fit_command import describe_fit
+from dask_dml._cli.fit_command import summarize_fit
 from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._jobs.api import attach, jobs
 from dask_dml._jobs.estimators import get_saved_part
@@ -104,7 +104,7 @@ def attach_command(name: str, model: str | None, scheduler: str, overwrite: bool
         fitted = _wait_for_model(job)
         has_best = hasattr(fitted, "best_estimator_")
         save(get_saved_part(fitted) if has_best else fitted, destination, overwrite=overwrite)
-    print_result({"model": without_secrets(destination), **describe_fit(fitted)})
+    print_result({"model": without_secrets(destination), **summarize_fit(fitted)})
 
 
 def _is_output(location: str, job: Job) -> bool:

@@ -127,7 +127,7 @@ def demo_command(directory: Path, days: int | None) -> None:
     """
     from dask_dml._cli import demo
 
-    print_result(demo.run(directory, days, print_status))
+    print_result(demo.run_demo(directory, days, print_status))
 
 
 pos_label_option = click.option(

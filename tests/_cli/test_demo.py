@@ -28,7 +28,7 @@ def lines():
 
 @pytest.fixture(scope="module")
 def result(folder, lines):
-    return demo.run(folder, 20, lines.append)  # few enough to be fitted in one process
+    return demo.run_demo(folder, 20, lines.append)  # few enough to be fitted in one process
 
 
 @pytest.mark.slow
@@ -68,7 +68,7 @@ def test_it_writes_datasets_model_and_plot(result, folder):
 def test_only_what_a_demo_left_is_replaced(tmp_path):
     (tmp_path / "train.parquet").write_text("mine")
     with pytest.raises(StoreExistsError):
-        demo.run(tmp_path, 5, lambda line: None)
+        demo.run_demo(tmp_path, 5, lambda line: None)
     assert (tmp_path / "train.parquet").read_text() == "mine"
 
 
