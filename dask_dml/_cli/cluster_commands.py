@@ -117,7 +117,10 @@ def chaos_command(
         if not wants_json():
             click.echo(_TRIAL.format("seed", "faults", "seconds", "fits", "same"))
         are_same = True
-        for trial in compare(job, client, seeds, seconds, kinds, corrupt_rate):
+        trials = compare(
+            job, client, seeds=seeds, length_s=seconds, kinds=kinds, corrupt_rate=corrupt_rate
+        )
+        for trial in trials:
             are_same &= trial.is_same
             counts = Counter(fault.kind for fault in trial.faults)
             faults = ", ".join(f"{n} {kind}" for kind, n in counts.items())

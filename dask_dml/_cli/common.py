@@ -43,7 +43,7 @@ _NAMES_SHOWN = 10
 def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
     """Create a click option whose value is read with `get_option`, not passed as an argument."""
 
-    def keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
+    def keep(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
         ctx.meta[str(parameter.name)] = value
 
     return click.option(*names, expose_value=False, callback=keep, **settings)
@@ -70,9 +70,8 @@ def cluster_options(command: Command) -> Command:
     add_workers = shared_option(
         "--workers", type=click.IntRange(min=1), metavar="N", help=workers_help
     )
-    return shared_option("--scheduler", metavar="ADDRESS", help=scheduler_help)(
-        add_workers(command)
-    )
+    add_scheduler = shared_option("--scheduler", metavar="ADDRESS", help=scheduler_help)
+    return add_scheduler(add_workers(command))
 
 
 def use_cluster(default_workers: int | None = None) -> Client | None:
@@ -145,8 +144,10 @@ def one_line(message: object, command: click.Command | None) -> str:
     """
     text = " ".join(str(message).split()) or type(message).__name__
     text = text.replace("output=...", "--model")  # `fit --detach` gives that option to `submit`.
-    for option in () if command is None else command.params:
+    options = [] if command is None else command.params
+    for option in options:
         if isinstance(option, click.Option):
+            # The value is True, a quoted string or a list.
             argument = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
             text = re.sub(argument, partial(_as_option, option.opts[0]), text)
     text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # The class around an argument goes too.
@@ -154,11 +155,16 @@ def one_line(message: object, command: click.Command | None) -> str:
 
 
 def _as_option(option: str, argument: re.Match[str]) -> str:
-    if argument[1] == "True":
+    """Rewrite a matched argument: ``drop=['a', 'b c']`` becomes ``--drop a --drop 'b c'``."""
+    literal = argument[1]
+    if literal == "True":
         return option
-    values = re.findall(r"'([^']*)'", argument[1]) or ["..."]
-    is_plain = re.compile(r"[\w.-]+").fullmatch
-    return " ".join(f"{option} {value if is_plain(value) else repr(value)}" for value in values)
+    values = re.findall(r"'([^']*)'", literal) or ["..."]
+    words = []
+    for value in values:
+        needs_quotes = re.fullmatch(r"[\w.-]+", value) is None
+        words += [option, repr(value) if needs_quotes else value]
+    return " ".join(words)
 
 
 def wants_json() -> bool:
@@ -166,7 +172,7 @@ def wants_json() -> bool:
     return bool(get_option("as_json"))
 
 
-def print_result(result: Any, text: str | None = None) -> None:
+def print_result(result: object, text: str | None = None) -> None:
     """Print a result to stdout, as JSON with `--json` and as text otherwise.
 
     If ``text`` is not given, ``result`` must be a dict, and each item is printed on its own line.
@@ -181,7 +187,7 @@ def print_result(result: Any, text: str | None = None) -> None:
     click.echo(text)
 
 
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -191,11 +197,12 @@ def _text(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.10g}"
     if isinstance(value, list):
-        # Booleans in a list are class labels, so they are printed as True and False, not yes and
-        # no.
+        # Booleans in a list are class labels, so they stay True and False.
         items = (str(item) if isinstance(item, bool) else _text(item) for item in value)
         shown = ", ".join(islice(items, _NAMES_SHOWN))
-        return f"{shown}, ... ({len(value)})" if len(value) > _NAMES_SHOWN else shown or "none"
+        if len(value) > _NAMES_SHOWN:
+            return f"{shown}, ... ({len(value)})"
+        return shown or "none"
     if isinstance(value, dict):
         return "; ".join(f"{name}: {_text(item)}" for name, item in value.items())
     return str(value)

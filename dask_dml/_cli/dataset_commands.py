@@ -120,10 +120,10 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
     SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
     """
     print_status(f"reading {', '.join(sources)}")
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     source = sources[0] if len(sources) == 1 else list(sources)
     dataset = ingest(source, store, sep="\t" if sep == r"\t" else sep, **options)
-    print_status(f"wrote {dataset.url} in {time.perf_counter() - started:.1f} s")
+    print_status(f"wrote {dataset.url} in {time.perf_counter() - started_s:.1f} s")
     _print_dataset(dataset)
 
 
@@ -139,7 +139,8 @@ def info_command(store: str) -> None:
     """
     location = locate_model(open_model(store))
     if read_manifest(location).get("kind") == "model":
-        print_result(load_arrays(location)[1], describe_model(load_model(location)))
+        _, attributes = load_arrays(location)
+        print_result(attributes, describe_model(load_model(location)))
         return
     dataset = open_single_dataset(store)
     use_cluster()
@@ -169,11 +170,11 @@ def repartition_command(
     If the copy is interrupted, run the same command again to resume it.
     """
     dataset = open_single_dataset(store)
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     use_cluster()
     print_status(f"copying {dataset.url}")
     copied = dataset.repartition(target, layout, chunks, overwrite, memory_bytes=memory)
-    print_status(f"wrote {copied.url} in {time.perf_counter() - started:.1f} s")
+    print_status(f"wrote {copied.url} in {time.perf_counter() - started_s:.1f} s")
     _print_dataset(copied)
 
 
@@ -222,10 +223,11 @@ def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
         return sources
     if not are_table_files(sources):
         raise click.UsageError("--drop is for CSV and Parquet files, not datasets: leave it out")
-    frames = [*map(read_frame, sources)]
-    if unknown := [name for name in drop if not any(name in each.columns for each in frames)]:
+    frames = [read_frame(source) for source in sources]
+    columns = {name for frame in frames for name in frame.columns}
+    if unknown := [name for name in drop if name not in columns]:
         raise click.UsageError(f"--drop {unknown[0]}: neither table has such a column")
-    return [frame.drop(columns=[*drop], errors="ignore") for frame in frames]
+    return [frame.drop(columns=list(drop), errors="ignore") for frame in frames]
 
 
 def _save_plot(result: Profile | Drift, path: str | None) -> None:
@@ -279,12 +281,16 @@ def compare_command(
     """
     print_status(f"reading {without_secrets(old)} and {without_secrets(new)}")
     use_cluster()
-    drift = compare(*_drop_columns([old, new], drop))
-    drift = replace(drift, old=without_secrets(old), new=without_secrets(new)) if drop else drift
+    old_table, new_table = _drop_columns([old, new], drop)
+    drift = compare(old_table, new_table)
+    if drop:  # `compare` was given frames, so it does not know their paths.
+        drift = replace(drift, old=without_secrets(old), new=without_secrets(new))
     _save_plot(drift, plot)
     tables = {"columns": _records(drift.columns), "target": _records(drift.target)}
     print_result({"old": drift.old, "new": drift.new, **tables}, repr(drift))
-    if fail_on is not None and (drifted := drift.drifted(fail_on)):
+    if fail_on is None:
+        return
+    if drifted := drift.drifted(fail_on):
         print_status(f"Error: drift is {fail_on} or worse in {shorten_list(drifted)}")
         click.get_current_context().exit(1)
 

@@ -56,22 +56,17 @@ def run_demo(
     require_matplotlib()
     folder = Path(directory)
     log(f"joining flights, weather, planes and airports into {folder}")
-    is_ours = (folder / "report.json").exists()
-    check_model_free(folder / "model.zarr", overwrite=is_ours)
-    *tables, _ = flights.write(folder, overwrite=is_ours, days=days)
-    (X, y), (test_X, test_y) = (
-        (table.drop(columns="late"), table["late"]) for table in map(dd.read_parquet, tables)
-    )
-    # multiprocessing's resource tracker would warn about the semaphores leaked by the killed
-    # worker.
-    quiet = {"PYTHONWARNINGS": "ignore::UserWarning:multiprocessing.resource_tracker"}
-    if sys.platform != "win32":  # Windows has no such tracker.
-        with patch.dict(os.environ, quiet):
-            resource_tracker.ensure_running()
+    is_earlier_demo = (folder / "report.json").exists()
+    check_model_free(folder / "model.zarr", overwrite=is_earlier_demo)
+    train_path, test_path, _ = flights.write(folder, overwrite=is_earlier_demo, days=days)
+    X, y = _read_flights(train_path)
+    test_X, test_y = _read_flights(test_path)
+
+    _silence_resource_tracker()
     options = {"threads_per_worker": 1, "silence_logs": logging.CRITICAL}
     with (
         TemporaryDirectory(prefix="dask-dml-demo-") as scratch,
-        open_cluster(None, 2, local_directory=scratch, **options) as client,
+        open_cluster(scheduler=None, n_workers=2, local_directory=scratch, **options) as client,
     ):
         # Warm up first, so that imports and JIT compilation are not timed as part of the first fit.
         client.run(import_module, "dask_dml")
@@ -91,11 +86,13 @@ def run_demo(
         scored = score_rows(pipeline, test_X, test_y)
         features = np.asarray(clone(pipeline[0]).fit_transform(X, y), np.float64)
         labels = compute(y)[0].to_numpy()
+
     log("fitting scikit-learn on the same data, in this process")
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     reference = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)
-    reference_s = time.perf_counter() - started
-    save(pipeline, folder / "model.zarr", overwrite=is_ours)
+    reference_s = time.perf_counter() - started_s
+
+    save(pipeline, folder / "model.zarr", overwrite=is_earlier_demo)
     model = pipeline[-1]
     metrics = compute_metrics(describe_outputs(pipeline), scored)
     _draw(folder / "flights.png", model, undisturbed[-1], scored)
@@ -123,7 +120,23 @@ def run_demo(
     }
 
 
-def _fit(client: Client, X: Any, y: Any, *callbacks: Callback) -> tuple[Pipeline, float]:
+def _read_flights(path: str) -> tuple[dd.DataFrame, dd.Series]:
+    table = dd.read_parquet(path)
+    return table.drop(columns="late"), table["late"]
+
+
+def _silence_resource_tracker() -> None:
+    """Keep multiprocessing from warning about the semaphores that a killed worker leaks."""
+    if sys.platform == "win32":  # Windows has no such tracker.
+        return
+    quiet = {"PYTHONWARNINGS": "ignore::UserWarning:multiprocessing.resource_tracker"}
+    with patch.dict(os.environ, quiet):
+        resource_tracker.ensure_running()
+
+
+def _fit(
+    client: Client, X: dd.DataFrame, y: dd.Series, *callbacks: Callback
+) -> tuple[Pipeline, float]:
     """Fit a pipeline on the workers, and return it with the fit time in seconds."""
     # The client is passed explicitly, because a few days of data would otherwise be small enough to
     # be fitted in this process.
@@ -131,8 +144,9 @@ def _fit(client: Client, X: Any, y: Any, *callbacks: Callback) -> tuple[Pipeline
     pipeline = make_pipeline(
         TableVectorizer(), LogisticRegression(runtime=runtime, callbacks=callbacks)
     )
-    started = time.perf_counter()
-    return pipeline.fit(X, y), time.perf_counter() - started
+    started_s = time.perf_counter()
+    pipeline.fit(X, y)
+    return pipeline, time.perf_counter() - started_s
 
 
 def _draw(
@@ -143,6 +157,7 @@ def _draw(
     figure = Figure(figsize=(11, 4.6), layout="constrained")
     left, right = figure.subplots(1, 2, width_ratios=(1.25, 1))
     plot_history(undisturbed.history_, ax=left)
+    # The undisturbed fit becomes a wide band. The label "_" keeps a line out of the legend.
     for line, label in zip(left.lines, ("undisturbed", "_"), strict=False):
         line.set(color="#b8c4d6", linewidth=7, linestyle="-", marker="", label=label)
     plot_history(model.history_, model.faults_, left)

@@ -28,7 +28,7 @@ from dask_dml.inspection._report import write_report
 @click.command("export")
 @click.argument("model")
 @click.argument("out")
-@click.option("--dialect", type=click.Choice([*DIALECTS]), help="For SQL, the database.")
+@click.option("--dialect", type=click.Choice(list(DIALECTS)), help="For SQL, the database.")
 @click.option("--table", metavar="NAME", help="For SQL, the table or view with the raw columns.")
 @columns_option("--keep", "For SQL, a column to copy to the result.")
 @click.option(

@@ -36,6 +36,8 @@ _CONNECT_S = 3.0
 _NEIGHBORS = 3
 # Clocks may differ by at most this much, because event timestamps are compared across machines.
 _MAX_CLOCK_SKEW_S = 1.0
+# The memory limits of a machine's workers may add up to this multiple of its memory.
+_MAX_OVERCOMMIT = 1.05
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
 _MIN_READ_BYTES_PER_S = 100e6
 
@@ -107,19 +109,20 @@ def _run_on_workers(
 
 
 def _check_versions(client: Client | None) -> Diagnosis:
-    here = _read_versions(get_versions(_PACKAGES))
-    ours = ", ".join(here)
+    local_versions = _read_versions(get_versions(_PACKAGES))
+    listing = ", ".join(local_versions)
     if client is None:
-        return ours, ""
+        return listing, ""
     reported: Any = client.get_versions(packages=_PACKAGES)
     processes = {"the scheduler": reported["scheduler"], **reported["workers"]}
-    for process, versions in processes.items():
-        if others := [each for each in _read_versions(versions) if each not in here]:
+    for process, report in processes.items():
+        differing = [version for version in _read_versions(report) if version not in local_versions]
+        if differing:
             return (
-                f"{process} has {', '.join(others)}, but this process has {ours}",
+                f"{process} has {', '.join(differing)}, but this process has {listing}",
                 "install the same versions everywhere, ideally from one container image",
             )
-    return f"identical on {len(processes) + 1} processes: {ours}", ""
+    return f"identical on {len(processes) + 1} processes: {listing}", ""
 
 
 def _read_versions(reported: Mapping[str, Any]) -> list[str]:
@@ -131,7 +134,7 @@ def _read_versions(reported: Mapping[str, Any]) -> list[str]:
 
 def _check_plugins(client: Client) -> Diagnosis:
     try:
-        client.run_on_scheduler(int)
+        client.run_on_scheduler(int)  # Any harmless function will do.
     except SCHEDULER_ERRORS as error:
         return (
             f"the scheduler does not run client code: {error}",
@@ -153,9 +156,10 @@ def _check_ports(client: Client) -> Diagnosis:
 
 async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> list[str]:
     """Try to connect to the next few workers in the list, and return those that are unreachable."""
-    own = addresses.index(dask_worker.address)
+    position = addresses.index(dask_worker.address)
+    following = [*addresses[position + 1 :], *addresses[:position]]
     missed = []
-    for address in [*addresses[own + 1 :], *addresses[:own]][:_NEIGHBORS]:
+    for address in following[:_NEIGHBORS]:
         options = dask_worker.security.get_connection_args("worker")
         try:
             comm = await asyncio.wait_for(connect(address, **options), _CONNECT_S)
@@ -181,10 +185,12 @@ def _check_clocks(client: Client) -> Diagnosis:
     started_s = time.time()
     times = _run_on_workers(client, time.time)
     ended_s = time.time()
-    for worker, at in times.items():
+    for worker, clock_s in times.items():
+        if isinstance(clock_s, Exception):
+            continue
         # The worker read its clock while ours was between `started_s` and `ended_s`. If the reading
         # lies outside that interval, the clock is off by at least the excess.
-        skew_s = max(started_s - at, at - ended_s) if isinstance(at, float) else 0.0
+        skew_s = max(started_s - clock_s, clock_s - ended_s)
         if skew_s > _MAX_CLOCK_SKEW_S:
             remedy = "run a time service such as chrony on each machine"
             return f"the clock of {worker} is {skew_s:.1f} s off", remedy
@@ -193,20 +199,21 @@ def _check_clocks(client: Client) -> Diagnosis:
 
 def _check_memory(client: Client) -> Diagnosis:
     machines = _run_on_workers(client, memory_bytes)
-    by_host: Counter[str] = Counter()
+    host_limits: Counter[str] = Counter()
     for worker, info in fetch_workers(client).items():
         limit = info["memory_limit"]
         host = info["host"]
-        by_host[host] += limit
+        host_limits[host] += limit
         if not limit:
             return (
                 f"{worker} has no memory limit, so the operating system may kill it",
                 "start workers with --memory-limit",
             )
         # A worker that has just joined, or whose reply was an error, has no known machine size.
-        if isinstance(machines.get(worker), int) and by_host[host] > 1.05 * machines[worker]:
+        machine_bytes = machines.get(worker)
+        if isinstance(machine_bytes, int) and host_limits[host] > _MAX_OVERCOMMIT * machine_bytes:
             return (
-                f"workers on {host} may use more than its {format_bytes(machines[worker])}",
+                f"workers on {host} may use more than its {format_bytes(machine_bytes)}",
                 "lower --memory-limit, or start fewer workers there",
             )
         if info["metrics"]["memory"] > 0.5 * limit:
@@ -214,7 +221,7 @@ def _check_memory(client: Client) -> Diagnosis:
                 f"{worker} has used more than half of its memory limit",
                 "release data with `del` or client.restart()",
             )
-    return f"{format_bytes(by_host.total())} on {len(machines)} workers", ""
+    return f"{format_bytes(host_limits.total())} on {len(machines)} workers", ""
 
 
 def _check_reading(client: Client | None, dataset: Dataset) -> Diagnosis:

@@ -103,22 +103,29 @@ def parameter_options(command: Command) -> Command:
     return command
 
 
-def _get_estimator_class(name: str) -> Any:
+def _get_estimator_class(name: str) -> type[BaseEstimator]:
     """Look up an estimator class by its name, or by an alias such as linear-regression."""
 
-    def plain(name: str) -> str:
+    def normalize(name: str) -> str:
         return name.lower().replace("-", "").replace("regression", "regressor")
 
-    classes = {n: package for package in _PACKAGES for n in package.__all__ if n[0].isupper()}
-    for known, package in classes.items():
-        if plain(known) == plain(name):
-            return getattr(package, known)
-    raise click.UsageError(f"--estimator {name}: unknown name; use one of {', '.join(classes)}")
+    class_names = []
+    for package in _PACKAGES:
+        for public_name in package.__all__:
+            if not public_name[0].isupper():
+                continue
+            if normalize(public_name) == normalize(name):
+                estimator_class: type[BaseEstimator] = getattr(package, public_name)
+                return estimator_class
+            class_names.append(public_name)
+    raise click.UsageError(f"--estimator {name}: unknown name; use one of {', '.join(class_names)}")
 
 
-def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, Any]:
+def _read_settings(
+    estimator_class: type[BaseEstimator], settings: Sequence[str]
+) -> dict[str, object]:
     """Parse the NAME=VALUE strings of `--set`, and validate the parameter names."""
-    parsed = dict[str, Any]()
+    parsed = {}
     known = estimator_class().get_params().keys() - {"runtime", "callbacks", "checkpoint"}
     for setting in settings:
         name, equals, text = setting.partition("=")
@@ -127,13 +134,17 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
                 f"--set {setting}: use NAME=VALUE with a parameter of {estimator_class.__name__}, "
                 f"which has {', '.join(sorted(known))}"
             )
-        parsed[name] = text
-        # The value stays a string unless it can be parsed. `literal_eval` runs last so that
-        # integers stay integers; `float` is needed for values such as "inf".
-        for read in (float, ast.literal_eval):
-            with suppress(ValueError, SyntaxError):
-                parsed[name] = read(text)
+        parsed[name] = _parse_value(text)
     return parsed
+
+
+def _parse_value(text: str) -> object:
+    """Read a Python literal, or a float such as "inf". Anything else stays a string."""
+    with suppress(ValueError, SyntaxError):
+        return ast.literal_eval(text)
+    with suppress(ValueError):
+        return float(text)
+    return text
 
 
 @click.command("fit")
@@ -177,7 +188,7 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
     "--no-intercept",
     "fit_intercept",
     is_flag=True,
-    callback=lambda *given: False if given[-1] else None,
+    callback=lambda context, option, is_given: False if is_given else None,
     help="Do not fit an intercept.",
 )
 @click.option(
@@ -217,38 +228,26 @@ def fit_command(
     joined by id. CSV and Parquet files may have columns of any type. The columns are converted to
     features automatically, and the saved model applies the same conversion when it predicts.
     """
-    if detach and get_option("scheduler") is None:
-        raise click.UsageError("--detach needs --scheduler, a cluster that outlives this command")
-    if detach and overwrite:
-        raise click.UsageError(
-            "--overwrite does not go with --detach, because a job continues what it finds at "
-            "--model: to start again, remove that folder or choose another"
-        )
-    if detach and get_option("owner"):
-        raise IncompatibleError(
-            "--detach runs the fit on a worker, which would see the sums of all parties: leave it "
-            "out for data with an --owner"
-        )
-    if not detach and (model is None or name is not None):
+    if detach:
+        _check_detachable(overwrite)
+    elif model is None or name is not None:
         raise click.UsageError("give --model to save the model, or --detach to --name the fit")
-    encoding = {key: value for key in VECTORIZER_OPTIONS if (value := parameters.pop(key))}
-    given = {option: value for option, value in parameters.items() if value is not None}
-    kind = _get_estimator_class(estimator)
-    options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
-    for option in given.keys() - kind().get_params().keys():
-        raise click.UsageError(f"{options[option]} is not an option of {estimator}")
-    if encoding and not are_table_files(stores):
-        raise click.UsageError(
-            f"{options[next(iter(encoding))]} is for CSV and Parquet files, but a dataset already "
-            "has its features: leave it out"
-        )
-    for option in encoding.keys() & {"splines", "interactions"}:
-        if issubclass(kind, TreeEstimator):
-            raise click.UsageError(f"--{option} is for linear models, and trees do not need it")
-    given |= _read_settings(kind, settings)
+
+    vectorizer_options = {key: parameters[key] for key in VECTORIZER_OPTIONS if parameters[key]}
+    estimator_options = {
+        key: value
+        for key, value in parameters.items()
+        if key not in VECTORIZER_OPTIONS and value is not None
+    }
+    estimator_class = _get_estimator_class(estimator)
+    if unknown := estimator_options.keys() - estimator_class().get_params().keys():
+        raise click.UsageError(f"{_get_flag(min(unknown))} is not an option of {estimator}")
+    _check_vectorizer_options(list(vectorizer_options), estimator_class, stores)
+    estimator_options |= _read_settings(estimator_class, settings)
     if not detach:
         check_model_free(model, overwrite)
-    fitted = kind(**given, callbacks=[_print_progress])
+    predictor = estimator_class(**estimator_options, callbacks=[_print_progress])
+
     client = use_cluster()
     # A job may wait for its first worker for hours, and this command must not wait with it.
     reads_locally = detach and client is not None and not fetch_workers(client)
@@ -256,20 +255,65 @@ def fit_command(
         print_status("the cluster has no worker yet, so this process checks the input")
     with dask.config.set({"scheduler": "threads"} if reads_locally else {}):
         X, y = open_inputs(stores, target, drop, missing)
-        if is_classifier(fitted):
+        if is_classifier(predictor):
             _check_classes(X, y)
-    table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator), **encoding)
-    whole: Any = fitted if y is None else make_pipeline(table, fitted)
+
+    if y is None:  # A dataset has its target, and numeric features.
+        pipeline = predictor
+    else:
+        for_trees = isinstance(predictor, TreeEstimator)
+        vectorizer = TableVectorizer(for_trees=for_trees, **vectorizer_options)
+        pipeline = make_pipeline(vectorizer, predictor)
     if detach:
-        job = submit(whole, X, y, name=name, output=model)
-        print_result({"job": job.name} | ({} if job.output is None else {"model": job.output}))
+        job = submit(pipeline, X, y, name=name, output=model)
+        result = {"job": job.name}
+        if job.output is not None:
+            result["model"] = job.output
+        print_result(result)
         return
-    started = time.perf_counter()
-    whole.fit(X, y)
-    elapsed_s = time.perf_counter() - started
-    save(whole, model, overwrite=overwrite)
-    summary = summarize_fit(whole) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+
+    started_s = time.perf_counter()
+    pipeline.fit(X, y)
+    elapsed_s = time.perf_counter() - started_s
+    save(pipeline, model, overwrite=overwrite)
+    summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
     print_result({"model": without_secrets(model), **summary})
+
+
+def _check_detachable(overwrite: bool) -> None:
+    """Raise an error if the other options rule out --detach."""
+    if get_option("scheduler") is None:
+        raise click.UsageError("--detach needs --scheduler, a cluster that outlives this command")
+    if overwrite:
+        raise click.UsageError(
+            "--overwrite does not go with --detach, because a job continues what it finds at "
+            "--model: to start again, remove that folder or choose another"
+        )
+    if get_option("owner"):
+        raise IncompatibleError(
+            "--detach runs the fit on a worker, which would see the sums of all parties: leave it "
+            "out for data with an --owner"
+        )
+
+
+def _check_vectorizer_options(
+    names: Sequence[str], estimator_class: type[BaseEstimator], stores: tuple[str, ...]
+) -> None:
+    """Raise a usage error if an option of the vectorizer would have no effect."""
+    if names and not are_table_files(stores):
+        raise click.UsageError(
+            f"{_get_flag(names[0])} is for CSV and Parquet files, but a dataset already "
+            "has its features: leave it out"
+        )
+    for name in ("splines", "interactions"):
+        if name in names and issubclass(estimator_class, TreeEstimator):
+            raise click.UsageError(f"--{name} is for linear models, and trees do not need it")
+
+
+def _get_flag(parameter: str) -> str:
+    """Return the option that sets a parameter, such as "--no-intercept" for "fit_intercept"."""
+    options = click.get_current_context().command.params
+    return next(option.opts[0] for option in options if option.name == parameter)
 
 
 def summarize_fit(model: BaseEstimator) -> dict[str, object]:
@@ -313,20 +357,22 @@ def _print_progress(event: Event) -> None:
         run = event.run
         print_status(f"{run.solver}: {run.n_rows:,} rows in {run.n_blocks} blocks")
     elif isinstance(event, RoundEnded):
-        faults = "".join(f", {fault.kind}" for fault in event.result.faults)
-        measures = {"validation": event.validation_loss, "gap": event.gap}
-        known = "".join(f", {name} {v:.4g}" for name, v in measures.items() if not np.isnan(v))
-        print_status(
-            f"round {event.round}: objective {event.objective:.10g}{known}, "
-            f"{event.result.seconds:.2f} s{faults}"
-        )
+        facts = [f"objective {event.objective:.10g}"]
+        if not np.isnan(event.validation_loss):
+            facts.append(f"validation {event.validation_loss:.4g}")
+        if not np.isnan(event.gap):
+            facts.append(f"gap {event.gap:.4g}")
+        facts.append(f"{event.result.seconds:.2f} s")
+        facts.extend(fault.kind for fault in event.result.faults)
+        print_status(f"round {event.round}: {', '.join(facts)}")
 
 
 def _check_classes(X: Any, y: Any) -> None:
     """Raise a usage error if a classifier's target is numeric with too many distinct values."""
     if y is not None:
         name = y.name
-        n_values = count_numbers(compute(y.partitions[0])[0].dropna())
+        (first_partition,) = compute(y.partitions[0])
+        n_values = count_numbers(first_partition.dropna())
     else:
         require_target(X)
         name = X.target or "y"

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 import pandas as pd
+from sklearn.base import BaseEstimator
 
 from dask_dml import open_dataset
 from dask_dml._cli.common import (
@@ -52,7 +53,7 @@ def open_inputs(
     target: str | None,
     drop: Sequence[str] = (),
     missing: str = "drop",
-    fitted: Any = None,
+    fitted: BaseEstimator | None = None,
 ) -> tuple[Any, Any]:
     """Open the inputs. Return (X, y) for table files, or (dataset, None) for Zarr stores.
 
@@ -68,7 +69,7 @@ def open_inputs(
     require_columns(frame, "--drop", drop)
     if missing == "drop":
         has_target = frame[target].notnull()
-        n_missing = int(compute((~has_target).sum())[0])
+        (n_missing,) = compute((~has_target).sum())
         if n_missing:
             print_status(f"dropped {n_missing:,} rows with a missing target")
             frame = frame[has_target]

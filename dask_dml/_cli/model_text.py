@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from typing import Any
 
 from sklearn.base import BaseEstimator
 
@@ -16,9 +15,9 @@ _MAX_ITEMS = 30
 _WRAPPER_SETTINGS = ("method", "threshold", "best_threshold_", "pos_label", "func", "transformer")
 
 
-def describe_model(model: Any) -> str:
+def describe_model(model: BaseEstimator) -> str:
     """Describe the steps of a model, the columns that it takes and what it predicts."""
-    steps = [*iter_unwrapped_steps(model)]
+    steps = list(iter_unwrapped_steps(model))
     first = steps[0]
     last = steps[-1]
     names = getattr(first, "feature_names_in_", None)
@@ -34,12 +33,22 @@ def describe_model(model: Any) -> str:
         "fitted with": ", ".join(f"{name} {value}" for name, value in environment.items()),
     }
     lines = [_wrap(name, value, _LABEL_WIDTH) for name, value in fields.items() if _is_given(value)]
-    nested = (each for step in steps for each in walk_steps(step))
-    for vectorizer in (step for step in nested if hasattr(step, "_choices")):
-        rows = [*vectorizer.describe().itertuples()]
-        width = min(max(len(row.Index) for row in rows), _WIDTH // 3)
-        lines += ["", *(_wrap(r.Index, f"{r.became}: {r.reason}", width) for r in rows)]
+    for step in steps:
+        for nested in walk_steps(step):
+            is_fitted_vectorizer = hasattr(nested, "_choices")
+            if is_fitted_vectorizer:
+                lines += ["", *_describe_columns(nested)]
     return "\n".join(lines)
+
+
+def _describe_columns(vectorizer: BaseEstimator) -> list[str]:
+    """Return a line for each column, which says how it is encoded and why."""
+    table = vectorizer.describe()
+    label_width = min(max(map(len, table.index)), _WIDTH // 3)
+    return [
+        _wrap(str(row.Index), f"{row.became}: {row.reason}", label_width)
+        for row in table.itertuples()
+    ]
 
 
 def _describe_steps(model: BaseEstimator) -> str:
@@ -59,14 +68,14 @@ def _describe_step(step: BaseEstimator) -> str:
     return f"{type(step).__name__}({', '.join(arguments)})"
 
 
-def _is_given(value: Any) -> bool:
+def _is_given(value: object) -> bool:
     return value is not None and str(value) != ""
 
 
-def _shorten(items: Sequence[Any]) -> str:
+def _shorten(items: Sequence[object]) -> str:
     shown = ", ".join(map(str, items[:_MAX_ITEMS]))
     return f"{shown}, ... ({len(items):,})" if len(items) > _MAX_ITEMS else shown
 
 
-def _wrap(label: str, value: Any, width: int) -> str:
+def _wrap(label: str, value: object, width: int) -> str:
     return textwrap.fill(f"{label:<{width}}  {value}", _WIDTH, subsequent_indent=" " * (width + 2))

@@ -13,6 +13,7 @@ import click
 import dask
 import numpy as np
 from sklearn.base import is_classifier
+from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 
 from dask_dml._base.persistence import load_model
@@ -87,30 +88,20 @@ def predict_command(
             f"--proba needs a classifier, but {model} holds a {type(fitted).__name__}"
         )
     if on_mismatch is not None:
-        vectorizers = [step for step in walk_steps(fitted) if hasattr(step, "on_mismatch")]
-        if not vectorizers:
-            raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {model} has none")
-        for vectorizer in vectorizers:
-            vectorizer.set_params(on_mismatch=on_mismatch)
+        _set_on_mismatch(fitted, on_mismatch, path=model)
     check_output_free(out, overwrite)
     use_cluster()
-    columns: dict[str, Any] = {}
+
     if are_table_files(stores):
-        rows, parts, read_verbatim = open_for_model(fitted, list(stores))
-        require_columns(rows, "--keep", keep)
-        if keep:
-            read = dask.delayed(partial(read_verbatim, columns=[*dict.fromkeys(keep)]))
-            columns["kept"] = [read(dask.delayed(part, traverse=False)) for part in parts]
+        rows, columns = _open_files(stores, fitted, keep)
     elif keep:
         raise click.UsageError(
             "--keep copies columns of CSV or Parquet files, but the input is a dataset: leave it "
             "out, since a dataset's ids are always written"
         )
     else:
-        rows = open_stores(stores)
-        if rows.ids is not None:
-            # A party's ids can be read only on its own workers, where `persist` puts them.
-            columns["id"] = rows.ids if rows.parties is None else rows.ids.persist()
+        rows, columns = _open_dataset(stores)
+
     if any(map(is_wrapper, iter_steps(fitted))):
         fitted = ParallelPostFit(fitted)  # scikit-learn's wrappers need each block in memory.
     # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
@@ -122,12 +113,44 @@ def predict_command(
     columns["prediction"] = fitted.predict(rows)
     if proba:
         columns["proba"] = fitted.predict_proba(rows)
-    if Path(out).suffix.lower() == ".npy":
+
+    if Path(out).suffix.lower() == ".npy":  # This format holds a single array.
         only = "proba" if proba else "prediction"
         columns = {only: columns[only]}
     labels = [f"proba_{label}" for label in fitted.classes_] if proba else []
     n_rows = write_frames(out, (prediction_frame(block, labels) for block in _compute(columns)))
     print_result({"predictions": without_secrets(out), "n_rows": n_rows})
+
+
+def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
+    vectorizers = [step for step in walk_steps(model) if hasattr(step, "on_mismatch")]
+    if not vectorizers:
+        raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {path} has none")
+    for vectorizer in vectorizers:
+        vectorizer.set_params(on_mismatch=on_mismatch)
+
+
+def _open_files(
+    paths: tuple[str, ...], model: BaseEstimator, keep: tuple[str, ...]
+) -> tuple[Any, dict[str, Any]]:
+    """Return the rows to predict, and the lazy columns of --keep that go to the output."""
+    frame, parts, read_verbatim = open_for_model(model, list(paths))
+    require_columns(frame, "--keep", keep)
+    if not keep:
+        return frame, {}
+    distinct_names = list(dict.fromkeys(keep))
+    read = dask.delayed(partial(read_verbatim, columns=distinct_names))
+    return frame, {"kept": [read(dask.delayed(part, traverse=False)) for part in parts]}
+
+
+def _open_dataset(stores: tuple[str, ...]) -> tuple[Any, dict[str, Any]]:
+    """Return the rows to predict, and their lazy ids if they have any."""
+    dataset = open_stores(stores)
+    if dataset.ids is None:
+        return dataset, {}
+    # A party's ids can be read only on its own workers, where `persist` puts them.
+    ids = dataset.ids if dataset.parties is None else dataset.ids.persist()
+    return dataset, {"id": ids}
 
 
 def _read_once(rows: Any) -> Any:
@@ -143,17 +166,21 @@ def _read_once(rows: Any) -> Any:
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Compute lazy columns and yield their blocks in order, with only a few in memory at a time."""
-    parts = [
+    # Each column is a Dask collection, or already a list of delayed blocks.
+    blocks_by_column = [
         values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
         for values in columns.values()
     ]
-    blocks = [dict(zip(columns, block, strict=True)) for block in zip(*parts, strict=True)]
+    blocks = [
+        dict(zip(columns, block, strict=True)) for block in zip(*blocks_by_column, strict=True)
+    ]
     client = current_client()
-    n_threads = n_cores() if client is None else sum(client.nthreads().values()) or 1
+    n_threads = n_cores() if client is None else max(sum(client.nthreads().values()), 1)
+    batch_size = 2 * n_threads
     with click.progressbar(length=len(blocks), label="predicting", file=sys.stderr) as bar:
-        for start in range(0, len(blocks), 2 * n_threads):
+        for start in range(0, len(blocks), batch_size):
             with using_cluster():
-                computed = dask.compute(*blocks[start : start + 2 * n_threads])
+                computed = dask.compute(*blocks[start : start + batch_size])
             for block in computed:
                 yield block
                 bar.update(1)
