@@ -8,7 +8,6 @@ from importlib import import_module
 from pkgutil import walk_packages
 
 import pytest
-from support.networks import require_torch
 
 import dask_dml
 import dask_dml.datasets
@@ -28,8 +27,8 @@ PUBLIC = {
     for name in module.__all__
     if inspect.isclass(value := getattr(module, name)) or inspect.isfunction(value)
 }
-# They read real datasets, fit many models, or need PyTorch.
-SLOW = ("dask_dml.datasets.flights", "dask_dml.datasets.movielens_100k", "Hyperband", "Torch")
+# They read real datasets. No model belongs here: its example makes sure that `make test` fits it.
+SLOW = ("dask_dml.datasets.flights", "dask_dml.datasets.movielens_100k")
 
 
 def is_ours(value) -> bool:
@@ -48,7 +47,7 @@ def collect_examples():
             tests += finder.find(value, name, module=False, globs={})
     for test in {test.docstring: test for test in tests if test.examples}.values():
         is_slow = any(word in test.name for word in SLOW)
-        yield pytest.param(test, id=test.name, marks=[pytest.mark.slow] * is_slow)
+        yield pytest.param(test, id=test.name, marks=pytest.mark.slow if is_slow else ())
 
 
 def test_every_public_function_and_class_has_an_example():
@@ -60,7 +59,7 @@ def test_every_public_function_and_class_has_an_example():
 def test_an_example_prints_what_it_says(example, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if "torch" in example.docstring:
-        require_torch()
+        pytest.importorskip("torch")
     # Users copy public examples, so those get none of their module's names.
     if any(example.docstring == value.__doc__ for value in PUBLIC.values()):
         example.globs = {"__name__": "__main__"}

@@ -12,8 +12,7 @@ from typing import Any
 import click
 import dask
 import numpy as np
-from sklearn.base import is_classifier
-from sklearn.base import BaseEstimator
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.pipeline import Pipeline
 
 from dask_dml._base.persistence import load_model

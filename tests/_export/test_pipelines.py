@@ -13,8 +13,6 @@ import dask_dml as dml
 pytestmark = pytest.mark.filterwarnings("ignore:Found unknown categories")
 
 QUICK = ("poisson", "columns")
-# Node and PostgreSQL run these in CI, and all pipelines in `make test-all`.
-TYPICAL = (*QUICK, "logistic", "forest")
 NEW_ROWS = make_table(400, is_new=True)[0]
 fit = cache(lambda name: fit_pipeline(name, 600))
 
