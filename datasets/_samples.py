@@ -33,7 +33,7 @@ _SEGMENT_VALUES = 20_000
 _GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0
 
 
-class _Problem(NamedTuple):
+class _Recipe(NamedTuple):
     """The recipe for one synthetic dataset.
 
     - ``shape``: the shape of X.
@@ -46,8 +46,8 @@ class _Problem(NamedTuple):
     extras: tuple[Array, ...] = ()
 
 
-def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
-    """Turn a function that prepares a `_Problem` into a public generator of dask arrays.
+def _in_chunks(prepare: Callable[..., _Recipe]) -> Callable[..., Any]:
+    """Turn a function that prepares a `_Recipe` into a public generator of dask arrays.
 
     The generator takes ``random_state`` and ``chunks`` in place of the ``rng`` argument.
     """
@@ -58,19 +58,18 @@ def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
         if not isinstance(random_state, Integral):
             random_state = check_random_state(random_state).randint(2**31 - 1)
         seed = int(random_state)
-        make_problem = partial(_prepare, make, seed, args, options)
-        shape, draw, extras = make_problem()
+        make_recipe = partial(_prepare, make, seed=seed, args=args, options=options)
+        shape, draw, extras = make_recipe()
         whole_rows = chunks if isinstance(chunks, tuple | list) else (chunks, -1)
-        row_chunks, across = da.core.normalize_chunks(whole_rows, shape, dtype=np.float64)
-        if len(across) > 1:
+        row_chunks, column_chunks = da.core.normalize_chunks(whole_rows, shape, dtype=np.float64)
+        if len(column_chunks) > 1:
             raise ValueError(
                 f"{prepare.__name__}(chunks={chunks!r}) splits the {shape[1]} columns, but data "
                 "can only be partitioned along the first axis: pass the number of rows per chunk"
             )
         no_rows = draw(random_generator(0), np.arange(0))
-        make_chunk = partial(_make_chunk, make_problem=make_problem, seed=seed)
-        parts = [(values.dtype, *values.shape[1:]) for values in no_rows]
-        return (*make_lazy_arrays(make_chunk, row_chunks, *parts), *extras)
+        make_chunk = partial(_make_chunk, make_recipe=make_recipe, seed=seed)
+        return make_lazy_arrays(make_chunk, row_chunks, empty_arrays=no_rows) + extras
 
     _rng, *parameters = inspect.signature(prepare).parameters.values()
     parameters += [
@@ -83,14 +82,14 @@ def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
 
 def _prepare(
     make: Callable[..., object], seed: int, args: tuple[object, ...], options: dict[str, object]
-) -> _Problem:
+) -> _Recipe:
     """Call the function behind a public generator. Only the latter can be pickled by its name."""
-    prepare: Callable[..., _Problem] = inspect.unwrap(make)
+    prepare: Callable[..., _Recipe] = inspect.unwrap(make)
     return prepare(random_generator(seed, 0), *args, **options)
 
 
-def _make_chunk(start: int, stop: int, make_problem: Callable[[], _Problem], seed: int) -> Segment:
-    (n_samples, n_features), draw, _ = make_problem()
+def _make_chunk(start: int, stop: int, make_recipe: Callable[[], _Recipe], seed: int) -> Segment:
+    (n_samples, n_features), draw, _ = make_recipe()
     segment_rows = max(_SEGMENT_VALUES // n_features, 1)
 
     def make_segment(number: int) -> Segment:
@@ -112,7 +111,7 @@ def make_blobs(
     center_box: tuple[float, float] = (-10.0, 10.0),
     shuffle: bool = True,
     return_centers: bool = False,
-) -> _Problem:
+) -> _Recipe:
     """Generate isotropic Gaussian blobs for clustering.
 
     This takes the parameters of `sklearn.datasets.make_blobs`, plus ``chunks``. The generated
@@ -143,9 +142,14 @@ def make_blobs(
     ((1000000, 2), (10, 1))
     """
     if np.ndim(n_samples) == 0:
-        n_centers = 3 if centers is None else centers if np.ndim(centers) == 0 else len(centers)
+        if centers is None:
+            n_centers = 3
+        elif np.ndim(centers) == 0:
+            n_centers = centers
+            centers = None
+        else:
+            n_centers = len(centers)
         n_samples = _compute_group_sizes(n_samples, np.full(n_centers, 1.0 / n_centers))
-        centers = None if np.ndim(centers) == 0 else centers
     # scikit-learn checks the arguments, and draws the centers.
     *_, centers = sklearn.datasets.make_blobs(
         [1] * len(n_samples),
@@ -163,7 +167,7 @@ def make_blobs(
         return centers[y] + spread[y, None] * rng.standard_normal((len(y), centers.shape[1])), y
 
     shape = int(np.sum(n_samples)), centers.shape[1]
-    return _Problem(shape, draw, (centers,) if return_centers else ())
+    return _Recipe(shape, draw, (centers,) if return_centers else ())
 
 
 @_in_chunks
@@ -184,7 +188,7 @@ def make_classification(
     shift: Any = 0.0,
     scale: Any = 1.0,
     shuffle: bool = True,
-) -> _Problem:
+) -> _Recipe:
     """Generate a classification problem with Gaussian clusters at the vertices of a hypercube.
 
     This takes the parameters of `sklearn.datasets.make_classification`, plus ``chunks``. The
@@ -218,9 +222,13 @@ def make_classification(
     sizes = _compute_group_sizes(
         n_samples, np.tile(fractions / n_clusters_per_class, n_clusters_per_class)
     )
+
+    # Each cluster gets its own corner of the hypercube, drawn as the bits of one int64.
     n_bits = min(n_informative, 62)
     corners = rng.choice(2**n_bits, n_clusters, replace=False)[:, None]
-    centers = class_sep * (2.0 * (corners >> np.arange(n_informative) % n_bits & 1) - 1.0)
+    bit_of_feature = np.arange(n_informative) % n_bits
+    corner_bits = (corners >> bit_of_feature) & 1
+    centers = class_sep * (2.0 * corner_bits - 1.0)
     if not hypercube:
         centers *= rng.random((n_clusters, 1)) * rng.random(n_informative)
     mixing = rng.uniform(-1.0, 1.0, (n_clusters, n_informative, n_informative))
@@ -234,15 +242,17 @@ def make_classification(
         cluster = _choose_groups(rng, rows, sizes, shuffle)
         X = rng.standard_normal((len(rows), n_features))
         for k, center in enumerate(centers):
-            own = cluster == k
-            X[own, :n_informative] = center + _product(X[own, :n_informative], mixing[k])
+            in_cluster = cluster == k
+            X[in_cluster, :n_informative] = center + _product(
+                X[in_cluster, :n_informative], mixing[k]
+            )
         X[:, n_informative:n_useful] = _product(X[:, :n_informative], redundant)
         X[:, n_useful : n_useful + n_repeated] = X[:, repeated]
         is_flipped = rng.random(len(rows)) < flip_y
         y = np.where(is_flipped, rng.integers(0, n_classes, len(rows)), cluster % n_classes)
         return ((X + shift) * scale)[:, order], y
 
-    return _Problem((n_samples, n_features), draw)
+    return _Recipe((n_samples, n_features), draw)
 
 
 def make_classification_df(
@@ -284,7 +294,9 @@ def make_classification_df(
     frame = dd.from_dask_array(X, columns=[f"var{j}" for j in range(X.shape[1])])
     if dates is not None:
         n_days = (dates[1] - dates[0]).days
-        days = (da.arange(n_samples, chunks=X.chunks[:1]) * _GOLDEN % 1.0 * n_days).astype("m8[D]")
+        # The fractional parts of multiples of the golden ratio spread evenly over [0, 1).
+        fractions = (da.arange(n_samples, chunks=X.chunks[:1]) * _GOLDEN) % 1.0
+        days = (fractions * n_days).astype("m8[D]")
         when = (np.datetime64(dates[0], "D") + days).astype("M8[s]")
         frame["date"] = dd.from_dask_array(when)
     return frame, dd.from_dask_array(y, columns="target")
@@ -302,7 +314,7 @@ def make_regression(
     noise: float = 0.0,
     shuffle: bool = True,
     coef: bool = False,
-) -> _Problem:
+) -> _Recipe:
     """Generate a regression problem whose targets are linear in some of the features.
 
     This takes the parameters of `sklearn.datasets.make_regression` except ``effective_rank``, plus
@@ -316,7 +328,8 @@ def make_regression(
     >>> int((coef != 0.0).sum())
     2
     """
-    columns = (rng.permutation(n_features) if shuffle else np.arange(n_features))[:n_informative]
+    order = rng.permutation(n_features) if shuffle else np.arange(n_features)
+    columns = order[:n_informative]
     truth = np.zeros((n_features, n_targets))
     truth[columns] = rng.uniform(0.0, 100.0, (len(columns), n_targets))
 
@@ -326,8 +339,9 @@ def make_regression(
         y += noise * rng.standard_normal(y.shape)
         return X, y if n_targets > 1 else y[:, 0]
 
-    extras = (truth if n_targets > 1 else truth[:, 0],) if coef else ()
-    return _Problem((n_samples, n_features), draw, extras)
+    coefficients = truth if n_targets > 1 else truth[:, 0]
+    extras = (coefficients,) if coef else ()
+    return _Recipe((n_samples, n_features), draw, extras)
 
 
 @_in_chunks
@@ -338,7 +352,7 @@ def make_counts(
     *,
     n_informative: int = 2,
     scale: float = 1.0,
-) -> _Problem:
+) -> _Recipe:
     """Generate Poisson counts whose log mean is linear in some of the features.
 
     Parameters
@@ -369,7 +383,7 @@ def make_counts(
         X = rng.standard_normal((len(rows), n_features))
         return X, rng.poisson(np.exp(_product(X[:, columns], coef)[:, 0]))
 
-    return _Problem((n_samples, n_features), draw)
+    return _Recipe((n_samples, n_features), draw)
 
 
 def _compute_group_sizes(n_samples: int, fractions: Array) -> NDArray[np.int64]:

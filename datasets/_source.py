@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -47,7 +48,7 @@ def write_split(
 def write_store(store: Path, X: Any, y: Any, overwrite: bool, **options: Any) -> Dataset:
     """Write a dataset with 16 row blocks. The index of a DataFrame is stored as the row ids."""
     ids = X.index.to_numpy() if hasattr(X, "index") else None
-    chunks = -(-X.shape[0] // ROW_BLOCKS)
+    chunks = math.ceil(X.shape[0] / ROW_BLOCKS)
     return write_dataset(store, X, y, chunks=chunks, ids=ids, overwrite=overwrite, **options)
 
 

@@ -159,7 +159,14 @@ def load(seed: int = 0, days: int | None = None) -> Flights:
         unmatched={str(name): int(n) for name, n in (~has_match).sum().items()},
         cells_rejected={str(name): int(n) for name, n in is_impossible.sum().items()},
     )
-    return Flights(X[~is_test], y[~is_test], X[is_test], y[is_test], has_match, report)
+    return Flights(
+        train_X=X[~is_test],
+        train_y=y[~is_test],
+        test_X=X[is_test],
+        test_y=y[is_test],
+        has_match=has_match,
+        report=report,
+    )
 
 
 def write(
@@ -233,13 +240,17 @@ def write_owners(
     rng = np.random.default_rng(seed)
     written: dict[str, list[str]] = {"train": [], "test": []}
     for party, names in OWNERS.items():
-        known = data.has_match.index[data.has_match.get(party, np.ones(len(data.has_match), bool))]
-        vectorizer = TableVectorizer().fit(data.train_X.loc[data.train_X.index.isin(known), names])
+        known_ids = data.has_match.index
+        if party in data.has_match:
+            known_ids = known_ids[data.has_match[party]]
+        vectorizer = TableVectorizer().fit(
+            data.train_X.loc[data.train_X.index.isin(known_ids), names]
+        )
         for part, X, y in (
             ("train", data.train_X, data.train_y),
             ("test", data.test_X, data.test_y),
         ):
-            rows = X.loc[X.index.isin(known), names]
+            rows = X.loc[X.index.isin(known_ids), names]
             has_target = party == "airlines"
             if not has_target:
                 rows = rows.iloc[rng.permutation(len(rows))]

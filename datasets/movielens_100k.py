@@ -90,10 +90,10 @@ def load(seed: int = 0) -> MovieLens:
     """
     ratings = _read()
     is_test = draw_test_mask(len(ratings), seed)
-    users = _one_hot("user", ratings["userId"], sorted(ratings["userId"].unique()))
+    users, user_names = _one_hot("user", ratings["userId"], sorted(ratings["userId"].unique()))
     counts = ratings.loc[~is_test, "movieId"].value_counts()
     common = sorted(counts.index[counts >= MIN_RATINGS])
-    films = _one_hot("film", ratings["movieId"], common)
+    films, film_names = _one_hot("film", ratings["movieId"], common)
     genres = ratings["genres"].replace(NO_GENRE, "").str.get_dummies("|").add_prefix("genre=")
     year = ratings["year"]
     is_missing = year.isna()
@@ -103,20 +103,27 @@ def load(seed: int = 0) -> MovieLens:
         year_missing=is_missing,
     )
     X = sparse.csr_array(
-        sparse.hstack([sparse.csr_array(dense.to_numpy(dtype=np.float32)), users[0], films[0]])
+        sparse.hstack([sparse.csr_array(dense.to_numpy(dtype=np.float32)), users, films])
     )
     y = (ratings["rating"] >= LIKED_STARS).astype(np.int8).rename("liked")
     report = Report(
         rows_read=len(ratings),
         rows_train=int((~is_test).sum()),
         rows_test=int(is_test.sum()),
-        users=users[0].shape[1],
-        films=films[0].shape[1],
+        users=users.shape[1],
+        films=films.shape[1],
         rows_of_other_films=int((~ratings["movieId"].isin(common)).sum()),
         cells_imputed={"year": int(is_missing.sum())},
     )
-    names = (*(str(name) for name in dense.columns), *users[1], *films[1])
-    return MovieLens(X[~is_test], y[~is_test], X[is_test], y[is_test], names, report)
+    names = (*(str(name) for name in dense.columns), *user_names, *film_names)
+    return MovieLens(
+        train_X=X[~is_test],
+        train_y=y[~is_test],
+        test_X=X[is_test],
+        test_y=y[is_test],
+        feature_names=names,
+        report=report,
+    )
 
 
 def write(

@@ -7,6 +7,7 @@ order. Some merchants first appear late in the table, and some have only a few o
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from itertools import pairwise
 from operator import getitem
@@ -22,6 +23,8 @@ from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
 from dask_dml._matrix.categorical import CategoricalBlock
+
+from .synthetic import random_generator
 
 __all__ = ["encoded_orders", "orders"]
 
@@ -115,27 +118,30 @@ def encoded_orders(
         raise ValueError(f"target must be one of {', '.join(_TARGETS)}, got {target!r}")
     token = tokenize(n_rows, target, seed, chunk_rows, n_merchants)
     edges = [*range(0, n_rows, chunk_rows), n_rows]
-    make = delayed(_encoded, pure=False)
+    encode = partial(_encoded, target=target, n_rows=n_rows, seed=seed, n_merchants=n_merchants)
     pairs = [
-        make(*rows, target, n_rows, seed, n_merchants, dask_key_name=f"orders-{token}-{rows[0]}")
-        for rows in pairwise(edges)
+        delayed(encode, pure=False)(start, stop, dask_key_name=f"orders-{token}-{start}")
+        for start, stop in pairwise(edges)
     ]
-    arrays = []
-    first: tuple[Any, ...] = _encoded(0, 1, target, n_rows, seed, n_merchants)
-    for part, like in enumerate(first):
-        name = f"orders-{token}-{'Xy'[part]}"
-        across = (0,) * (like.ndim - 1)
+    row_chunks = tuple(np.diff(edges).tolist())
+
+    def select(position: int, name: str, first_row: Any) -> da.Array:
+        """Return the array whose chunks are at this position of the pairs (X, y)."""
+        row_shape = first_row.shape[1:]
+        other_axes = (0,) * len(row_shape)  # Each of them has a single chunk.
         tasks: dict[Any, Any] = {
-            (name, i, *across): (getitem, pair.key, part) for i, pair in enumerate(pairs)
+            (name, i, *other_axes): (getitem, pair.key, position) for i, pair in enumerate(pairs)
         }
         graph = HighLevelGraph.from_collections(name, tasks, dependencies=pairs)
-        chunks = (tuple(np.diff(edges).tolist()), *((n,) for n in like.shape[1:]))
-        arrays.append(da.Array(graph, name, chunks, meta=like, dtype=like.dtype))
-    return arrays[0], arrays[1]
+        chunks = (row_chunks, *((width,) for width in row_shape))
+        return da.Array(graph, name, chunks, meta=first_row, dtype=first_row.dtype)
+
+    first_X, first_y = encode(start=0, stop=1)
+    return select(0, f"orders-{token}-X", first_X), select(1, f"orders-{token}-y", first_y)
 
 
 def _frame(start: int, stop: int, n_rows: int, seed: int) -> pd.DataFrame:
-    rows = _draw(start, stop, n_rows, seed, N_MERCHANTS)
+    rows = _draw(start, stop, n_rows=n_rows, seed=seed, n_merchants=N_MERCHANTS)
     seconds = np.round(rows.time * N_DAYS * 86_400).astype("timedelta64[s]")
     columns: dict[str, Any] = {
         "order_id": np.arange(start, stop) + 10_000_000,
@@ -154,17 +160,17 @@ def _frame(start: int, stop: int, n_rows: int, seed: int) -> pd.DataFrame:
 def _encoded(
     start: int, stop: int, target: str, n_rows: int, seed: int, n_merchants: int
 ) -> tuple[CategoricalBlock, NDArray[np.float64]]:
-    rows = _draw(start, stop, n_rows, seed, n_merchants)
-    sizes = (
-        n_merchants,
-        *(len(names) + (missing_fraction > 0) for names, missing_fraction in _CATEGORIES.values()),
-    )
+    rows = _draw(start, stop, n_rows=n_rows, seed=seed, n_merchants=n_merchants)
+    # A column with missing values gets one more category for them, the last.
+    sizes = [n_merchants]
+    for categories, missing_fraction in _CATEGORIES.values():
+        sizes.append(len(categories) + 1 if missing_fraction else len(categories))
     codes = [
-        np.where(own < 0, size - 1, own)
-        for own, size in zip(rows.codes.values(), sizes, strict=True)
+        np.where(column < 0, size - 1, column)
+        for column, size in zip(rows.codes.values(), sizes, strict=True)
     ]
     numbers = np.column_stack(_features(rows)).astype(np.float32)
-    X = CategoricalBlock(numbers, np.column_stack(codes).astype(np.int32), sizes)
+    X = CategoricalBlock(numbers, np.column_stack(codes).astype(np.int32), tuple(sizes))
     return X, rows.targets[target]
 
 
@@ -176,7 +182,8 @@ def _features(rows: _Orders) -> list[NDArray[np.float64]]:
         standardized.append(np.nan_to_num((values - mean) / spread))
     day = rows.time * N_DAYS
     # Day 0 is a Sunday, so the weekend is days 0 and 6 of each week.
-    is_weekend = np.floor(day) % 7 % 6 == 0
+    is_weekend = np.isin(np.floor(day) % 7, (0, 6))
+    # The constants center and scale a missing age, the trend, season, weekend and time of day.
     return [
         *standardized,
         np.isnan(rows.numbers["age"]) - 0.22,
@@ -189,30 +196,31 @@ def _features(rows: _Orders) -> list[NDArray[np.float64]]:
 
 def _draw(start: int, stop: int, n_rows: int, seed: int, n_merchants: int) -> _Orders:
     """Generate the orders ``start`` to ``stop`` - 1 from the segments that contain them."""
-    parts = []
-    for segment in range(start // SEGMENT_ROWS, -(-stop // SEGMENT_ROWS)):
-        first = segment * SEGMENT_ROWS
-        drawn = _draw_segment(segment, n_rows, seed, n_merchants)
-        own = slice(max(start - first, 0), stop - first)
-        parts.append([{name: v[own] for name, v in group.items()} for group in drawn])
-    time, *groups = (
-        {name: np.concatenate([part[i][name] for part in parts]) for name in parts[0][i]}
-        for i in range(4)
+    indices = range(start // SEGMENT_ROWS, math.ceil(stop / SEGMENT_ROWS))
+    segments = [_draw_segment(index, n_rows, seed, n_merchants) for index in indices]
+    first_row = indices.start * SEGMENT_ROWS
+    rows = slice(start - first_row, stop - first_row)
+
+    def join(tables: list[dict[str, NDArray[Any]]]) -> dict[str, NDArray[Any]]:
+        return {name: np.concatenate([table[name] for table in tables])[rows] for name in tables[0]}
+
+    return _Orders(
+        time=np.concatenate([segment.time for segment in segments])[rows],
+        numbers=join([segment.numbers for segment in segments]),
+        codes=join([segment.codes for segment in segments]),
+        targets=join([segment.targets for segment in segments]),
     )
-    return _Orders(time["time"], *groups)
 
 
-def _draw_segment(
-    segment: int, n_rows: int, seed: int, n_merchants: int
-) -> tuple[dict[str, NDArray[Any]], ...]:
-    rng = _generator(seed, 1, segment)
+def _draw_segment(segment: int, n_rows: int, seed: int, n_merchants: int) -> _Orders:
+    rng = random_generator(seed, 1, segment)
     n = SEGMENT_ROWS
     time = (segment * n + np.arange(n) + rng.random(n)) / n_rows
     codes = {"merchant": _draw_merchants(rng, time, n_merchants)}
     for name, (categories, missing_fraction) in _CATEGORIES.items():
         weights = 1.0 / np.arange(2, len(categories) + 2)
-        own = np.searchsorted(np.cumsum(weights / weights.sum())[:-1], rng.random(n))
-        codes[name] = np.where(rng.random(n) < missing_fraction, -1, own)
+        drawn = np.searchsorted(np.cumsum(weights / weights.sum())[:-1], rng.random(n))
+        codes[name] = np.where(rng.random(n) < missing_fraction, -1, drawn)
     amount = np.exp(3.5 + 0.9 * rng.standard_normal(n)) * (1.0 + 0.15 * time)
     discounted = rng.random(n) < 0.3
     numbers = {
@@ -229,14 +237,14 @@ def _draw_segment(
     for name, (_, _, _, missing_fraction) in _NUMBERS.items():
         if missing_fraction:
             numbers[name][rng.random(n) < missing_fraction] = np.nan
-    score = _score(_Orders(time, numbers, codes, {}), seed, n_merchants)
+    score = _score(_Orders(time, numbers, codes, targets={}), seed, n_merchants)
     days = rng.gamma(4.0, np.exp(1.0 + 0.3 * score) / 4.0)
     targets = {
         "returned": (rng.logistic(size=n) < score - 1.5).astype(np.float64),
         "calls": rng.poisson(np.exp(0.5 * score - 1.5)).astype(np.float64),
         "delivery_days": np.maximum(np.round(days, 1), 0.1),
     }
-    return {"time": time}, numbers, codes, targets
+    return _Orders(time, numbers, codes, targets)
 
 
 def _draw_merchants(
@@ -257,7 +265,7 @@ def _draw_merchants(
 
 def _score(rows: _Orders, seed: int, n_merchants: int) -> NDArray[np.float64]:
     """Return each order's latent score, from which all the targets are drawn."""
-    rng = _generator(seed, 0)
+    rng = random_generator(seed, 0)
     score = np.zeros(len(rows.time))
     for weight, values in zip(0.25 * rng.standard_normal(14), _features(rows), strict=True):
         score += weight * values
@@ -266,14 +274,6 @@ def _score(rows: _Orders, seed: int, n_merchants: int) -> NDArray[np.float64]:
         # The extra effect at the end is for missing categories, whose code is -1.
         score += (0.5 * rng.standard_normal(n_categories + 1))[codes]
     return score
-
-
-def _generator(seed: int, *key: int) -> np.random.Generator:
-    """Return an independent random generator for each key.
-
-    The key is (0,) for the coefficients of `_score`, and (1, i) for the rows of segment i.
-    """
-    return np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
 
 
 def __dir__() -> list[str]:

@@ -108,7 +108,14 @@ def higgs_like(n_rows: int, seed: int = 0, chunk_rows: int = 250_000) -> tuple[d
     >>> X.shape, X.numblocks
     ((1000, 28), (4, 1))
     """
-    return _arrays(_higgs_segment, n_rows, len(HIGGS_COLUMNS), np.int8, seed, chunk_rows)
+    return _arrays(
+        _higgs_segment,
+        n_rows,
+        len(HIGGS_COLUMNS),
+        y_dtype=np.int8,
+        seed=seed,
+        chunk_rows=chunk_rows,
+    )
 
 
 def tabular(
@@ -131,7 +138,9 @@ def tabular(
     ((1000, 28), 1)
     """
     _check_range("n_columns", n_columns, _TABULAR_NUMBERS + len(TABULAR_CARDINALITIES))
-    return _arrays(_tabular_segment, n_rows, n_columns, np.int8, seed, chunk_rows)
+    return _arrays(
+        _tabular_segment, n_rows, n_columns, y_dtype=np.int8, seed=seed, chunk_rows=chunk_rows
+    )
 
 
 def wide(
@@ -155,8 +164,8 @@ def wide(
     >>> X.shape, X.numblocks
     ((200000, 1000), (20, 1))
     """
-    model = _model(_draw_binary, n_columns, score_std, condition, n_informative)
-    return _arrays(model, n_rows, n_columns, np.int8, seed, chunk_rows)
+    model = _model(_draw_binary, n_columns, score_std, condition, n_informative=n_informative)
+    return _arrays(model, n_rows, n_columns, y_dtype=np.int8, seed=seed, chunk_rows=chunk_rows)
 
 
 def linear(
@@ -182,8 +191,8 @@ def linear(
     """
     _check_range("noise_std", noise_std, 0)
     draw = partial(_draw_numbers, noise_std=noise_std)
-    model = _model(draw, n_columns, score_std, condition, n_informative)
-    return _arrays(model, n_rows, n_columns, np.float32, seed, chunk_rows)
+    model = _model(draw, n_columns, score_std, condition, n_informative=n_informative)
+    return _arrays(model, n_rows, n_columns, y_dtype=np.float32, seed=seed, chunk_rows=chunk_rows)
 
 
 def multinomial(
@@ -209,7 +218,7 @@ def multinomial(
     """
     _check_range("n_classes", n_classes, 2, np.iinfo(np.int8).max)
     model = _model(_draw_classes, n_columns, score_std, condition, n_outputs=n_classes)
-    return _arrays(model, n_rows, n_columns, np.int8, seed, chunk_rows)
+    return _arrays(model, n_rows, n_columns, y_dtype=np.int8, seed=seed, chunk_rows=chunk_rows)
 
 
 def poisson(
@@ -238,7 +247,7 @@ def poisson(
     _check_range("score_std", score_std, 0, 3)
     draw = partial(_draw_counts, mean=mean, score_std=score_std)
     model = _model(draw, n_columns, score_std, condition)
-    return _arrays(model, n_rows, n_columns, np.float32, seed, chunk_rows)
+    return _arrays(model, n_rows, n_columns, y_dtype=np.float32, seed=seed, chunk_rows=chunk_rows)
 
 
 def _check_range(name: str, value: float, minimum: float, maximum: float = math.inf) -> None:
@@ -291,31 +300,40 @@ def _arrays(
     _check_range("seed", seed, 0)
     make_chunk = partial(_chunk, make_segment=make_segment, n_columns=n_columns, seed=seed)
     row_chunks = da.core.normalize_chunks(int(chunk_rows), (n_rows,))[0]
-    X, y = make_lazy_arrays(make_chunk, row_chunks, (np.float32, n_columns), (y_dtype,))
+    empty_arrays = [np.empty((0, n_columns), np.float32), np.empty(0, y_dtype)]
+    X, y = make_lazy_arrays(make_chunk, row_chunks, empty_arrays)
     return X, y
 
 
 def make_lazy_arrays(
     make_chunk: Callable[[int, int], tuple[Any, ...]],
     row_chunks: Sequence[int],
-    *parts: tuple[Any, ...],
+    empty_arrays: Sequence[NDArray[Any]],
 ) -> tuple[da.Array, ...]:
     """Return row-aligned dask arrays, where one task generates a chunk of all of them at once.
 
-    Each entry of ``parts`` describes one array as ``(dtype, *shape[1:])``. ``make_chunk(start,
+    ``empty_arrays`` gives each array's dtype and the shape of its rows. ``make_chunk(start,
     stop)`` must return the rows ``start:stop`` of every array, as a tuple in the same order.
     """
-    edges = pairwise(accumulate(row_chunks, initial=0))
-    name = f"synthetic-{tokenize(make_chunk, row_chunks)}"
-    tasks: Any = {(name, i): (make_chunk, *rows) for i, rows in enumerate(edges)}
+    bounds = pairwise(accumulate(row_chunks, initial=0))
+    source = f"synthetic-{tokenize(make_chunk, row_chunks)}"
+    generate: Any = {
+        (source, i): (make_chunk, start, stop) for i, (start, stop) in enumerate(bounds)
+    }
     arrays = []
-    for number, (dtype, *trailing) in enumerate(parts):
-        key = f"{name}-{number}"
-        zeros = (0,) * len(trailing)
-        own: Any = {(key, i, *zeros): (itemgetter(number), (name, i)) for _, i in tasks}
-        graph = HighLevelGraph({name: tasks, key: own}, {name: set(), key: {name}})
-        chunks = (tuple(row_chunks), *((width,) for width in trailing))
-        arrays.append(da.Array(graph, key, chunks, dtype=dtype))
+    for position, empty in enumerate(empty_arrays):
+        name = f"{source}-{position}"
+        row_shape = empty.shape[1:]
+        other_axes = (0,) * len(row_shape)  # Each of them has a single chunk.
+        select: Any = {
+            (name, i, *other_axes): (itemgetter(position), (source, i))
+            for i in range(len(row_chunks))
+        }
+        graph = HighLevelGraph(
+            layers={source: generate, name: select}, dependencies={source: set(), name: {source}}
+        )
+        chunks = (tuple(row_chunks), *((width,) for width in row_shape))
+        arrays.append(da.Array(graph, name, chunks, dtype=empty.dtype))
     return tuple(arrays)
 
 
@@ -332,7 +350,7 @@ def cut_segments(
     """Generate the rows ``start`` to ``stop`` - 1 from the segments that contain them."""
     xs = []
     ys = []
-    for segment in range(start // segment_rows, -(-stop // segment_rows)):
+    for segment in range(start // segment_rows, math.ceil(stop / segment_rows)):
         X, y = make_segment(segment)
         first = segment * segment_rows
         rows = slice(max(start - first, 0), min(stop - first, segment_rows))
@@ -383,8 +401,9 @@ def _mixed(factors: NDArray[np.float32], seed: int, condition: float) -> NDArray
     rng = random_generator(seed, 2)
     # The scales are shuffled so that a column's position is unrelated to its scale.
     rng.shuffle(spread)
-    half = n_columns // 2
-    angles = rng.uniform(-np.pi, np.pi, ((n_columns - 1).bit_length(), half))
+    half, n_unpaired = divmod(n_columns, 2)
+    n_steps = math.ceil(math.log2(n_columns))
+    angles = rng.uniform(-np.pi, np.pi, (n_steps, half))
     cosines = np.cos(angles).astype(np.float32)
     sines = np.sin(angles).astype(np.float32)
     columns = np.empty_like(factors)
@@ -395,9 +414,9 @@ def _mixed(factors: NDArray[np.float32], seed: int, condition: float) -> NDArray
             rotated = np.empty_like(part)
             left = part[:, :half]
             right = part[:, half : 2 * half]
-            rotated[:, : n_columns % 2] = part[:, 2 * half :]
-            rotated[:, n_columns % 2 :: 2] = cosine * left - sine * right
-            rotated[:, n_columns % 2 + 1 :: 2] = sine * left + cosine * right
+            rotated[:, :n_unpaired] = part[:, 2 * half :]
+            rotated[:, n_unpaired::2] = cosine * left - sine * right
+            rotated[:, n_unpaired + 1 :: 2] = sine * left + cosine * right
             part = rotated
         columns[rows] = part
     return columns
@@ -414,7 +433,9 @@ def _model_segment(
     n_outputs: int,
 ) -> Segment:
     factors = _normal(rng, n_columns)
-    coefficients = _coefficients(seed, n_columns, n_outputs, score_std, n_informative)
+    coefficients = _coefficients(
+        seed, n_columns, n_outputs, score_std=score_std, n_informative=n_informative
+    )
     scores = factors @ (coefficients[:, 0] if n_outputs == 1 else coefficients)
     return _mixed(factors, seed, condition), draw(rng, scores)
 
@@ -444,14 +465,19 @@ def _higgs_segment(rng: np.random.Generator, n_columns: int, seed: int) -> Segme
     signal = rng.random(SEGMENT_ROWS) < HIGGS_SIGNAL_FRACTION
     event = rng.standard_normal((SEGMENT_ROWS, 1))
     X = _normal(rng, n_columns)
-    spread, common, shift = np.array(list(_POSITIVE.values())).T
-    own = spread * np.sqrt(1 - common**2)
-    log = X[:, _IS_POSITIVE] * own + event * (spread * common) - spread**2 / 2
-    X[:, _IS_POSITIVE] = np.exp(log + shift * signal[:, np.newaxis])
+
+    log_std, correlation, signal_shift = np.array(list(_POSITIVE.values())).T
+    independent_std = log_std * np.sqrt(1 - correlation**2)
+    logs = X[:, _IS_POSITIVE] * independent_std + event * (log_std * correlation)
+    logs -= log_std**2 / 2  # This gives the log-normal features a mean of 1.
+    X[:, _IS_POSITIVE] = np.exp(logs + signal_shift * signal[:, np.newaxis])
+
     X[:, _IS_PHI] = rng.uniform(-1.74, 1.74, (SEGMENT_ROWS, _IS_PHI.sum()))
-    step, first, first_two = np.array(list(_B_TAGS.values())).T
-    draw = rng.random((SEGMENT_ROWS, len(_B_TAGS)))
-    X[:, _IS_B_TAG] = step * ((draw > first).astype(np.int8) + (draw > first_two))
+
+    step, p_zero, p_at_most_step = np.array(list(_B_TAGS.values())).T
+    uniform = rng.random((SEGMENT_ROWS, len(_B_TAGS)))
+    n_steps = np.select([uniform <= p_zero, uniform <= p_at_most_step], [0, 1], default=2)
+    X[:, _IS_B_TAG] = step * n_steps
     return X, signal.astype(np.int8)
 
 
@@ -465,6 +491,8 @@ def _tabular_segment(rng: np.random.Generator, n_columns: int, seed: int) -> Seg
     numbers = X[:, :n_numbers]
     half = n_numbers // 2
     numbers[:, -half:] = 0.6 * numbers[:, -half:] + 0.8 * numbers[:, :half]
+
+    # The score is an arbitrary mix of interactions, steps and curves.
     x = numbers[:, :_TABULAR_NUMBERS].T.astype(np.float64)
     score = 1.2 * x[0] * x[1] + 1.5 * ((x[2] > 0.3) & (x[3] < 0.5)) + (x[4] > 1.0) - (x[5] > -0.5)
     score += np.abs(x[6]) - 0.5 * x[7] * x[7] + np.where(x[8] > 0.0, x[9], 0.0)
@@ -473,9 +501,10 @@ def _tabular_segment(rng: np.random.Generator, n_columns: int, seed: int) -> Seg
         # Low codes are frequent, and high ones rare.
         drawn = rng.random(SEGMENT_ROWS)
         codes = (n_categories * drawn * drawn * drawn).astype(np.int64)
-        own, slopes = 0.5 * effects.standard_normal((2, n_categories))
-        score += own[codes] + slopes[codes] * x[c % 2]
+        offsets, slopes = 0.5 * effects.standard_normal((2, n_categories))
+        score += offsets[codes] + slopes[codes] * x[c % 2]
         X[:, c] = codes
+
     is_missing = rng.random((4, SEGMENT_ROWS)) < 0.1
     # In one column, large values are more likely to be missing than small ones.
     is_missing[3] |= (x[8] > 1.0) & (rng.random(SEGMENT_ROWS) < 0.5)
