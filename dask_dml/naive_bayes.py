@@ -27,7 +27,7 @@ from dask_dml._data.dask_arrays import refuse_extra_dimensions
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
+from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.sums import Payload
 from dask_dml._matrix.categorical import expand_codes
@@ -74,7 +74,7 @@ class ClassQuery(Query[ClassSums]):
     reads = frozenset({"X", "y", "sample_weight"})
 
     def __call__(self, block: Block) -> ClassSums:
-        summary = summarize_block(TargetKind.CLASSES, self.feature_names, *block[:4])
+        summary = compute_block_summary(TargetKind.CLASSES, self.feature_names, *block[:4])
         weight = aligned_weight(block.sample_weight)
         by_label = {}
         for label in summary.classes.tolist():

@@ -170,7 +170,7 @@ class StateKeeper:
 
     The training loop updates ``progress`` after each completed round.
 
-    - ``identity``: the description of the fit, from `describe_fit`.
+    - ``identity``: the description of the fit, from `identify_fit`.
     - ``log``: the fit's `History`, whose rows are saved with the state and restored on resume.
     """
 
@@ -658,7 +658,7 @@ def _name_checkpoint(n_rounds: int) -> str:
     return f"round-{n_rounds:06d}"
 
 
-def describe_fit(
+def identify_fit(
     estimator: str,
     arguments: Mapping[str, Any],
     row_chunks: Sequence[int],

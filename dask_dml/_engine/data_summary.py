@@ -298,7 +298,7 @@ class DataSummaryQuery(Query[DataSummary]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
-        return summarize_block(self.kind, self.feature_names, *block[:4])
+        return compute_block_summary(self.kind, self.feature_names, *block[:4])
 
     @property
     def label(self) -> str:
@@ -308,7 +308,7 @@ class DataSummaryQuery(Query[DataSummary]):
         return DataSummaryPhases(self.kind, self.feature_names, edges)
 
 
-def summarize_block(
+def compute_block_summary(
     kind: TargetKind,
     feature_names: tuple[str, ...],
     block: int,

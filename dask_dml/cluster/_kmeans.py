@@ -192,7 +192,7 @@ class KMeans(
         rows = open_rows(X, None, sample_weight)
         features = rows.X if rows.dataset is None else rows.dataset.X
         if isinstance(rows.dataset, OwnedDataset) or not has_column_chunks(features):
-            return -float(self._ask(Inertia(self.cluster_centers_), X, None, sample_weight))
+            return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))
         inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
         _, weight = rows.without_target().target_and_weight(self)
         if weight is not None:

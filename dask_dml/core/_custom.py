@@ -147,7 +147,9 @@ def ask(
     check_sample_shape(estimator, form)
     check_coordinates(estimator, X)
     guarded = [_GuardedStep(step, form) for step in steps]
-    return estimator._ask(_GuardedQuery(query, form), rows.X, rows.y, rows.sample_weight, guarded)
+    return estimator._run_query(
+        _GuardedQuery(query, form), rows.X, rows.y, rows.sample_weight, guarded
+    )
 
 
 def map_rows(estimator: Estimator, function: Callable[[Any], Any], X: Any, meta: Any = None) -> Any:
@@ -215,11 +217,11 @@ class BlockFormat:
         elif isinstance(X, np.ndarray):
             X = np.asarray(X, np.float32 if X.dtype in (np.float16, np.float32) else np.float64)
             X = X.reshape(len(X), *self.shape) if self.shape else X
-        return read_only(X)
+        return make_read_only(X)
 
     def __call__(self, block: Block) -> Block:
         y = block.y if self.has_target else None
-        return read_only(block._replace(X=None, y=y))._replace(X=self.features(block.X))
+        return make_read_only(block._replace(X=None, y=y))._replace(X=self.features(block.X))
 
 
 def open_samples(
@@ -259,20 +261,20 @@ def check_sample_shape(estimator: Estimator, form: BlockFormat) -> None:
         )
 
 
-def read_only(value: T) -> T:
+def make_read_only(value: T) -> T:
     """Return a copy of nested containers and objects, with read-only views of their arrays."""
     given: Any = value
     if isinstance(given, np.ndarray):
         result: Any = _normalize_memory(given).view()
         result.flags.writeable = False
     elif type(given) is dict:
-        result = {key: read_only(item) for key, item in given.items()}
+        result = {key: make_read_only(item) for key, item in given.items()}
     elif isinstance(given, list | tuple):
-        result = getattr(type(given), "_make", type(given))(map(read_only, given))
+        result = getattr(type(given), "_make", type(given))(map(make_read_only, given))
     elif names := _list_attributes(given):
         result = copy(given)
         for name in names:
-            object.__setattr__(result, name, read_only(getattr(given, name)))
+            object.__setattr__(result, name, make_read_only(getattr(given, name)))
     else:
         return value
     protected: T = result
@@ -327,7 +329,7 @@ class _GuardedQuery(Query[A]):
     class_name, result_nbytes = map(_of_inner, ("class_name", "result_nbytes"))
 
     def __call__(self, block: Block) -> A:
-        return call_guarded(read_only(self.inner), self.form(block))
+        return call_guarded(make_read_only(self.inner), self.form(block))
 
     @property
     def delta(self) -> Self:
@@ -353,7 +355,7 @@ class _GuardedStep(Step):
     name, reads = map(_of_inner, ("name", "reads"))
 
     def __call__(self, block: Block) -> Any:
-        return call_guarded(read_only(self.inner), self.form(block))
+        return call_guarded(make_read_only(self.inner), self.form(block))
 
     def for_block(self, number: int) -> Step:
         return replace(self, inner=self.inner.for_block(number))

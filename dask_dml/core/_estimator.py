@@ -339,7 +339,7 @@ class Estimator(FitsNearWorkers, Storable):
                 may_fetch=lambda _: self.runtime is None,  # An explicit runtime is obeyed.
             )
 
-    def _ask(
+    def _run_query(
         self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""

@@ -15,8 +15,8 @@ from dask_dml._engine.checkpoint import (
     CheckpointManager,
     Replicator,
     StateKeeper,
-    describe_fit,
     describe_restart,
+    identify_fit,
 )
 from dask_dml._engine.job_context import current_driver
 from dask_dml._monitoring.history import History
@@ -58,7 +58,7 @@ class Resumption:
         driver = current_driver()
         return CheckpointManager(
             location if isinstance(location, Checkpoint) else Checkpoint(location),
-            identity=self._describe_fit(source),
+            identity=self._identify_fit(source),
             run_id=history.run_id,
             log=history,
             on_write=None if driver is None else driver.replicas.note_new_state,
@@ -77,12 +77,12 @@ class Resumption:
         if not self.is_possible(source):
             return None
         try:
-            return Replicator(driver.replicas, self._describe_fit(source), history.run_id, history)
+            return Replicator(driver.replicas, self._identify_fit(source), history.run_id, history)
         except (TypeError, DaskDMLError):  # a parameter is not plain data
             return None
 
-    def _describe_fit(self, source: Source) -> dict[str, Any]:
-        return describe_fit(
+    def _identify_fit(self, source: Source) -> dict[str, Any]:
+        return identify_fit(
             estimator=type(self.estimator).__name__,
             arguments=self.estimator._plain_params(),
             row_chunks=source.row_chunks,

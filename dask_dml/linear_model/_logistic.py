@@ -432,5 +432,5 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
         encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
         request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
-        result = self._ask(request, X, y, sample_weight, (encoder,))
+        result = self._run_query(request, X, y, sample_weight, (encoder,))
         return float(metric.value(result)[0, 0])

@@ -22,7 +22,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import Outcome, measure_change, measure_outcome
+from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
@@ -272,7 +272,7 @@ class _StochasticDescent(LinearEstimator):
 
     def _measure_outcome(
         self, run: Run, summary: DataSummary, first: LinearSteps, last: LinearSteps
-    ) -> Outcome | None:
+    ) -> ObjectiveCheck | None:
         """Measure the true objective, and record it as a fault if the steps were too long."""
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
             return None
@@ -289,7 +289,7 @@ class _StochasticDescent(LinearEstimator):
             run.history.add_faults((event,), len(run.history.rows) - 1)
         return outcome
 
-    def _describe_problem(self, outcome: Outcome | None, reason: str) -> str:
+    def _describe_problem(self, outcome: ObjectiveCheck | None, reason: str) -> str:
         """Return the message of a `ConvergenceWarning`, or "" if none is due."""
         name = type(self).__name__
         if outcome is not None and outcome.is_worse_than_start:

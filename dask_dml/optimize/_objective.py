@@ -17,7 +17,7 @@ from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
-from dask_dml.core._custom import BlockFormat, call_guarded, read_only
+from dask_dml.core._custom import BlockFormat, call_guarded, make_read_only
 from dask_dml.errors import IncompatibleError
 
 # The checks use at most this many rows, and this many coordinates of the gradient.
@@ -49,11 +49,11 @@ class CustomObjective:
         """Return the total loss of the given rows, by default all, and its gradient."""
         X, y = (block.X, block.y) if rows is None else (block.X[rows], block.y[rows])
         X = self.form.features(expand_codes(X))
-        y = read_only(y) if self.form.has_target else None
+        y = make_read_only(y) if self.form.has_target else None
         loss = self.loss
         if (weight := block.sample_weight) is not None:
             weight = aligned_weight(weight if rows is None else weight[rows])
-            loss = update_wrapper(partial(loss, sample_weight=read_only(weight)), loss)
+            loss = update_wrapper(partial(loss, sample_weight=make_read_only(weight)), loss)
         return self._call("loss", loss, theta, X, y)
 
     def compute_penalty(self, theta: Array) -> tuple[float, Array]:

@@ -6,7 +6,7 @@ import numpy as np
 
 import dask_dml as dml
 from dask_dml._data.zarr import atomic_write as drafts
-from dask_dml._engine.checkpoint import CheckpointManager, Progress, describe_fit
+from dask_dml._engine.checkpoint import CheckpointManager, Progress, identify_fit
 from dask_dml._monitoring.history import History
 from dask_dml._optimize.line_search import LineState
 from dask_dml._utils.serialization import get_fields
@@ -23,7 +23,7 @@ class Clock:
 
 
 def keeper(tmp_path, clock, **every):
-    fit = describe_fit("Ridge", {"alpha": 1.0}, (10, 10), ("a", "b"), get_fields)
+    fit = identify_fit("Ridge", {"alpha": 1.0}, (10, 10), ("a", "b"), get_fields)
     return CheckpointManager(dml.Checkpoint(tmp_path, **every), fit, "run", History(), clock)
 
 

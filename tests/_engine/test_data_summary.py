@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, EncodeTarget, summarize_block
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget, compute_block_summary
 from dask_dml.errors import DataError
 
 NAMES = ("distance", "speed", "delay")
 
 
 def survey(X, y, sample_weight=None, kind=TargetKind.CLASSES, block=0):
-    return summarize_block(kind, NAMES, block, X, y, sample_weight)
+    return compute_block_summary(kind, NAMES, block, X, y, sample_weight)
 
 
 def rows(n=5000, dtype=np.float64, seed=0):

@@ -11,7 +11,7 @@ from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarize_block
+from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, compute_block_summary
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
@@ -57,7 +57,7 @@ def by_hand(given, request=REQUEST):
     sums = TreeSum(len(CHUNKS))
     for number, load in enumerate(given.loaders()):
         block = load()
-        surveys.add((0, number), summarize_block(TargetKind.CLASSES, NAMES, number, *block))
+        surveys.add((0, number), compute_block_summary(TargetKind.CLASSES, NAMES, number, *block))
         target, weight, _ = ENCODER.encode(block.y, block.sample_weight)
         sums.add((0, number), block_statistics(request, block.X, target, weight))
     return surveys.value, sums.value

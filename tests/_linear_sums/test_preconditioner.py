@@ -8,7 +8,7 @@ import scipy.sparse
 from support.queries import encoded_block
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.query import evaluate_in_phases
 from dask_dml._engine.sums import TreeSum
 from dask_dml._linear_sums.block_sums import block_statistics
@@ -41,7 +41,7 @@ def make_case(loss, fit_intercept, strength, seed=0):
         kind = TargetKind.NUMBERS
         y = rng.uniform(0.5, 3.0, n)
     weight = rng.uniform(0.2, 2.0, n)
-    survey = summarize_block(kind, ("",) * p, 0, X, y, weight)
+    survey = compute_block_summary(kind, ("",) * p, 0, X, y, weight)
     problem = Problem(loss, L2Penalty(strength), 0.7, survey, fit_intercept)
     point = rng.normal(0.0, 0.3, problem.n_coordinates)
     there = rng.normal(0.0, 0.3, problem.n_coordinates)
@@ -110,7 +110,7 @@ def test_bits_do_not_depend_on_the_memory_order():
 def test_constant_and_equal_columns_are_allowed():
     X, y, weight, problem, point, there = make_case(SquaredLoss(), True, 0.0)
     X[:, 1], X[:, 3] = 2.0, X[:, 2]
-    survey = summarize_block(TargetKind.NUMBERS, ("",) * 9, 0, X, y, weight)
+    survey = compute_block_summary(TargetKind.NUMBERS, ("",) * 9, 0, X, y, weight)
     problem = Problem(SquaredLoss(), L2Penalty(0.0), 1.0, survey, True)
     statistics = evaluate(problem, X, y, weight, point, there, 2)
     assert np.all(np.isfinite(statistics.preconditioned))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.losses import reference_statistics
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, summarize_block
+from dask_dml._engine.data_summary import EncodedBlock, compute_block_summary
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
@@ -78,7 +78,7 @@ def test_a_category_that_every_row_has_vanishes_when_it_is_centered():
     block = CategoricalBlock(rng.normal(1e6, 1.0, (n, 1)), codes, (2, 3))
     y = rng.integers(0, 2, n)
     weight = rng.uniform(0.1, 1.0, n)
-    survey = summarize_block(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
+    survey = compute_block_summary(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
     asked = Request(LogisticLoss(), np.zeros((1, 7)), survey.mean, 2)
     found = block_statistics(asked, block, y.astype(np.int32), weight)
     assert np.abs(found.gradient[0, 2]) < 1e-12

@@ -12,7 +12,7 @@ from support.losses import reference_statistics
 from support.queries import survey_rows
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, summarize_block
+from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, compute_block_summary
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import (
@@ -225,4 +225,4 @@ def test_a_damaged_matrix_is_refused_by_the_survey(name, place, value, said):
     X, y, _ = make_block(50, 4)
     getattr(X, name)[place] = value
     with pytest.raises(DataError, match=f"X of block 3 is not a valid CSR matrix: .*{said}"):
-        summarize_block(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)
+        compute_block_summary(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)

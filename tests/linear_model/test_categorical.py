@@ -16,7 +16,7 @@ from support.queries import survey_rows
 
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
@@ -85,10 +85,10 @@ def test_the_survey_is_that_of_the_indicators():
     np.testing.assert_array_equal(mine.sample[0].X.toarray(), theirs.sample[0].X)
     block.numbers[7, 1] = np.nan
     with pytest.raises(DataError, match=r"NaN in block 0, column 1 .* row 7"):
-        summarize_block(TargetKind.CLASSES, names, 0, block, y, weight)
+        compute_block_summary(TargetKind.CLASSES, names, 0, block, y, weight)
     block.codes[3, 1] = 5
     with pytest.raises(DataError, match="codes from -1 to 5 in group 1, which has 5 categories"):
-        summarize_block(TargetKind.CLASSES, names, 0, block, y, weight)
+        compute_block_summary(TargetKind.CLASSES, names, 0, block, y, weight)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from support.queries import encoded_block
 
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier, SGDRegressor
 from dask_dml.linear_model._objective.local_steps import LinearObjective
@@ -283,7 +283,7 @@ def test_the_true_objective_has_the_weights_and_the_penalty(rule):
     model = SGDClassifier(**FIXED | rule, class_weight={0: 3.0}).fit(X, y, sample_weight=weight)
     last = model._last
     block = encoded_block(X, y.astype(np.int32), weight)
-    summary = summarize_block(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
+    summary = compute_block_summary(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
     found = LinearObjective(lambda query: query(block), summary, last.rule, last.class_weight)
     point, direction = np.random.default_rng(0).normal(size=(2, *last.theta.shape))
     value, gradient = found.differentiate(point)

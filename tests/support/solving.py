@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.solver import _record_types
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
@@ -42,7 +42,7 @@ class Case:
         is_class = isinstance(loss, LogisticLoss | MultinomialLoss)
         kind = TargetKind.CLASSES if is_class else TargetKind.NUMBERS
         labels = target.astype(np.int64) if is_class else target
-        survey = summarize_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
+        survey = compute_block_summary(kind, ("",) * X.shape[1], 0, X, labels, weight)
         self.X = X
         self.target = target.astype(np.float64)
         self.weight = weight

@@ -45,7 +45,7 @@ class TrueObjective(Protocol):
         """Return versions of the gradient that may point more directly away from the minimum."""
 
 
-class Outcome(NamedTuple):
+class ObjectiveCheck(NamedTuple):
     """The true objective of a fit, and what is wrong with it."""
 
     value: float
@@ -58,16 +58,20 @@ class Outcome(NamedTuple):
         return f"the objective is {self.value:.4g}, and was {self.start_value:.4g} at the start"
 
 
-def measure_change(objective: TrueObjective, start: Array, end: Array, tol: float) -> Outcome:
+def measure_change(
+    objective: TrueObjective, start: Array, end: Array, tol: float
+) -> ObjectiveCheck:
     """Like `measure_outcome`, in one pass, for a fit that does not aim for the minimum."""
     start_value, value = objective.evaluate([start, end]).tolist()
     is_worse = not value <= start_value + _tolerate(value, tol)
-    return Outcome(value, start_value, is_worse_than_start=is_worse, is_short_of_minimum=False)
+    return ObjectiveCheck(
+        value, start_value, is_worse_than_start=is_worse, is_short_of_minimum=False
+    )
 
 
 def measure_outcome(
     objective: TrueObjective, start: Array, end: Array, n_rows: int, tol: float
-) -> Outcome:
+) -> ObjectiveCheck:
     """Judge the parameters ``end``, in two passes. Differences up to ``tol`` do not count."""
     value, gradient = objective.differentiate(end)
     tolerated_rise = _tolerate(value, tol)
@@ -84,7 +88,7 @@ def measure_outcome(
     has_lower = any(other < value - required_fall for other in others)
     has_lower |= has_barely_begun(start_value, value, further_value, tol)
     is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * abs(start_value)
-    return Outcome(
+    return ObjectiveCheck(
         value=value,
         start_value=start_value,
         is_worse_than_start=not value <= start_value + tolerated_rise,

@@ -15,7 +15,7 @@ from dask_dml._engine.data_summary import (
     EncodedBlock,
     EncodeTarget,
     FoldAssignment,
-    summarize_block,
+    compute_block_summary,
 )
 from dask_dml._engine.query import Block
 from dask_dml._linear_sums.block_sums import block_statistics
@@ -37,7 +37,7 @@ def surveyed(y, chunks):
     return reduce(
         add,
         (
-            summarize_block(TargetKind.CLASSES, ("x",), i, np.zeros((b - a, 1)), y[a:b], None)
+            compute_block_summary(TargetKind.CLASSES, ("x",), i, np.zeros((b - a, 1)), y[a:b], None)
             for i, (a, b) in enumerate(itertools.pairwise(edges))
         ),
     )

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from support.losses import evaluate
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._optimize.protocol import EvaluationSpec
@@ -33,7 +33,7 @@ class Case:
             self.target = rng.integers(0, max(2, loss.n_outputs), n).astype(np.int32)
             kind = TargetKind.CLASSES
         names = tuple("abcd")
-        survey = summarize_block(kind, names, 0, self.X, self.target, self.weight)
+        survey = compute_block_summary(kind, names, 0, self.X, self.target, self.weight)
         self.problem = Problem(
             loss, L2Penalty(strength), 0.7, survey, fit_intercept, isotropic=isotropic
         )

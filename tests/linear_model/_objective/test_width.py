@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.losses import evaluate
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._linear_sums.block_sums import block_statistics
 from dask_dml._loss.losses import HuberLoss
 from dask_dml._optimize.protocol import EvaluationSpec
@@ -24,7 +24,7 @@ def test_derivatives(slopes, fit_intercept):
     X = rng.normal(size=(90, 3)) + 4.0
     y = rng.normal(size=90)
     weight = rng.uniform(0, 2, 90)
-    survey = summarize_block(TargetKind.NUMBERS, ("a", "b", "c"), 0, X, y, weight)
+    survey = compute_block_summary(TargetKind.NUMBERS, ("a", "b", "c"), 0, X, y, weight)
     problem = WidthProblem(
         HuberLoss(*slopes, 0.9), L2Penalty(0.3), 2.0, survey, fit_intercept, width_penalty=1.7
     )

@@ -7,7 +7,7 @@ import pytest
 from support.solving import Case
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import summarize_block
+from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
@@ -29,7 +29,7 @@ def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
     rng = np.random.default_rng(0)
     X = np.broadcast_to(rng.normal(size=(n_rows, 1)), (n_rows, n_terms))
     target = np.arange(n_rows) % max(loss.n_outputs, 2)
-    survey = summarize_block(TargetKind.CLASSES, ("",) * n_terms, 0, X, target, None)
+    survey = compute_block_summary(TargetKind.CLASSES, ("",) * n_terms, 0, X, target, None)
     return Problem(loss, penalty, 1.0, survey, intercept)
 
 
