@@ -9,10 +9,9 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import repeat
-from typing import Any
 
 import scipy.linalg  # noqa: F401 - loads the BLAS that is controlled here
-from threadpoolctl import ThreadpoolController
+from threadpoolctl import LibController, ThreadpoolController
 
 
 class BlasThreads:
@@ -26,40 +25,41 @@ class BlasThreads:
     ``libraries`` are threadpoolctl library controllers.
     """
 
-    def __init__(self, libraries: Sequence[Any]) -> None:
+    def __init__(self, libraries: Sequence[LibController]) -> None:
         self.libraries = tuple(libraries)
         self.n_uses = 0  # number of times that `single` has been entered
-        known = [lib for lib in libraries if lib.num_threads is not None]
-        self._per_thread = [
-            lib
-            for lib in known
-            if lib.internal_api == "openblas" and getattr(lib, "threading_layer", "") == "openmp"
-        ]
-        self._shared = [lib for lib in known if lib not in self._per_thread]
+        controllable = [lib for lib in libraries if lib.num_threads is not None]
+        self._per_thread = [lib for lib in controllable if _has_per_thread_setting(lib)]
+        self._shared = [lib for lib in controllable if lib not in self._per_thread]
         self._lock = threading.Lock()
-        self._users = 0
-        self._before: list[int] = []
+        self._n_users = 0
+        self._shared_before: list[int] = []
 
     @contextmanager
     def single(self) -> Iterator[None]:
         """Run BLAS on one thread inside a ``with`` statement."""
-        own = _set_threads(self._per_thread, repeat(1))
+        per_thread_before = _set_threads(self._per_thread, repeat(1))
         with self._lock:
-            if self._users == 0:
-                self._before = _set_threads(self._shared, repeat(1))
-            self._users += 1
+            if self._n_users == 0:
+                self._shared_before = _set_threads(self._shared, repeat(1))
+            self._n_users += 1
             self.n_uses += 1
         try:
             yield
         finally:
             with self._lock:
-                self._users -= 1
-                if self._users == 0:
-                    _set_threads(self._shared, self._before)
-            _set_threads(self._per_thread, own)
+                self._n_users -= 1
+                if self._n_users == 0:
+                    _set_threads(self._shared, self._shared_before)
+            _set_threads(self._per_thread, per_thread_before)
 
 
-def _set_threads(libraries: Sequence[Any], numbers: Iterable[int]) -> list[int]:
+def _has_per_thread_setting(library: LibController) -> bool:
+    uses_openmp = getattr(library, "threading_layer", "") == "openmp"
+    return uses_openmp and library.internal_api == "openblas"
+
+
+def _set_threads(libraries: Sequence[LibController], numbers: Iterable[int]) -> list[int]:
     """Set each library's thread count, and return the previous counts."""
     before = [int(lib.num_threads or 1) for lib in libraries]
     for lib, number in zip(libraries, numbers, strict=False):
@@ -109,5 +109,5 @@ def blas_environment() -> dict[str, str]:
     return {"OPENBLAS_CORETYPE": kernels.pop()} if len(kernels) == 1 else {}
 
 
-def _architecture(library: Any) -> str:
+def _architecture(library: LibController) -> str:
     return str(getattr(library, "architecture", "of unknown kernels"))

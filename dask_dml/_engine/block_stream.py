@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from dask_dml._data.block_source import READ_AHEAD, BlockLoader, RawBlock, read_ahead
 from dask_dml._engine.query import Block, Step
@@ -34,7 +33,7 @@ class BlockStream:
 
     sources: Mapping[int, Block | BlockLoader]
     steps: Mapping[int, Sequence[Step]]
-    states: dict[int, dict[int, Any]]
+    states: dict[int, dict[int, object]]
     n_ahead: int = READ_AHEAD
     request_room: Callable[[], bool] = lambda: True
 
@@ -51,12 +50,19 @@ class BlockStream:
             return loaded
         block = StreamedBlock(number, *loaded)
         for index, step in enumerate(self.steps[number]):
-            is_kept = step.is_stateful and (number in self.states or self.request_room())
-            values = self.states.setdefault(number, {}) if is_kept else {}
-            if index not in values:
-                values[index] = step(block)
-            block = block._replace(kept={**block.kept, step.name: values[index]})
+            value = self._run_step(step, index, block)
+            block = block._replace(kept={**block.kept, step.name: value})
         return block
+
+    def _run_step(self, step: Step, index: int, block: Block) -> object:
+        """Return a step's value. That of a stateful step is computed once, if there is room."""
+        is_kept = step.is_stateful and (block.number in self.states or self.request_room())
+        if not is_kept:
+            return step(block)
+        values = self.states.setdefault(block.number, {})
+        if index not in values:
+            values[index] = step(block)
+        return values[index]
 
 
 class _BlocksByNumber(Mapping[int, Block]):
@@ -86,7 +92,8 @@ def take_batch(blocks: Iterator[Block]) -> list[Block]:
     streamed_bytes = 0
     for block in blocks:
         batch.append(block)
-        streamed_bytes += matrix_nbytes(block.X) if isinstance(block, StreamedBlock) else 0
+        if isinstance(block, StreamedBlock):
+            streamed_bytes += matrix_nbytes(block.X)
         if streamed_bytes >= _BATCH_BYTES:
             break
     return batch

@@ -47,7 +47,9 @@ def identify_kernels() -> int:
     instruction_sets = {
         loop["current"] for loops in opt_func_info().values() for loop in loops.values()
     }
-    settings = [item for item in os.environ.items() if item[0].startswith(_KERNEL_SETTINGS)]
+    settings = [
+        (name, value) for name, value in os.environ.items() if name.startswith(_KERNEL_SETTINGS)
+    ]
     # A user's function may run on all cores, and its sums then depend on their number.
     machine = _read_cpu_model(), platform.libc_ver(), n_cores()
     parts = _gather(), _get_torch_version(), sorted(instruction_sets), sorted(settings), machine

@@ -99,7 +99,7 @@ class Executor:
         self.inner.close()
 
 
-def check_aggregate(query: Query[Any], source: Source) -> None:
+def check_aggregate(query: Query[A], source: Source) -> None:
     """Raise an `IncompatibleError` if the data is federated and the query could reveal its rows."""
     if source.columns.is_owned and not query.is_aggregate:
         parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
@@ -118,10 +118,14 @@ class PrecomputedSums(Executor):
     without evaluating it. All other queries go to ``inner``.
     """
 
-    def __init__(self, inner: Executor, kind: type, known: Any, summary: RoundResult[Any]) -> None:
+    def __init__(
+        self, inner: Executor, kind: type, known: object, summary: RoundResult[object]
+    ) -> None:
         super().__init__(inner)
         self._kind = kind
-        self._known = RoundResult(known, summary.seconds, summary.busy_s, 0, passes=0.0)
+        self._known = RoundResult(
+            total=known, seconds=summary.seconds, busy_s=summary.busy_s, nbytes=0, passes=0.0
+        )
 
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         is_known = round == 0 and isinstance(query, self._kind)

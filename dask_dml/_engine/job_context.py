@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, Self
+from typing import Protocol, Self
 
 from dask_dml._engine.checkpoint import ReplicaStore
 from dask_dml._engine.loop import Event
@@ -58,10 +58,10 @@ class EventForwarder:
     def __call__(self, event: Event) -> None:
         self.driver.forward(self.receiver, event)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
         return self  # `sklearn.clone` copies the callbacks of an estimator
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return partial, (ignore_event,)  # This unpickles as a no-op: tasks cannot reach the driver.
 
 

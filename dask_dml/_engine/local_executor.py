@@ -8,9 +8,9 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from operator import call
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dask_dml._data.block_source import DaskSource, Source, list_continuations, read_ahead
 from dask_dml._data.cache.fit_cache import FitCache, get_problem
@@ -59,23 +59,16 @@ class LocalExecutor(Executor):
         self._n_threads = min(n_threads or n_cores(), self._n_blocks)
         self._pool = ThreadPoolExecutor(self._n_threads, thread_name_prefix="dml-block")
         self._loaders = source.loaders()
-        placed = dict.fromkeys(range(self._n_blocks), _WORKER)
         self._read_with_previous = list_continuations(self._loaders)
         if memory_bytes is None:
             memory_bytes = free_memory_bytes() // 2
-        block_nbytes = source.block_nbytes
-        if sum(block_nbytes) > memory_bytes:
-            check_state_fits(source, memory_bytes)
-            memory_bytes -= source.state_row_bytes * sum(source.row_chunks)
-        self._resident = sorted(
-            choose_resident(block_nbytes, placed, {_WORKER: memory_bytes}, self._read_with_previous)
-        )
+        self._resident = self._choose_resident(memory_bytes)
         self.is_resident = len(self._resident) == self._n_blocks
         self._cache = cache
         self._readers = self._loaders  # for the blocks that are not in memory
         if cache is not None and isinstance(source, DaskSource) and not self.is_resident:
             self._readers = cache_loaders(self._loaders, cache.open())
-        self._states: dict[int, dict[int, Any]] = {}  # see `BlockStream`
+        self._states: dict[int, dict[int, object]] = {}  # see `BlockStream`
         # Blocks that are loaded by a single read must go to the same thread. Blocks that are
         # already in memory can be spread freely.
         self._read_groups = group_reads(
@@ -83,6 +76,16 @@ class LocalExecutor(Executor):
         )
         self._blocks: dict[int, Block] = {}  # the blocks that are in memory, by index
         self._steps: list[Step] = []
+
+    def _choose_resident(self, memory_bytes: int) -> list[int]:
+        """Return the blocks that stay in memory, leaving room for the state of the others."""
+        block_nbytes = self.source.block_nbytes
+        if sum(block_nbytes) > memory_bytes:
+            check_state_fits(self.source, memory_bytes)
+            memory_bytes -= self.source.state_row_bytes * sum(self.source.row_chunks)
+        placed = dict.fromkeys(range(self._n_blocks), _WORKER)
+        budgets = {_WORKER: memory_bytes}
+        return sorted(choose_resident(block_nbytes, placed, budgets, self._read_with_previous))
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         return self._evaluate(query, self._map)
@@ -93,7 +96,7 @@ class LocalExecutor(Executor):
             running = set(futures)
             while running:
                 poll()
-                done, running = wait(running, _POLL_S, FIRST_EXCEPTION)
+                done, running = wait(running, timeout=_POLL_S, return_when=FIRST_EXCEPTION)
                 for future in done:
                     future.result()  # Raise at once, as other shards may be waiting for this one.
             return [future.result() for future in futures]
@@ -108,39 +111,53 @@ class LocalExecutor(Executor):
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
-        read_groups = self._read_groups
-        if (needed := list_needed_blocks(query, self._n_blocks)) is not None:
-            read_groups = [own for group in read_groups if (own := sorted({*group} & {*needed}))]
-        shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
-        n_shards = min(len(read_groups), shards_per_thread * self._n_threads)
-        edges = [shard * len(read_groups) // n_shards for shard in range(n_shards + 1)]
+        shards = self._cut_shards(query)
 
         def evaluate(shard: int) -> ShardResult[A]:
-            numbers = list(chain.from_iterable(read_groups[edges[shard] : edges[shard + 1]]))
-            return query.evaluate_shard(self._n_blocks, self._open(numbers), _WORKER)
+            return query.evaluate_shard(self._n_blocks, self._open(shards[shard]), _WORKER)
 
         total: TreeSum[A] = TreeSum(self._n_blocks)
         busy_s = 0.0
-        for result in map_shards(evaluate, range(n_shards)):
+        for result in map_shards(evaluate, range(len(shards))):
             total.update(result.nodes)
             busy_s += result.busy_s
         if self._cache is not None:
             self._cache.warn_once(get_problem(self._cache.get_store))
-        whole = query.finish(total.value)
-        times_s = {_WORKER: busy_s / self._n_threads}
-        return RoundResult(whole, watch.seconds, times_s, 0, passes=query.share)
+        return RoundResult(
+            total=query.finish(total.value),
+            seconds=watch.seconds,
+            busy_s={_WORKER: busy_s / self._n_threads},
+            nbytes=0,
+            passes=query.share,
+        )
+
+    def _cut_shards(self, query: Query[A]) -> list[list[int]]:
+        """Divide the blocks that a query needs into shards, without splitting a single read."""
+        groups = self._read_groups
+        needed = list_needed_blocks(query, self._n_blocks)
+        if needed is not None:
+            needed_parts = [sorted(set(group).intersection(needed)) for group in groups]
+            groups = [group for group in needed_parts if group]
+        shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
+        n_shards = min(len(groups), shards_per_thread * self._n_threads)
+        edges = [shard * len(groups) // n_shards for shard in range(n_shards + 1)]
+        return [list(chain.from_iterable(groups[start:stop])) for start, stop in pairwise(edges)]
 
     def derive(self, step: Step) -> None:
         self._load()
         self._steps.append(step)
-        done = self._map(lambda b: b.after([step.for_block(b.number)]), self._blocks.values())
+
+        def run_step(block: Block) -> Block:
+            return block.after([step.for_block(block.number)])
+
+        done = self._map(run_step, self._blocks.values())
         self._blocks = {block.number: block for block in done}
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
         # Blocks that are not in memory yet are prefetched and discarded after use.
-        passed = ChainQuery(function, state)
-        check_aggregate(passed, self.source)
-        last: S = passed.evaluate_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
+        query = ChainQuery(function, state)
+        check_aggregate(query, self.source)
+        last: S = query.evaluate_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
         return last
 
     def open_network(self, transport: str) -> AbstractContextManager[None]:
@@ -173,11 +190,12 @@ class LocalExecutor(Executor):
         calls: list[Callable[[], R]] = [
             partial(copy_context().run, partial(function, item)) for item in items
         ]
-        if not 0 < len(calls) <= self._n_threads:
+        if not calls or len(calls) > self._n_threads:
             return self._pool.map(call, calls)
         # This thread takes one of the calls, since waking another can take as long as a short call.
-        others = self._pool.map(call, calls[1:]) if len(calls) > 1 else ()
-        return chain([calls[0]()], others)
+        first, *others = calls
+        other_results = self._pool.map(call, others) if others else ()
+        return chain([first()], other_results)
 
     def _open(self, numbers: Sequence[int]) -> Iterable[Block]:
         if len(self._blocks) == self._n_blocks:

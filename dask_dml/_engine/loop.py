@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import Progress, StateKeeper
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.query import Query
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
 from dask_dml.errors import FitError
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,38 +178,40 @@ def run_solver(
     `IncompatibleError` if the checkpoint was written for different data.
     """
     emit = combine_callbacks(callbacks)
+    driven = _DrivenSolver(solver, executor, spec.run_id)
+
+    # 1. Start afresh, or resume from a saved state.
     progress = None if checkpoints is None else checkpoints.restore(solver)
-    n_rounds = 0
-    n_steps = 0
     if checkpoints is None or progress is None:
+        n_rounds = 0
         with single_threaded_blas():
             state = solver.start()
     else:
-        state, n_rounds, passes_before = progress
-        n_steps = _do_steps(solver, executor, state, 0)
-        summary, spent = checkpoints.verify_row_order(solver, executor, summary, progress)
-        passes += passes_before + spent
-    emit(FitStarted(spec, summary, n_rounds))
-    results: list[RoundResult[Any]] = []
-    # Limit BLAS to one thread, so that the solver rounds the same way on any number of cores.
-    limit_blas = single_threaded_blas if solver.uses_blas else nullcontext
+        n_rounds = progress.n_rounds
+        state = progress.state
+        driven.run_new_steps(state)
+        summary, check_passes = checkpoints.verify_row_order(solver, executor, summary, progress)
+        passes += progress.passes + check_passes
+    emit(FitStarted(spec, summary, first_round=n_rounds))
+
+    results: list[RoundResult[object]] = []  # of the queries of the current round
     while not state.reason:
-        n_steps = _do_steps(solver, executor, state, n_steps)
-        with limit_blas():
-            query = solver.ask(state)
+        # 2. Ask the solver for a query, and sum its answers over all blocks.
+        driven.run_new_steps(state)
+        query = driven.ask(state)
         results.append(executor.run_round(query, n_rounds))
+        is_first_query = len(results) == 1
         # Later in a round, the solver may have changed the previous state in place.
-        if checkpoints is not None and results[-1].is_verified and len(results) == 1:
+        if checkpoints is not None and is_first_query and results[-1].is_verified:
             checkpoints.mark_verified()
-        try:
-            with limit_blas():
-                state = solver.tell(state, query, results[-1].total)
-        except FitError as error:
-            raise FitError(str(error), spec.run_id, n_rounds) from None
+
+        # 3. Tell the solver the total. It may need more queries to complete the round.
+        state = driven.tell(state, query, results[-1].total, n_rounds)
         if state.is_between:
             results[-1] = replace(results[-1], total=None)  # free memory for the next result
             continue
-        share = query.share if len(results) == 1 else 1.0
+
+        # 4. Report the round, and save its state.
         result = join_results(results)
         results = []
         n_rounds += 1
@@ -224,30 +229,55 @@ def run_solver(
                 n_iter=state.n_iter,
                 passes=passes,
                 result=result,
-                share=share,
+                share=query.share if is_first_query else 1.0,
                 validation_loss=state.validation_loss,
             )
         )
         if checkpoints is not None:
             checkpoints.write_if_due()
+
     is_planned = state.reason == MAX_ITER and spec.tol <= 0.0
     emit(FitEnded(spec, ALL_ROUNDS if is_planned else state.reason, state.gap))
     return state, passes
 
 
-def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> int:
-    """Run the solver's new `Step` objects, which cache values with each block.
+class _DrivenSolver(Generic[S]):
+    """The loop's calls to a solver, with the bookkeeping that surrounds them."""
 
-    The first `n_done` steps have already run. Returns the number that have run after this call.
-    """
-    steps = solver.steps(state)
-    for number in range(n_done, len(steps)):
-        if number == 0 or steps[number] is not steps[number - 1]:
-            executor.derive(steps[number])
-    return len(steps)
+    def __init__(self, solver: Solver[S], executor: Executor, run_id: str) -> None:
+        self._solver = solver
+        self._executor = executor
+        self._run_id = run_id
+        self._n_steps_done = 0
+
+    def run_new_steps(self, state: S) -> None:
+        """Run the solver's new `Step` objects, which cache values with each block."""
+        steps = self._solver.steps(state)
+        for number in range(self._n_steps_done, len(steps)):
+            is_repeat = number > 0 and steps[number] is steps[number - 1]
+            if not is_repeat:
+                self._executor.derive(steps[number])
+        self._n_steps_done = len(steps)
+
+    def ask(self, state: S) -> Query[Any]:
+        """Return the next query."""
+        with self._limit_blas():
+            return self._solver.ask(state)
+
+    def tell(self, state: S, query: Query[Any], total: object, round: int) -> S:
+        """Return the next state. A `FitError` of the solver learns its run and round here."""
+        try:
+            with self._limit_blas():
+                return self._solver.tell(state, query, total)
+        except FitError as error:
+            raise FitError(str(error), self._run_id, round) from None
+
+    def _limit_blas(self) -> AbstractContextManager[None]:
+        # With one thread, the solver's sums are rounded the same way on any number of cores.
+        return single_threaded_blas() if self._solver.uses_blas else nullcontext()
 
 
-def join_results(results: Sequence[RoundResult[Any]]) -> RoundResult[Any]:
+def join_results(results: Sequence[RoundResult[T]]) -> RoundResult[T]:
     """Merge the results of a round's queries: keep the last total, and add up costs and faults."""
     busy_s: dict[str, float] = {}
     for result in results:

@@ -7,20 +7,18 @@ any sum that it is part of, like NaN, and the error is raised in the driver.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
-from dask_dml._matrix.operations import describe_defect
+from dask_dml._matrix.operations import BlockMatrix, describe_defect
 from dask_dml.errors import FitError
 
 
-def is_malformed(rows: Any) -> bool:
+def is_malformed(rows: BlockMatrix) -> bool:
     """Whether a matrix has indices that are out of bounds."""
     return not isinstance(rows, np.ndarray) and bool(describe_defect(rows))
 
 
-def check_sampled_rows(rows: Any) -> None:
+def check_sampled_rows(rows: BlockMatrix) -> None:
     """Raise a `FitError` if the rows that the blocks have returned are malformed."""
     if is_malformed(rows):
         raise FitError(

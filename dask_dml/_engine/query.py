@@ -191,7 +191,7 @@ class Query(Payload, Generic[A]):
     keeps_parts = False
     is_aggregate = False
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         if "is_aggregate" not in vars(cls):
             cls.is_aggregate = False
@@ -268,19 +268,20 @@ class Query(Payload, Generic[A]):
         this process.
         """
         watch = Stopwatch()
-        uses = blas_uses()
+        blas_uses_before = blas_uses()
         total: TreeSum[Any] = TreeSum(n_blocks)
         skipped = _assign_skipped(list_needed_blocks(self, n_blocks), n_blocks)
         for block in blocks:
-            total.update(((0, number), None) for number in skipped.get(block.number, ()))
-            is_whole = not isinstance(block.X, ColumnBlocks)
-            result = self(block) if is_whole else evaluate_in_phases(self, block)
+            for number in skipped.get(block.number, ()):
+                total.add((0, number), None)  # The tree needs a leaf for every block.
+            has_split_columns = isinstance(block.X, ColumnBlocks)
+            result = evaluate_in_phases(self, block) if has_split_columns else self(block)
             total.add((0, block.number), result)
-        blas = blas_name() if blas_uses() > uses else ""
+        blas = blas_name() if blas_uses() > blas_uses_before else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
 
 
-def list_needed_blocks(query: Query[Any], n_blocks: int) -> list[int] | None:
+def list_needed_blocks(query: Query[A], n_blocks: int) -> list[int] | None:
     """Return `Query.needed_blocks` in ascending order, after checking that they exist."""
     if (given := query.needed_blocks()) is None:
         return None
@@ -297,32 +298,45 @@ def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, li
     """Map each needed block to the adjacent skipped ones, whose place it fills in a `TreeSum`."""
     if needed is None:
         return {}
-    spans = pairwise([0, *needed[1:], n_blocks])
-    return {
-        own: [number for number in range(*span) if number != own]
-        for own, span in zip(needed, spans, strict=True)
-    }
+    # A block stands for those up to the next needed one, and the first also for those before it.
+    edges = [0, *needed[1:], n_blocks]
+    skipped = {}
+    for block, (start, stop) in zip(needed, pairwise(edges), strict=True):
+        skipped[block] = [number for number in range(start, stop) if number != block]
+    return skipped
 
 
 def cut_block(
-    number: int, X: Any, y: Any, sample_weight: Any, rows: RowRange, kept: Mapping[str, Any] | None
+    number: int,
+    X: Any,
+    y: Any,
+    sample_weight: Any,
+    rows: RowRange,
+    kept: Mapping[str, object] | None,
 ) -> Block:
     """Create a block from a range of rows of a chunk."""
-    return Block(number, *slice_block(make_raw_block([X, y, sample_weight]), rows), kept or {})
+    chunk = make_raw_block([X, y, sample_weight])
+    return Block(number, *slice_block(chunk, rows), kept or {})
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:
     """Run all phases of a query in this process, on a block whose X is a `ColumnBlocks`."""
-    scores = None
     parts = block.X.blocks
     phases = query.phases(column_edges([columns.shape[1] for columns in parts]))
+
+    scores = None
     if phases.has_scores:
         total: TreeSum[Array] = TreeSum(len(parts))
-        for c, columns in enumerate(parts):
-            total.add((0, c), phases.scores_phase(c)(columns))
+        for index, columns in enumerate(parts):
+            compute_scores = phases.scores_phase(index)
+            total.add((0, index), compute_scores(columns))
         scores = total.value
-    sums, row_values = phases.target_phase()(block._replace(X=None), scores)
-    column_sums = [
-        phases.sums_phase(c)(block.number, columns, row_values) for c, columns in enumerate(parts)
-    ]
-    return phases.merge(sums, column_sums)
+
+    evaluate_target = phases.target_phase()
+    target_sums, row_values = evaluate_target(block._replace(X=None), scores)
+
+    column_sums = []
+    for index, columns in enumerate(parts):
+        compute_sums = phases.sums_phase(index)
+        column_sums.append(compute_sums(block.number, columns, row_values))
+    return phases.merge(target_sums, column_sums)

@@ -25,13 +25,14 @@ def choose_resident(
       Blocks that share a read are either all resident or all streamed.
     """
     chosen = set()
-    for worker, available in memory_bytes.items():
-        groups = group_reads(
-            (block for block, at in placed.items() if at == worker), read_with_previous
-        )
+    for worker, budget_bytes in memory_bytes.items():
+        blocks = [block for block, holder in placed.items() if holder == worker]
+        groups = group_reads(blocks, read_with_previous)
         nbytes = [sum(block_nbytes[block] for block in group) for group in groups]
-        fraction = min(available / max(sum(nbytes), 1.0), 1.0)
-        seen_nbytes = resident_nbytes = 0.0
+        # Of the bytes up to any group, at most this fraction is resident.
+        fraction = min(budget_bytes / max(sum(nbytes), 1.0), 1.0)
+        seen_nbytes = 0.0
+        resident_nbytes = 0.0
         for group, group_nbytes in zip(groups, nbytes, strict=True):
             seen_nbytes += group_nbytes
             if resident_nbytes + group_nbytes <= fraction * seen_nbytes:
@@ -59,7 +60,8 @@ def group_reads(blocks: Iterable[int], read_with_previous: Collection[int]) -> l
     """
     groups: list[list[int]] = []
     for block in sorted(blocks):
-        if block in read_with_previous and groups and groups[-1][-1] == block - 1:
+        follows_last_group = bool(groups) and groups[-1][-1] == block - 1
+        if follows_last_group and block in read_with_previous:
             groups[-1].append(block)
         else:
             groups.append([block])

@@ -70,7 +70,9 @@ def check_convergence(
     """
     if left <= enough or is_exact:
         return CONVERGED
-    return obstacle or (MAX_ITER if n_iter >= max_iter else "")
+    if obstacle:
+        return obstacle
+    return MAX_ITER if n_iter >= max_iter else ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,7 +183,8 @@ class Solver(Generic[S]):
 
     def restore(self, stored: Encoded) -> S:
         """Rebuild a state exactly from its encoded form."""
-        state: S = decode(stored, _restorable_types(self.start()).__getitem__)
+        classes = _restorable_types(self.start())
+        state: S = decode(stored, get_class=lambda name: classes[name])
         return state
 
 
@@ -192,22 +195,26 @@ def _restorable_types(initial: State) -> dict[str, type]:
     as its class. The latter are needed because fields of the initial state may be None or empty.
     """
     module = type(initial).__module__
+    namespace = getattr(sys.modules.get(module), "__dict__", {})
     defined = {
         name: value
-        for name, value in getattr(sys.modules.get(module), "__dict__", {}).items()
+        for name, value in namespace.items()
         if is_dataclass(value) and isinstance(value, type) and value.__module__ == module
     }
     return defined | _record_types(initial)
 
 
-def _record_types(value: Any) -> dict[str, type]:
+def _record_types(value: object) -> dict[str, type]:
     """Map class names to classes for all dataclasses and named tuples nested in `value`."""
     if (record := get_fields(value)) is not None:
         return _record_types(record) | {type(value).__name__: type(value)}
     if not isinstance(value, dict | list | tuple):
         return {}
     items = value.values() if isinstance(value, dict) else value
-    return {name: kind for item in items for name, kind in _record_types(item).items()}
+    classes: dict[str, type] = {}
+    for item in items:
+        classes |= _record_types(item)
+    return classes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,18 +241,16 @@ class SequentialSolver(Solver[SequentialState]):
 
     def steps(self, state: SequentialState) -> Sequence[Step]:
         steps = self._first.steps(state.first)
-        return (
-            steps
-            if self.second_solver is None
-            else [*steps, *self.second_solver.steps(state.second)]
-        )
+        if self.second_solver is None:
+            return steps
+        return [*steps, *self.second_solver.steps(state.second)]
 
     def ask(self, state: SequentialState) -> Query[Any]:
         if self.second_solver is None:
             return self._first.ask(state.first)
         return self.second_solver.ask(state.second)
 
-    def tell(self, state: SequentialState, query: Query[Any], answer: Any) -> SequentialState:
+    def tell(self, state: SequentialState, query: Query[Any], answer: object) -> SequentialState:
         if self.second_solver is None:
             return self._advance(self._first.tell(state.first, query, answer))
         second = self.second_solver.tell(state.second, query, answer)

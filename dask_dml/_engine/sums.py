@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from functools import cache, reduce
 from typing import Any, Generic, Protocol, Self, TypeVar
@@ -10,7 +10,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 from dask_dml.errors import IncompatibleError
 
 T = TypeVar("T")
-Node = tuple[int, int]
+Node = tuple[int, int]  # (level, index) in a `TreeSum`; block i is the leaf (0, i)
 
 
 class Summable(Protocol):
@@ -54,7 +54,7 @@ class SumRecord(Payload):
         return type(self)(*map(_add, values_of(self), values_of(other)))
 
 
-def values_of(record: Any) -> tuple[Any, ...]:
+def values_of(record: object) -> tuple[Any, ...]:
     """Return the field values of a dataclass, or an empty tuple for any other object."""
     kind: type = type(record)
     return tuple([getattr(record, name) for name in _field_names(kind)])
@@ -66,34 +66,50 @@ def _field_names(kind: type) -> tuple[str, ...]:
 
 
 def _add(a: Any, b: Any) -> Any:
+    """Add two results. Lists, tuples and dicts are added item by item, and None absorbs all."""
     if a is None or b is None:
         return None
     # Subclasses that define their own addition, such as `Counter`, keep it.
     plus = getattr(type(a), "__add__", None)
     if plus is None and isinstance(a, dict):
-        return a | b | {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
-    if plus is not list.__add__ and plus is not tuple.__add__:
+        sums_of_shared_keys = {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
+        return a | b | sums_of_shared_keys
+    would_concatenate = plus is list.__add__ or plus is tuple.__add__
+    if not would_concatenate:
         return a + b
     if len(a) != len(b):
         raise IncompatibleError(
             f"the results of blocks are added item by item, but one has {len(a)} items and another "
             f"{len(b)}: to collect a value from each block, return {{block.number: value}}"
         )
-    return getattr(type(a), "_make", type(a))(map(_add, a, b))
+    return rebuild_sequence(a, map(_add, a, b))
+
+
+def rebuild_sequence(template: T, items: Iterable[object]) -> T:
+    """Return a list, tuple or named tuple of the same type as ``template``, with other items."""
+    # The constructor of a named tuple takes the items one by one, and its `_make` takes them all.
+    build: Callable[..., T] = getattr(type(template), "_make", type(template))
+    return build(items)
 
 
 def _merge(left: Any, right: Any) -> Any:
     """Add two nodes of a `TreeSum`, where None stands for blocks without a result."""
-    return right if left is None else left if right is None else _add(left, right)
+    if left is None:
+        return right
+    if right is None:
+        return left
+    return _add(left, right)
 
 
-def count_bytes(value: Any) -> int:
+def count_bytes(value: object) -> int:
     """Return the size in bytes of the arrays and strings in nested lists, tuples and dicts."""
     if isinstance(value, dict):
-        value = value.values()
-    elif not isinstance(value, tuple | list):
-        return len(value) if isinstance(value, str) else int(getattr(value, "nbytes", 0))
-    return sum(map(count_bytes, value))
+        return sum(map(count_bytes, value.values()))
+    if isinstance(value, tuple | list):
+        return sum(map(count_bytes, value))
+    if isinstance(value, str):
+        return len(value)
+    return int(getattr(value, "nbytes", 0))
 
 
 class TreeSum(Generic[T]):
@@ -121,31 +137,40 @@ class TreeSum(Generic[T]):
         if n_blocks < 1:
             raise ValueError(f"TreeSum(n_blocks=...) must be at least 1, got {n_blocks}")
         self.n_blocks = n_blocks
-        self._top = (n_blocks - 1).bit_length()
-        self._nodes: dict[Node, Any] = {}
+        self._root_level = (n_blocks - 1).bit_length()
+        self._nodes: dict[Node, T] = {}
         # Every node that was added, and all nodes above it. This set detects overlapping nodes.
         self._touched: set[Node] = set()
 
     def add(self, node: Node, value: T) -> None:
         """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
+        self._claim(node)
         level, index = node
-        if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
-            raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
-        path = [(up, index >> (up - level)) for up in range(level, self._top + 1)]
-        if node in self._touched or not self._nodes.keys().isdisjoint(path):
-            raise ValueError(f"node {node} was added before, or a part of it")
-        self._touched.update(path)
-        total: Any = value
-        while level < self._top:
-            sibling = (level, index ^ 1)
-            if sibling[1] << level < self.n_blocks:
+        total = value
+        while level < self._root_level:
+            is_right_child = index % 2 == 1
+            sibling = (level, index - 1 if is_right_child else index + 1)
+            # At the right edge of the tree, a node may have no sibling, and moves up unchanged.
+            if _first_block(sibling) < self.n_blocks:
                 if sibling not in self._nodes:
                     break
                 other = self._nodes.pop(sibling)
-                total = _merge(other, total) if index & 1 else _merge(total, other)
-            level = level + 1
-            index = index >> 1
+                total = _merge(other, total) if is_right_child else _merge(total, other)
+            level += 1
+            index //= 2
         self._nodes[level, index] = total
+
+    def _claim(self, node: Node) -> None:
+        """Mark a node as added. Raises ValueError if a block is unknown or would count twice."""
+        level, index = node
+        is_in_tree = 0 <= level <= self._root_level and 0 <= _first_block(node) < self.n_blocks
+        if not is_in_tree:
+            raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
+        path_to_root = [(up, index >> (up - level)) for up in range(level, self._root_level + 1)]
+        is_within_a_sum = not self._nodes.keys().isdisjoint(path_to_root)
+        if node in self._touched or is_within_a_sum:
+            raise ValueError(f"node {node} was added before, or a part of it")
+        self._touched.update(path_to_root)
 
     def update(self, nodes: Iterable[tuple[Node, T]]) -> None:
         """Add several nodes."""
@@ -155,16 +180,21 @@ class TreeSum(Generic[T]):
     @property
     def nodes(self) -> list[tuple[Node, T]]:
         """The nodes that have not been merged yet, in block order."""
-        nodes = sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
-        if len(nodes) < 2 or (zero := getattr(nodes[0][1], "zero", None)) is None:
-            return nodes
-        total = reduce(_merge, (value for _, value in nodes))
-        return [(nodes[0][0], total), *((node, zero) for node, _ in nodes[1:])]
+        nodes = sorted(self._nodes, key=_first_block)
+        values = [self._nodes[node] for node in nodes]
+        zero = getattr(values[0], "zero", None) if len(values) > 1 else None
+        if zero is not None:  # The order does not matter, so the first node carries the total.
+            values = [reduce(_merge, values)] + [zero] * (len(values) - 1)
+        return list(zip(nodes, values, strict=True))
 
     @property
     def value(self) -> T:
         """The sum over all blocks. Raises a ValueError if a block is still missing."""
-        if (self._top, 0) not in self._nodes:
+        if (self._root_level, 0) not in self._nodes:
             raise ValueError(f"some of {self.n_blocks} blocks have not been added")
-        whole: T = self._nodes[self._top, 0]
-        return whole
+        return self._nodes[self._root_level, 0]
+
+
+def _first_block(node: Node) -> int:
+    level, index = node
+    return index << level
