@@ -36,6 +36,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.zarr.atomic_write import load_arrays, remove_abandoned, save_arrays
 from dask_dml._data.zarr.locations import (
+    StoreLocation,
     check_options,
     iter_keys,
     list_names,
@@ -48,7 +49,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.records import RecordStore
-from dask_dml._engine.solver import Solver
+from dask_dml._engine.solver import S, Solver
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.functions import SavedFunction
@@ -75,6 +76,7 @@ _N_KEPT = 2
 _MAX_COST_FRACTION = 0.05
 # A replica is updated at most this often, in seconds. Shorter fits are simply repeated.
 _REPLICA_S = 3.0
+_MAX_LISTED_DIFFERENCES = 5
 _NAME = re.compile(r"round-(\d{6,})")
 
 # The state of a fit after a round, as plain data; see `StateKeeper._make_record`.
@@ -165,6 +167,22 @@ class Progress(NamedTuple):
     passes: float  # passes over the full data so far
 
 
+class _Workers(Protocol):
+    @property
+    def addresses(self) -> Sequence[str]: ...
+
+
+class FitLog(Protocol):
+    """The parts of a fit's `History` that are saved with its state."""
+
+    rows: list[dict[str, object]]
+    faults: list[dict[str, object]]
+
+    @property
+    def workers(self) -> _Workers:
+        """The workers that have contributed to the fit."""
+
+
 class StateKeeper:
     """Keeps a fit's last verified state in memory. Subclasses also save checkpoints or replicas.
 
@@ -174,7 +192,7 @@ class StateKeeper:
     - ``log``: the fit's `History`, whose rows are saved with the state and restored on resume.
     """
 
-    def __init__(self, identity: dict[str, Any], run_id: str, log: Any) -> None:
+    def __init__(self, identity: dict[str, object], run_id: str, log: FitLog) -> None:
         self.progress: Progress | None = None
         self._identity = identity
         self._run_id = run_id
@@ -182,7 +200,7 @@ class StateKeeper:
         # The saved state to resume from, if any. It is released once the fit has resumed.
         self._loaded: Record | None = None
         self._verified: Record | None = None  # at first, the state that the fit has resumed from
-        self._is_returning = False  # whether it resumes from the state of an earlier attempt
+        self._is_rollback = False  # whether it resumes from the state of an earlier attempt
         self._faulty: Collection[str] = ()
         # Whether the saved states are known to be this fit's, so that a rollback may replace them.
         self._owns_saved_states = False
@@ -194,7 +212,7 @@ class StateKeeper:
         if record is not None:
             self._loaded = None
             self._verified = record
-            self._is_returning = True
+            self._is_rollback = True
             self._owns_saved_states = True
 
     def mark_verified(self) -> None:
@@ -220,19 +238,20 @@ class StateKeeper:
         return record
 
     def _choose_record(self) -> Record | None:
-        """Return the state to resume from, unless a faulty worker may have spoilt it."""
+        """Return the state to resume from, unless a faulty worker may have spoiled it."""
         self._owns_saved_states = True
-        record = self._verified if self._is_returning else self._loaded
+        record = self._verified if self._is_rollback else self._loaded
         if record is None:
             return None
-        if self._is_returning:
-            is_spoilt = record["identity"] != self._identity  # The data summary was wrong.
+        if self._is_rollback:
+            is_spoiled = record["identity"] != self._identity  # The data summary was wrong.
         else:
-            is_spoilt = _has_work_of(self._faulty, record)
-        if is_spoilt:
+            is_spoiled = _has_work_of(self._faulty, record)
+        if is_spoiled:
             self._replace_saved_states(None)
-        self._verified = None if is_spoilt else record
-        return self._verified
+            record = None
+        self._verified = record
+        return record
 
     def check_data(self, summary: DataSummary) -> None:
         """Add the data summary to the fit's description, which a saved state has to match."""
@@ -248,7 +267,7 @@ class StateKeeper:
             "sum of squares of the target": float(summary.target_moments.scatter),
         }
 
-    def restore(self, solver: Solver[Any]) -> Progress | None:
+    def restore(self, solver: Solver[S]) -> Progress | None:
         """Restore the solver state and the history, or return None if no state was saved."""
         if (record := self._choose_record()) is None:
             return None
@@ -257,9 +276,10 @@ class StateKeeper:
 
         self._log.rows[:] = record["history"]
         self._earlier_workers = record.get("workers", ())
-        if not self._is_returning:
+        if not self._is_rollback:
             saved = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
-            self._log.faults[:] = saved + [row for row in self._log.faults if row["kind"] == FAULTY]
+            failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
+            self._log.faults[:] = saved + failed_audits
         try:
             state = solver.restore(Encoded(*deepcopy(record["state"])))
         except MALFORMED_CONTENT_ERRORS as error:
@@ -270,7 +290,7 @@ class StateKeeper:
 
     def verify_row_order(
         self,
-        solver: Solver[Any],
+        solver: Solver[S],
         executor: Executor,
         summary: RoundResult[DataSummary],
         progress: Progress,
@@ -295,14 +315,23 @@ class StateKeeper:
                     "in another order"
                 )
             passes = result.passes
-            cost_s = cost_s + result.seconds
-            faults = faults + result.faults
-        action = f"resumed after round {last_round}"
+            cost_s += result.seconds
+            faults += result.faults
+
         if state.reason:
             action = f"nothing left to do: {state.reason} in round {last_round}"
-        if self._is_returning:
+        else:
+            action = f"resumed after round {last_round}"
+        if self._is_rollback:
             evidence = "an audit had verified that state"
-            event = FaultEvent(time.time(), "state-restored", "", evidence, action, cost_s)
+            event = FaultEvent(
+                time_s=time.time(),
+                kind="state-restored",
+                worker="",
+                evidence=evidence,
+                action=action,
+                cost_s=cost_s,
+            )
         else:
             event = self._describe_resumption(action, cost_s)
         event = replace(event, run=self._run_id)
@@ -325,7 +354,7 @@ class StateKeeper:
     def _make_record(self, progress: Progress) -> Record:
         return {
             # The state is encoded separately, because only the solver can decode it.
-            "state": [*encode(progress.state)],
+            "state": list(encode(progress.state)),
             "n_rounds": progress.n_rounds,
             "passes": progress.passes,
             "run": self._run_id,
@@ -337,7 +366,7 @@ class StateKeeper:
 
     def _reject_state(self, difference: str) -> BaseException:
         """Return the error for a restored state that does not belong to the data."""
-        if not self._is_returning:
+        if not self._is_rollback:
             return self._mismatch_error(difference)
         self._verified = None
         return AuditError(f"the last verified state cannot be used: {difference}", self._run_id)
@@ -372,7 +401,7 @@ class ReplicaStore(RecordStore, Protocol):
 
 
 def describe_restart(restart: FaultEvent, action: str, cost_s: float = 0.0) -> FaultEvent:
-    """Add to the event that a job has a new driver what one of its fits then did."""
+    """Extend the event of a job's restart by ``action``, which says how a fit went on."""
     action = f"{restart.action}, and {action}"
     return replace(restart, time_s=time.time(), action=action, cost_s=cost_s)
 
@@ -383,9 +412,9 @@ class Replicator(StateKeeper):
     def __init__(
         self,
         store: ReplicaStore,
-        identity: dict[str, Any],
+        identity: dict[str, object],
         run_id: str,
-        log: Any,
+        log: FitLog,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(identity, run_id, log)
@@ -397,7 +426,7 @@ class Replicator(StateKeeper):
     def check_data(self, summary: DataSummary) -> None:
         """Look for the state that an earlier driver kept for this fit and this data."""
         super().check_data(summary)
-        token = _digest([*self._identity.items()]).removeprefix("digest ")
+        token = _digest(list(self._identity.items())).removeprefix("digest ")
         self._key = self._store.make_state_key(token)
         if (record := self._store.get(self._key)) is not None:
             self._loaded = from_bytes(record)
@@ -448,9 +477,9 @@ class CheckpointManager(StateKeeper):
     def __init__(
         self,
         checkpoint: Checkpoint,
-        identity: dict[str, Any],
+        identity: dict[str, object],
         run_id: str,
-        log: Any,
+        log: FitLog,
         clock: Callable[[], float] = time.monotonic,
         on_write: Callable[[], None] | None = None,
     ) -> None:
@@ -459,67 +488,78 @@ class CheckpointManager(StateKeeper):
         self._every_rounds = checkpoint.every_rounds
         self._every_s = checkpoint.every_s
         self._clock = clock
-        self._place = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
-        check_checkpoint_folder(self._place)
+        self._folder = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
+        check_checkpoint_folder(self._folder)
         self._loaded = self._read_newest()
-        for name in self._names():
+        for name in self._list_checkpoints():
             self._check_removable(name)
         # `_complete` has the names of the latest checkpoints that were written successfully.
-        # `_written` is the number of rounds that the newest of them covers.
-        self._complete = list[str]()
-        self._written = 0
+        # `_n_rounds_written` is the number of rounds that the newest of them covers.
+        self._complete: list[str] = []
+        self._n_rounds_written = 0
         if self._loaded is not None:
-            self._complete, self._written = [self._loaded["name"]], self._loaded["n_rounds"]
+            self._complete = [self._loaded["name"]]
+            self._n_rounds_written = self._loaded["n_rounds"]
             self._compare(identity)
         # The round, time and duration of the last attempt to write a checkpoint.
-        self._tried = self._written
+        self._n_rounds_tried = self._n_rounds_written
         self._tried_s = clock()
         self._cost_s = 0.0
 
     # -- resuming ---------------------------------------------------------------------------
 
-    def _names(self) -> list[str]:
+    def _list_checkpoints(self) -> list[str]:
         """Return the names of the existing checkpoints, oldest first."""
-        names = list_names(self._place)
+        names = list_names(self._folder)
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
-    def _read_newest(self) -> dict[str, Any] | None:
+    def _read_newest(self) -> Record | None:
         """Load the newest checkpoint that is not corrupt, or return None if there is none."""
         damaged: list[str] = []
-        for name in reversed(self._names()):
-            place = self._place.at(name)
+        for name in reversed(self._list_checkpoints()):
+            location = self._folder.at(name)
             try:
-                arrays, attributes = load_arrays(place)
+                arrays, attributes = load_arrays(location)
             except StoreVersionError as error:
                 raise StoreVersionError(f"{error}; or give checkpoint= another location") from error
             except (StoreFormatError, CorruptChunkError) as error:
                 logger.warning("skipped a checkpoint: %s", error)
                 damaged.append(name)
                 continue
-            if attributes.get("kind") != "checkpoint":
-                raise StoreFormatError(
-                    f"{place.url} holds a {attributes.get('kind')!r} and not a checkpoint: give "
-                    "checkpoint= another location"
-                )
-            if attributes["version"] != __version__:
-                raise StoreVersionError(
-                    f"the checkpoint {place.url} was written by dask_dml {attributes['version']}, "
-                    f"and this is {__version__}, whose sums may round differently: resume with "
-                    "that version, give checkpoint= another location, or remove "
-                    f"{self._place.url}"
-                )
-            try:
-                record: dict[str, Any] = from_bytes(arrays["record"].tobytes())
-            except MALFORMED_CONTENT_ERRORS as error:
-                raise StoreFormatError(
-                    f"{place.url} does not hold a checkpoint that this version reads: {error!r}. "
-                    "Give checkpoint= another location"
-                ) from error
-            evidence = f"{place.url} of run {record['run']}"
+            record = self._decode_record(location, arrays, attributes)
+            evidence = f"{location.url} of run {record['run']}"
             if damaged:
                 evidence += f"; skipped as incomplete: {', '.join(damaged)}"
             return {**record, "name": name, "evidence": evidence}
         return None
+
+    def _decode_record(
+        self,
+        location: StoreLocation,
+        arrays: Mapping[str, NDArray[np.generic]],
+        attributes: Mapping[str, object],
+    ) -> Record:
+        """Return the record in a store, after checking that it is a checkpoint of this version."""
+        if attributes.get("kind") != "checkpoint":
+            raise StoreFormatError(
+                f"{location.url} holds a {attributes.get('kind')!r} and not a checkpoint: give "
+                "checkpoint= another location"
+            )
+        if attributes["version"] != __version__:
+            raise StoreVersionError(
+                f"the checkpoint {location.url} was written by dask_dml {attributes['version']}, "
+                f"and this is {__version__}, whose sums may round differently: resume with "
+                "that version, give checkpoint= another location, or remove "
+                f"{self._folder.url}"
+            )
+        try:
+            record: Record = from_bytes(arrays["record"].tobytes())
+        except MALFORMED_CONTENT_ERRORS as error:
+            raise StoreFormatError(
+                f"{location.url} does not hold a checkpoint that this version reads: {error!r}. "
+                "Give checkpoint= another location"
+            ) from error
+        return record
 
     def check_data(self, summary: DataSummary) -> None:
         """Raise an `IncompatibleError` if the data summary does not match the checkpoint."""
@@ -528,15 +568,26 @@ class CheckpointManager(StateKeeper):
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         evidence = "" if self._loaded is None else self._loaded["evidence"]
-        return FaultEvent(time.time(), "checkpoint-resumed", "", evidence, action, cost_s)
+        return FaultEvent(
+            time_s=time.time(),
+            kind="checkpoint-resumed",
+            worker="",
+            evidence=evidence,
+            action=action,
+            cost_s=cost_s,
+        )
 
-    def _compare(self, here: Mapping[str, Any]) -> None:
-        there = here if self._loaded is None else self._loaded["identity"]
+    def _compare(self, here: Mapping[str, object]) -> None:
+        """Raise `IncompatibleError` if the loaded checkpoint describes another fit."""
+        if self._loaded is None:
+            return
+        there = self._loaded["identity"]
         differing = [name for name, value in here.items() if there.get(name) != value]
         if not differing:
             return
         difference = "; ".join(
-            f"{name} is {there.get(name)!r} there and {here[name]!r} here" for name in differing[:5]
+            f"{name} is {there.get(name)!r} there and {here[name]!r} here"
+            for name in differing[:_MAX_LISTED_DIFFERENCES]
         )
         if all(name.startswith("sum") for name in differing):
             difference += (
@@ -547,7 +598,7 @@ class CheckpointManager(StateKeeper):
 
     def _mismatch_error(self, difference: str) -> IncompatibleError:
         return IncompatibleError(
-            f"the checkpoint in {self._place.url} belongs to another fit: {difference}. Give "
+            f"the checkpoint in {self._folder.url} belongs to another fit: {difference}. Give "
             "checkpoint= another location, or remove this checkpoint if it is no longer needed"
         )
 
@@ -566,8 +617,10 @@ class CheckpointManager(StateKeeper):
         since_s = self._clock() - self._tried_s
         if self._every_rounds is None and self._every_s is None:
             return self._cost_s <= _MAX_COST_FRACTION * since_s
-        by_rounds = self._every_rounds is not None and n_rounds - self._tried >= self._every_rounds
-        return by_rounds or (self._every_s is not None and since_s >= self._every_s)
+        n_rounds_since = n_rounds - self._n_rounds_tried
+        is_due_by_rounds = self._every_rounds is not None and n_rounds_since >= self._every_rounds
+        is_due_by_time = self._every_s is not None and since_s >= self._every_s
+        return is_due_by_rounds or is_due_by_time
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None:
@@ -576,12 +629,17 @@ class CheckpointManager(StateKeeper):
             self._write()
         except StoreError as failure:
             error.add_note(str(failure))
+        if self._complete:
+            self._add_resume_hint(error)
+
+    def _add_resume_hint(self, error: BaseException) -> None:
+        """Say in the error where the checkpoint is, unless repeating the call would fail again."""
         is_interrupted = isinstance(error, FitError | ClusterError | StoreError)
-        if not self._complete or (isinstance(error, DaskDMLError) and not is_interrupted):
+        if isinstance(error, DaskDMLError) and not is_interrupted:
             return
         hint = (
-            f"Its state after {self._written} rounds is kept in "
-            f"{self._place.at(self._complete[-1]).url}: the same call resumes from there, on any "
+            f"Its state after {self._n_rounds_written} rounds is kept in "
+            f"{self._folder.at(self._complete[-1]).url}: the same call resumes from there, on any "
             "cluster"
         )
         if is_interrupted:
@@ -593,14 +651,14 @@ class CheckpointManager(StateKeeper):
         """Write a checkpoint of the last completed round, unless it has already been written."""
         progress = self.progress
         begun_s = self._clock()
-        if progress is None or progress.n_rounds <= self._written:
+        if progress is None or progress.n_rounds <= self._n_rounds_written:
             return
         name = _name_checkpoint(progress.n_rounds)
         try:
             self._save(self._make_record(progress))
         except Exception as error:
             failure = (
-                f"run {self._run_id} cannot write the checkpoint {name} to {self._place.url}: "
+                f"run {self._run_id} cannot write the checkpoint {name} to {self._folder.url}: "
                 f"{type(error).__name__}: {error}"
             )
             if not self._complete:
@@ -608,21 +666,22 @@ class CheckpointManager(StateKeeper):
                 raise StoreError(failure) from error
             warnings.warn(
                 f"{failure}. The fit continues; the last checkpoint is that of round "
-                f"{self._written - 1}",
+                f"{self._n_rounds_written - 1}",
                 RuntimeWarning,
                 stacklevel=2,
             )
-        self._tried, self._tried_s = progress.n_rounds, self._clock()
+        self._n_rounds_tried = progress.n_rounds
+        self._tried_s = self._clock()
         self._cost_s = self._tried_s - begun_s
 
     def _replace_saved_states(self, record: Record | None) -> None:
         n_rounds = 0 if record is None else record["n_rounds"]
-        for name in reversed(self._names()):
+        for name in reversed(self._list_checkpoints()):
             if int(name.removeprefix("round-")) > n_rounds:
                 self._remove(name)
-        self._complete = [name for name in self._names() if name in self._complete]
-        self._written = n_rounds
-        self._tried = n_rounds
+        self._complete = [name for name in self._list_checkpoints() if name in self._complete]
+        self._n_rounds_written = n_rounds
+        self._n_rounds_tried = n_rounds
         if record is not None and _name_checkpoint(n_rounds) not in self._complete:
             self._save(record)
 
@@ -631,27 +690,27 @@ class CheckpointManager(StateKeeper):
         # In object storage, every array costs a request, so we pack everything into a single one.
         content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
-        earlier = self._names()
+        earlier = self._list_checkpoints()
         if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
             self._remove(name)
-        save_arrays(self._place.at(name), content, attributes, overwrite=True)
+        save_arrays(self._folder.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
-        self._written = record["n_rounds"]
+        self._n_rounds_written = record["n_rounds"]
         if self._on_write is not None:
             self._on_write()
         for old in set(earlier).difference(self._complete):
             self._remove(old)
-        remove_abandoned(self._place)
+        remove_abandoned(self._folder)
 
     def _check_removable(self, name: str) -> None:
         """Raise `StoreExistsError` if something else has the name of a checkpoint."""
-        location = self._place.at(name)
+        location = self._folder.at(name)
         if any(iter_keys(location)):  # An interrupted removal can leave empty folders.
             check_replaceable(location, "checkpoint")
 
     def _remove(self, name: str) -> None:
         self._check_removable(name)
-        remove(self._place.at(name))
+        remove(self._folder.at(name))
 
 
 def _name_checkpoint(n_rounds: int) -> str:
@@ -660,11 +719,11 @@ def _name_checkpoint(n_rounds: int) -> str:
 
 def identify_fit(
     estimator: str,
-    arguments: Mapping[str, Any],
+    arguments: Mapping[str, object],
     row_chunks: Sequence[int],
     feature_names: Sequence[str],
-    get_state: Callable[[Any], Mapping[str, Any] | None],
-) -> dict[str, Any]:
+    get_state: Callable[[object], Mapping[str, object] | None],
+) -> dict[str, object]:
     """Describe a fit's settings and data layout, to check that a checkpoint belongs to this fit.
 
     ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
@@ -674,7 +733,10 @@ def identify_fit(
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
-    arguments = {k: str(v) if isinstance(v, SavedFunction) else v for k, v in arguments.items()}
+    arguments = {
+        name: str(value) if isinstance(value, SavedFunction) else value
+        for name, value in arguments.items()
+    }
     # Encoding turns NaN and arrays into plain values that can be compared with ``==``.
     arguments = encode(arguments, get_state, inline_below=math.inf).data
     return {
@@ -685,7 +747,7 @@ def identify_fit(
     }
 
 
-def _digest(*values: NDArray[Any] | list[Any]) -> str:
+def _digest(*values: NDArray[np.generic] | Sequence[object]) -> str:
     digest = hashlib.blake2b(digest_size=8)
     for value in values:
         if isinstance(value, np.ndarray):

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import add
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 import numpy as np
 import scipy.sparse
@@ -33,8 +33,6 @@ _MAX_CANDIDATES = 32
 # Labels are compared in batches of this many rows. Larger temporary arrays would need fresh memory
 # pages from the operating system, which takes longer than the comparison itself.
 _BATCH_ROWS = 8192
-# These fields of `DataSummary` are combined with ``+`` when two summaries are merged.
-_SUMMED = ("n_rows", "feature_moments", "target_moments", "class_runs", "row_chunks")
 
 
 class FoldAssignment(NamedTuple):
@@ -197,10 +195,13 @@ class DataSummary:
             total[np.searchsorted(classes, other.classes)] += theirs
             return total
 
-        summed = {name: getattr(self, name) + getattr(other, name) for name in _SUMMED}
         return replace(
             self,
-            **summed,
+            n_rows=self.n_rows + other.n_rows,
+            feature_moments=self.feature_moments + other.feature_moments,
+            target_moments=self.target_moments + other.target_moments,
+            class_runs=self.class_runs + other.class_runs,
+            row_chunks=self.row_chunks + other.row_chunks,
             lower=np.minimum(self.lower, other.lower),
             upper=np.maximum(self.upper, other.upper),
             classes=classes,
@@ -217,14 +218,16 @@ class DataSummary:
         ``name`` identifies the model in the error message.
         """
         lowest, block, row = self.lowest_target
-        is_strict = power >= 2.0
-        if power >= 1.0 and (lowest < 0.0 or (is_strict and lowest == 0.0)):
+        must_be_positive = power >= 2.0
+        is_too_low = lowest <= 0.0 if must_be_positive else lowest < 0.0
+        if power >= 1.0 and is_too_low:
             raise DataError(
                 f"Some value(s) of y are out of the valid range of {name}: "
                 f"y is {lowest:g} in block {block}, row {row} of the block, and must be "
-                f"{'positive' if is_strict else 'at least 0'}"
+                f"{'positive' if must_be_positive else 'at least 0'}"
             )
-        if (mean := self.target_moments.mean) <= 0.0:
+        mean = self.target_moments.mean
+        if mean <= 0.0:
             raise DataError(
                 f"the weighted mean of y is {mean:g}, and {name} needs a positive "
                 "one: there is nothing to fit"
@@ -232,20 +235,22 @@ class DataSummary:
 
     def split_targets(self) -> list[Self]:
         """Return one summary per column of y, or just this summary if y is 1-D."""
+        if not self.targets:
+            return [self]
         return [
             replace(self, target_moments=moments, target=number)
             for number, moments in enumerate(self.targets)
-        ] or [self]
+        ]
 
     def with_columns(self, blocks: Sequence[ColumnStatistics]) -> Self:
         """Return a copy whose feature statistics are those in ``blocks``, concatenated.
 
         Each item of ``blocks`` describes a range of columns, from left to right.
         """
-        mean, scatter, lower, upper = (
-            np.concatenate([getattr(each, name) for each in blocks])
-            for name in ("mean", "scatter", "minimum", "maximum")
-        )
+        mean = np.concatenate([block.mean for block in blocks])
+        scatter = np.concatenate([block.scatter for block in blocks])
+        lower = np.concatenate([block.minimum for block in blocks])
+        upper = np.concatenate([block.maximum for block in blocks])
         moments = Moments(self.weight, mean, scatter)
         return replace(self, feature_moments=moments, lower=lower, upper=upper)
 
@@ -259,6 +264,7 @@ class DataSummary:
 
     @property
     def nbytes(self) -> int:
+        """The approximate size: four arrays by feature, and three by class."""
         return self.lower.nbytes * 4 + self.classes.nbytes * 3
 
     @property
@@ -298,7 +304,14 @@ class DataSummaryQuery(Query[DataSummary]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
-        return compute_block_summary(self.kind, self.feature_names, *block[:4])
+        return compute_block_summary(
+            self.kind,
+            self.feature_names,
+            block=block.number,
+            X=block.X,
+            y=block.y,
+            sample_weight=block.sample_weight,
+        )
 
     @property
     def label(self) -> str:
@@ -323,8 +336,10 @@ def compute_block_summary(
             f"X has {n_columns} columns in block {block}, expected {len(feature_names)} as in "
             "the other blocks: give all blocks the same columns"
         )
-    target_summary, weight = TargetSummaryPhase(kind)(Block(block, X, y, sample_weight), None)
-    moments = FeatureSummaryPhase(feature_names, 0)(block, X, weight)
+    summarize_target = TargetSummaryPhase(kind)
+    summarize_features = FeatureSummaryPhase(feature_names, first=0)
+    target_summary, weight = summarize_target(Block(block, X, y, sample_weight), None)
+    moments = summarize_features(block, X, weight)
     summary: DataSummary = target_summary.with_columns([moments])
     return replace(summary, longest_row=longest_row(X))
 
@@ -342,7 +357,7 @@ class DataSummaryPhases:
 
     has_scores = False
 
-    def scores_phase(self, column_block: int) -> Any:
+    def scores_phase(self, column_block: int) -> NoReturn:
         raise TypeError("a data summary has no scores")
 
     def target_phase(self) -> TargetSummaryPhase:
@@ -369,20 +384,12 @@ class FeatureSummaryPhase(Phase):
     first: int
 
     def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnStatistics:
-        values: Any = X
-        if not isinstance(X, np.ndarray):
-            if defect := describe_defect(X):
-                form = "matrix of categories" if isinstance(X, CategoricalBlock) else "CSR matrix"
-                raise DataError(
-                    f"X of block {block} is not a valid {form}: it has {defect}. Rebuild it, "
-                    "for example from its source"
-                )
-            values = X.numbers if isinstance(X, CategoricalBlock) else X.data
+        _check_structure(X, block)
         moments = compute_moments(X, weight)
         is_bad = ~np.isfinite(moments.scatter)
         if not is_bad.any():
             return moments
-        if not np.all(np.isfinite(values)):
+        if not np.all(np.isfinite(_get_stored_values(X))):
             raise DataError(self._locate_not_finite(X, block))
         column = int(is_bad.argmax())
         largest = max(abs(moments.minimum[column]), abs(moments.maximum[column]))
@@ -393,14 +400,16 @@ class FeatureSummaryPhase(Phase):
         )
 
     def _locate_not_finite(self, X: BlockMatrix, block: int) -> str:
-        given: Any = expand_codes(X)
-        if not scipy.sparse.issparse(given):
+        """Return a message that names the first NaN or infinity in the leftmost such column."""
+        matrix: Any = expand_codes(X)
+        if not scipy.sparse.issparse(matrix):
             # Zero out the finite values, so that the COO matrix below stays small.
-            given = np.where(np.isfinite(given), 0.0, given)
-        entries = scipy.sparse.coo_array(given)
+            matrix = np.where(np.isfinite(matrix), 0.0, matrix)
+        entries = scipy.sparse.coo_array(matrix)
         is_bad = ~np.isfinite(entries.data)
         values = entries.data[is_bad]
-        rows, columns = (numbers[is_bad] for numbers in entries.coords)
+        rows = entries.row[is_bad]
+        columns = entries.col[is_bad]
         first = np.lexsort((rows, columns))[0]
         column = int(columns[first])
         n_others = len(np.unique(columns)) - 1
@@ -411,6 +420,24 @@ class FeatureSummaryPhase(Phase):
             f"({self.feature_names[column]!r}), first at row {rows[first]} of the block"
             f"{others}: fill in or drop such values before fit (NaN and inf cannot be fitted)"
         )
+
+
+def _check_structure(X: BlockMatrix, block: int) -> None:
+    """Raise a `DataError` if a sparse or categorical block has invalid indices."""
+    if isinstance(X, np.ndarray):
+        return
+    if defect := describe_defect(X):
+        form = "matrix of categories" if isinstance(X, CategoricalBlock) else "CSR matrix"
+        raise DataError(
+            f"X of block {block} is not a valid {form}: it has {defect}. Rebuild it, "
+            "for example from its source"
+        )
+
+
+def _get_stored_values(X: BlockMatrix) -> NDArray[np.floating]:
+    if isinstance(X, np.ndarray):
+        return X
+    return X.numbers if isinstance(X, CategoricalBlock) else X.data
 
 
 # -- target and weights ---------------------------------------------------------------------------
@@ -438,15 +465,18 @@ class TargetSummaryPhase(Phase):
         total_weight = float(n_rows)
         if weight is not None:
             total_weight = float(weight.sum())
-            bad = np.flatnonzero(~(np.isfinite(weight) & (weight >= 0.0)))
-            if len(bad):
-                raise DataError(
-                    f"sample_weight[{bad[0]}] of block {block} is {weight[bad[0]]}: "
-                    "weights must be finite and not negative"
-                )
-        none = np.empty(0)
-        moments = Moments(total_weight, none, none)
-        summary = DataSummary(n_rows, moments, none, none, none, none, none, row_chunks=(n_rows,))
+            _check_weights(weight, block)
+        empty = np.empty(0)
+        summary = DataSummary(
+            n_rows=n_rows,
+            feature_moments=Moments(total_weight, empty, empty),
+            lower=empty,
+            upper=empty,
+            classes=empty,
+            class_rows=empty,
+            class_weight=empty,
+            row_chunks=(n_rows,),
+        )
         if self.kind is TargetKind.CLASSES:
             summary = _add_classes(summary, y, weight, block)
         else:
@@ -454,16 +484,31 @@ class TargetSummaryPhase(Phase):
         return TargetResult(summary, weight)
 
 
+def _check_weights(weight: Array, block: int) -> None:
+    is_valid = np.isfinite(weight) & (weight >= 0.0)
+    bad = np.flatnonzero(~is_valid)
+    if len(bad):
+        raise DataError(
+            f"sample_weight[{bad[0]}] of block {block} is {weight[bad[0]]}: "
+            "weights must be finite and not negative"
+        )
+
+
 def _add_numbers(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
+    """Return the summary with the statistics of a regression target."""
     columns = y.T if y.ndim == 2 else [y]
     targets = tuple(_summarize_target(column, weight, block) for column in columns)
-    row = int(np.argmin(columns[0])) if summary.n_rows else -1
+    lowest = math.inf
+    row = -1
+    if summary.n_rows:
+        row = int(np.argmin(columns[0]))
+        lowest = float(columns[0][row])
     return replace(
         summary,
         target_moments=targets[0],
-        lowest_target=(float(columns[0][row]) if summary.n_rows else math.inf, block, row),
+        lowest_target=(lowest, block, row),
         targets=targets if y.ndim == 2 else (),
     )
 
@@ -501,6 +546,7 @@ def _check_finite(y: NDArray[np.generic], block: int) -> None:
 def _add_classes(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
+    """Return the summary with the classes of y, and their counts and weights."""
     if y.dtype.kind == "f":
         _check_labels(y, block)
     try:
@@ -538,31 +584,45 @@ def _check_labels(y: NDArray[np.generic], block: int) -> None:
         )
 
 
-def _count_labels(
-    y: NDArray[np.generic], weight: Array | None
-) -> tuple[NDArray[np.generic], Array, Array, NDArray[np.intp]]:
+class _LabelCounts(NamedTuple):
+    """Sorted labels, and for each its number of rows, its total weight and its first row."""
+
+    classes: NDArray[np.generic]
+    rows: Array
+    weight: Array
+    first: NDArray[np.intp]
+
+
+def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
     # The first rows nearly always contain every class, so we take their labels as candidates.
     # Comparing y with each candidate is faster than sorting y.
     candidates = np.unique(y[:_FIRST_ROWS])
     if len(candidates) <= _MAX_CANDIDATES:
-        rows = np.zeros(len(candidates))
-        weights = np.zeros(len(candidates))
-        first = np.zeros(len(candidates), np.intp)
-        for start in range(0, len(y), _BATCH_ROWS):
-            part = slice(start, start + _BATCH_ROWS)
-            for k, label in enumerate(candidates):
-                hit = y[part] == label
-                n_hits = np.count_nonzero(hit)
-                if n_hits and not rows[k]:
-                    first[k] = start + hit.argmax()
-                rows[k] += n_hits
-                weights[k] += n_hits if weight is None else weight[part][hit].sum()
-        if rows.sum() == len(y):
-            return candidates, rows, weights, first
+        counts = _count_candidates(candidates, y, weight)
+        if counts.rows.sum() == len(y):
+            return counts
     classes, first, codes = np.unique(y, return_index=True, return_inverse=True)
-    return (
-        classes,
-        np.bincount(codes, minlength=len(classes)).astype(np.float64),
-        np.bincount(codes, weights=weight, minlength=len(classes)).astype(np.float64),
-        first,
+    return _LabelCounts(
+        classes=classes,
+        rows=np.bincount(codes, minlength=len(classes)).astype(np.float64),
+        weight=np.bincount(codes, weights=weight, minlength=len(classes)).astype(np.float64),
+        first=first,
     )
+
+
+def _count_candidates(
+    candidates: NDArray[np.generic], y: NDArray[np.generic], weight: Array | None
+) -> _LabelCounts:
+    rows = np.zeros(len(candidates))
+    weights = np.zeros(len(candidates))
+    first = np.zeros(len(candidates), np.intp)
+    for start in range(0, len(y), _BATCH_ROWS):
+        batch = slice(start, start + _BATCH_ROWS)
+        for k, label in enumerate(candidates):
+            is_match = y[batch] == label
+            n_matches = np.count_nonzero(is_match)
+            if n_matches > 0 and rows[k] == 0:
+                first[k] = start + is_match.argmax()
+            rows[k] += n_matches
+            weights[k] += n_matches if weight is None else weight[batch][is_match].sum()
+    return _LabelCounts(candidates, rows, weights, first)
