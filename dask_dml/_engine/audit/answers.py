@@ -41,15 +41,17 @@ def flatten(answer: object) -> list[NDArray[Any]]:
 
     A pickle would not do, since it also depends on memory layout and on which objects are shared.
     """
-    return [*_iter_arrays(answer, ancestors=())]
+    return list(_iter_arrays(answer, ancestors=()))
 
 
 def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any]]:
+    """Yield the arrays in a value. ``ancestors`` has the IDs of its containers, to end cycles."""
     if value is None or id(value) in ancestors:
         return
     if isinstance(value, np.ndarray | np.generic | float | int | complex | str | bytes):
         array = np.asarray(np.ma.filled(value, 0) if np.ma.isMaskedArray(value) else value)
-        if not (array.dtype.hasobject or array.dtype.names):
+        has_parts = array.dtype.hasobject or array.dtype.names
+        if not has_parts:
             yield array
             return
     for part in _list_parts(value):
@@ -57,6 +59,7 @@ def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any
 
 
 def _list_parts(value: Any) -> Sequence[object]:
+    """Return what a container or object consists of, in an order that never varies."""
     if isinstance(value, list | tuple):
         return value
     if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
@@ -74,15 +77,16 @@ def _list_parts(value: Any) -> Sequence[object]:
         return [matrix.data, matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)]
     if isinstance(value, np.ndarray | np.generic):
         array: NDArray[Any] = np.asarray(value)
-        # The padding between the fields of a record holds arbitrary bytes.
-        return [array[name] for name in array.dtype.names or ()] or array.ravel().tolist()
+        if array.dtype.names:  # The padding between the fields of a record holds arbitrary bytes.
+            return [array[name] for name in array.dtype.names]
+        return list(array.ravel().tolist())
     if hasattr(value, "__array__"):  # a frame or a tensor
         return [np.asarray(value.detach().double() if hasattr(value, "detach") else value)]
-    try:
+    try:  # Any other object consists of what pickle would store, apart from its constructor.
         _, *content = value.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     except TypeError:
         return ()
-    return [[*part] if isinstance(part, Iterator) else part for part in content]
+    return [list(part) if isinstance(part, Iterator) else part for part in content]
 
 
 def compute_digest(arrays: Arrays) -> Digest:
@@ -94,7 +98,7 @@ def compute_digest(arrays: Arrays) -> Digest:
         for array in arrays:
             if array.dtype.char in "gG":  # Extended precision is padded with arbitrary bytes.
                 array = array.astype(np.complex128)
-            checksum = zlib.crc32(np.ascontiguousarray(array).ravel().view(np.uint8).data, checksum)
+            checksum = zlib.crc32(_as_bytes(array), checksum)
             if not _is_numeric(array):
                 continue
             total = float(np.abs(array).sum(dtype=np.float64))
@@ -105,6 +109,10 @@ def compute_digest(arrays: Arrays) -> Digest:
     return Digest(checksum, magnitude, is_finite)
 
 
+def _as_bytes(array: NDArray[np.generic]) -> memoryview:
+    return np.ascontiguousarray(array).ravel().view(np.uint8).data
+
+
 def is_finite(answer: object) -> bool:
     """Whether an answer holds neither NaN nor infinity."""
     return all(np.isfinite(array).all() for array in flatten(answer) if array.dtype.kind in "fc")
@@ -112,12 +120,14 @@ def is_finite(answer: object) -> bool:
 
 def jitter(value: T) -> T:
     """Return a copy whose floats have rounding errors. Whole numbers, such as labels, are kept."""
+    # Pickle finds all arrays in the value, and hands them over as buffers that can be replaced.
     buffers: list[pickle.PickleBuffer] = []
     pickled = cloudpickle.dumps(value, buffer_callback=buffers.append)
     copies = [bytearray(buffer.raw()) for buffer in buffers]
     rng = np.random.default_rng(0)
     for buffer, copied in zip(buffers, copies, strict=True):
-        if (code := memoryview(buffer).format[-1]) in "fd":
+        code = memoryview(buffer).format[-1]
+        if code in "fd":  # float32 or float64
             numbers = np.frombuffer(copied, code)
             errors = _JITTER_ULPS * np.finfo(code).eps * rng.uniform(-1.0, 1.0, len(numbers))
             errors[numbers == np.rint(numbers)] = 0.0
@@ -167,7 +177,8 @@ def _get_base_tolerance(array: NDArray[Any]) -> float:
 
 def _measure_distance(first: NDArray[Any], second: NDArray[Any]) -> float:
     """Return the largest difference of two arrays, or inf if they cannot be subtracted."""
-    if not (first.shape == second.shape and _is_numeric(first) and _is_numeric(second)):
+    can_subtract = first.shape == second.shape and _is_numeric(first) and _is_numeric(second)
+    if not can_subtract:
         return 0.0 if np.array_equal(first, second) else math.inf
     is_compared = np.isfinite(first)
     if not np.array_equal(is_compared, np.isfinite(second)):
@@ -177,5 +188,5 @@ def _measure_distance(first: NDArray[Any], second: NDArray[Any]) -> float:
         return float(np.abs(as_floats - second[is_compared]).max(initial=0.0))
 
 
-def _is_numeric(array: NDArray[Any]) -> bool:
+def _is_numeric(array: NDArray[np.generic]) -> bool:
     return array.dtype.kind in "iufc"

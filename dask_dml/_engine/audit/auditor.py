@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rerun_in_detail
 from dask_dml._engine.audit.schedule import Entry
-from dask_dml._engine.audit.verdict import QUORUM, Errors, NoVerdict, Verdict, reach_verdict
+from dask_dml._engine.audit.verdict import QUORUM, NoVerdict, Verdict, reach_verdict
 from dask_dml._engine.query import Receipt
 from dask_dml.errors import FitError
 
@@ -25,6 +25,8 @@ _MAX_REPEATS = 16
 _MAX_COMPARISONS = 8
 # An audit or a vote is tried this often if workers are lost meanwhile.
 _MAX_TRIES = 3
+# An audit needs two workers: the one that has answered, and another.
+_WORKER_AND_AUDITOR = 2
 
 RerunFunction = Callable[[Sequence[Computation], Sources, int, str], list[Rerun]]
 
@@ -86,6 +88,13 @@ class _Mismatch(NamedTuple):
         return [receipt.worker for receipt in self.receipts]
 
 
+class _Case(NamedTuple):
+    """A disputed answer, and the verdict on it."""
+
+    entry: Entry
+    verdict: Verdict
+
+
 class Auditor:
     """Audits the answers of one run.
 
@@ -114,8 +123,10 @@ class Auditor:
     def audit(self, entries: Sequence[Entry]) -> None:
         """Return if the answers are right. Raises `AuditError` or `NotDeterministicError`."""
         self._kernels.update(entry.receipt.kernels for entry in entries)
-        mismatches = [each for wave in self._cut_waves(entries) for each in self._compare(wave)]
-        mismatches.sort(key=self._is_owner_present)  # See `_settle` for why.
+        mismatches: list[_Mismatch] = []
+        for wave in self._cut_waves(entries):
+            mismatches.extend(self._compare(wave))
+        mismatches.sort(key=self._is_worker_present)  # See `_settle` for why.
         self._settle(self._drop_rounding_errors(mismatches))
         self._passed_block |= {entry.receipt.worker: entry.receipt.block for entry in entries}
         self._n_audits += 1
@@ -124,18 +135,25 @@ class Auditor:
 
     def _cut_waves(self, entries: Sequence[Entry]) -> Iterator[list[list[Entry]]]:
         """Yield lists that have one batch of each worker's entries, to be audited in parallel."""
-        batches: dict[tuple[str, ...], list[list[Entry]]] = {}
-        get_owner = attrgetter("receipt.worker", "receipt.block")
-        ordered = sorted(entries, key=lambda each: (get_owner(each), len(each.computation.steps)))
-        for (worker, block), same in groupby(ordered, get_owner):
+        get_origin = attrgetter("receipt.worker", "receipt.block")
+        # Reruns can only add steps to a block, so its entries go from the fewest steps to the most.
+        ordered = sorted(
+            entries, key=lambda entry: (get_origin(entry), len(entry.computation.steps))
+        )
+        queues: dict[tuple[str, ...], list[list[Entry]]] = {}
+        for (worker, block), block_entries in groupby(ordered, get_origin):
             # A worker may serve two parties, whose blocks need different auditors.
-            own = batches.setdefault((worker, *self._workers.list_workers(block)), [[]])
-            blocks = {block, *(entry.receipt.block for entry in own[-1])}
-            if own[-1] and sum(self._block_nbytes[each] for each in blocks) > _BATCH_BYTES:
-                own.append([])
-            own[-1] += same
-        for wave in zip_longest(*batches.values()):
+            queue_key = (worker, *self._workers.list_workers(block))
+            batches = queues.setdefault(queue_key, [])
+            if not batches or self._would_overflow(batches[-1], block):
+                batches.append([])
+            batches[-1].extend(block_entries)
+        for wave in zip_longest(*queues.values()):
             yield [batch for batch in wave if batch]
+
+    def _would_overflow(self, batch: Sequence[Entry], new_block: int) -> bool:
+        blocks = {new_block, *(entry.receipt.block for entry in batch)}
+        return sum(self._block_nbytes[block] for block in blocks) > _BATCH_BYTES
 
     def _list_auditors(self, receipt: Receipt) -> list[str]:
         """Return the other workers, in an order that evens out the load and varies the pairs."""
@@ -146,6 +164,7 @@ class Auditor:
         return others[turn:] + others[:turn]
 
     def _compare(self, wave: Sequence[Sequence[Entry]]) -> Iterator[_Mismatch]:
+        """Have other workers rerun the batches, and yield the answers whose checksums differ."""
         for batch, reruns in zip(wave, self._rerun_elsewhere(wave), strict=True):
             if not reruns:
                 self.unaudited.add(batch[0].receipt.worker)
@@ -165,7 +184,7 @@ class Auditor:
                 if reruns[number]:
                     continue
                 if self._sees_every_answer:
-                    self._workers.await_workers(batch[0].receipt.block, 2)
+                    self._workers.await_workers(batch[0].receipt.block, _WORKER_AND_AUDITOR)
                 auditors = self._list_auditors(batch[0].receipt) or self._last_resort
                 if auditors != asked[number]:
                     asked[number] = auditors
@@ -175,7 +194,7 @@ class Auditor:
                     )
             if not requests:
                 break
-            results = self._workers.run(rerun, [*requests.values()])
+            results = self._workers.run(rerun, list(requests.values()))
             for number, result in zip(requests, results, strict=True):
                 reruns[number] = result
         return reruns
@@ -189,21 +208,25 @@ class Auditor:
             else:
                 unclear.append(mismatch)
         for first in range(0, len(unclear), _MAX_COMPARISONS):
-            compared = unclear[first : first + _MAX_COMPARISONS]
-            requests = [
-                RerunRequest([each.entry.computation], [worker])
-                for each in compared
-                for worker in each.workers
-            ]
-            reruns = self._workers.run(partial(rerun_in_detail, max_repeats=1), requests)
-            for mismatch, own, other in zip(compared, reruns[::2], reruns[1::2], strict=True):
-                verdict = reach_verdict(mismatch.receipts, [*own, *other], kernels=set())
-                if isinstance(verdict, NoVerdict) or verdict.faulty:
-                    yield mismatch
+            yield from self._compare_in_detail(unclear[first : first + _MAX_COMPARISONS])
+
+    def _compare_in_detail(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
+        """Have both workers rerun each mismatch, and yield those that rounding does not explain."""
+        requests = [
+            RerunRequest([mismatch.entry.computation], [worker])
+            for mismatch in mismatches
+            for worker in mismatch.workers
+        ]
+        reruns = self._workers.run(partial(rerun_in_detail, max_repeats=1), requests)
+        pairs = zip(reruns[::2], reruns[1::2], strict=True)
+        for mismatch, (by_worker, by_auditor) in zip(mismatches, pairs, strict=True):
+            verdict = reach_verdict(mismatch.receipts, [*by_worker, *by_auditor], kernels=set())
+            if isinstance(verdict, NoVerdict) or verdict.faulty:
+                yield mismatch
 
     # -- settling ---------------------------------------------------------------------------
 
-    def _is_owner_present(self, mismatch: _Mismatch) -> bool:
+    def _is_worker_present(self, mismatch: _Mismatch) -> bool:
         receipt = mismatch.entry.receipt
         return receipt.worker in self._workers.list_workers(receipt.block)
 
@@ -213,7 +236,7 @@ class Auditor:
         votes: dict[str, Sequence[Rerun]] = {}
 
         def has_quorum() -> bool:
-            return sum(len(own) for own in votes.values()) >= QUORUM
+            return sum(len(reruns) for reruns in votes.values()) >= QUORUM
 
         def ask(voters: Sequence[str]) -> None:
             requests = [RerunRequest([computation], [voter]) for voter in voters]
@@ -229,9 +252,11 @@ class Auditor:
                 break
             # A worker that was silent may vote when it is back.
             present = {DRIVER, *self._workers.list_workers(computation.block)}
-            votes = {worker: own for worker, own in votes.items() if own or worker in present}
+            votes = {
+                worker: reruns for worker, reruns in votes.items() if reruns or worker in present
+            }
             self._workers.await_workers(computation.block, QUORUM)
-        return [vote for own in votes.values() for vote in own]
+        return [vote for reruns in votes.values() for vote in reruns]
 
     def _settle(self, mismatches: Iterator[_Mismatch]) -> None:
         """Put the mismatches to the vote, and raise an error unless all are rounding errors.
@@ -239,25 +264,21 @@ class Auditor:
         A worker whose reruns are right may only have inherited a corrupt block. It is accused only
         if no other worker is proven faulty.
         """
-        wrong_once: dict[str, tuple[Entry, Verdict]] = {}
+        wrong_once: dict[str, _Case] = {}
         for mismatch in mismatches:
             entry = mismatch.entry
             if entry.receipt.worker in wrong_once:
                 continue
-            votes = self._collect_votes(entry.computation, mismatch.workers)
-            verdict = reach_verdict(mismatch.receipts, votes, self._kernels)
-            if verdict is NoVerdict.TIED:
-                raise _report_tie(mismatch, self._doubt(mismatch.workers, votes))
-            if verdict is NoVerdict.NOT_DETERMINISTIC:
-                voters = ", ".join(vote.receipt.worker for vote in votes)
-                raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
-            faulty = {w: errors for w, errors in verdict.faulty.items() if w != DRIVER}
+            verdict = self._put_to_vote(mismatch)
+            faulty = {
+                worker: errors for worker, errors in verdict.faulty.items() if worker != DRIVER
+            }
             proven = [worker for worker, errors in faulty.items() if errors.is_proven]
             if proven:
-                error = self._accuse(dict.fromkeys(proven, (entry, verdict)))
+                error = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
                 error.doubted |= self._doubt({*wrong_once, *faulty}.difference(proven))
                 raise error
-            wrong_once |= dict.fromkeys(faulty, (entry, verdict))
+            wrong_once |= dict.fromkeys(faulty, _Case(entry, verdict))
             n_workers = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
             if len(wrong_once) > max(n_workers // 2, 1):
                 raise NotDeterministicError(
@@ -265,6 +286,18 @@ class Auditor:
                 )
         if wrong_once:
             raise self._accuse(wrong_once)
+
+    def _put_to_vote(self, mismatch: _Mismatch) -> Verdict:
+        """Return the verdict of a majority, or raise an error if there is none."""
+        entry = mismatch.entry
+        votes = self._collect_votes(entry.computation, mismatch.workers)
+        verdict = reach_verdict(mismatch.receipts, votes, self._kernels)
+        if verdict is NoVerdict.TIED:
+            raise _report_tie(mismatch, self._doubt(mismatch.workers, votes))
+        if verdict is NoVerdict.NOT_DETERMINISTIC:
+            voters = ", ".join(vote.receipt.worker for vote in votes)
+            raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
+        return verdict
 
     def _doubt(self, suspects: Iterable[str], votes: Sequence[Rerun] = ()) -> frozenset[str]:
         """Return the suspects that may have passed their earlier audits by luck."""
@@ -275,18 +308,26 @@ class Auditor:
 
         return frozenset(worker for worker in suspects if not is_vouched_for(worker))
 
-    def _accuse(self, cases: Mapping[str, tuple[Entry, Verdict]]) -> AuditError:
-        faulty = {worker: _give_evidence(worker, *case) for worker, case in cases.items()}
-        worker, (entry, _) = next(iter(cases.items()))
-        message = "; ".join(f"{each} is faulty: {evidence}" for each, evidence in faulty.items())
-        error = AuditError(message, round=entry.round, blocks=(entry.receipt.block,), worker=worker)
-        error.faulty = faulty
+    def _accuse(self, cases: Mapping[str, _Case]) -> AuditError:
+        """Return the error that names the faulty workers, given the case against each."""
+        evidence = {worker: _give_evidence(worker, case) for worker, case in cases.items()}
+        first_worker = next(iter(cases))
+        first_entry = cases[first_worker].entry
+        error = AuditError(
+            "; ".join(f"{worker} is faulty: {text}" for worker, text in evidence.items()),
+            round=first_entry.round,
+            blocks=(first_entry.receipt.block,),
+            worker=first_worker,
+        )
+        error.faulty = evidence
         error.doubted = frozenset(
-            w for w, case in cases.items() if not self._began_after_last_audit(w, *case)
+            worker
+            for worker, case in cases.items()
+            if not self._began_after_last_audit(worker, case)
         )
         return error
 
-    def _began_after_last_audit(self, worker: str, entry: Entry, verdict: Verdict) -> bool:
+    def _began_after_last_audit(self, worker: str, case: _Case) -> bool:
         """Whether a worker's fault has begun after the last audit that it passed.
 
         A sample vouches for the earlier answers only if this fault could not have passed it, since
@@ -296,6 +337,7 @@ class Auditor:
             return False
         if self._sees_every_answer:
             return True
+        entry, verdict = case
         block = self._passed_block.get(worker)
         if block is None or not _is_always_wrong(worker, verdict):
             return False
@@ -308,10 +350,10 @@ class Auditor:
 
 
 def _is_always_wrong(worker: str, verdict: Verdict | NoVerdict) -> bool:
-    if isinstance(verdict, NoVerdict):
+    if isinstance(verdict, NoVerdict) or worker not in verdict.faulty:
         return False
-    n_wrong, n_reruns, _ = verdict.faulty.get(worker, Errors(0, 0))
-    return n_wrong == n_reruns > 0
+    errors = verdict.faulty[worker]
+    return errors.n_reruns > 0 and errors.n_wrong == errors.n_reruns
 
 
 def _describe(entry: Entry) -> str:
@@ -320,7 +362,8 @@ def _describe(entry: Entry) -> str:
     return f"block {entry.receipt.block}{when} ({query.what})"
 
 
-def _give_evidence(worker: str, entry: Entry, verdict: Verdict) -> str:
+def _give_evidence(worker: str, case: _Case) -> str:
+    entry, verdict = case
     n_wrong, n_reruns, is_not_finite = verdict.faulty[worker]
     flaw = "is an error, NaN or infinite, unlike" if is_not_finite else "differs from"
     others = "the others" if len(verdict.right) < 2 else f"{len(verdict.right)} others"

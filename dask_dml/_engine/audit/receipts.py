@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from dask_dml._engine.audit.answers import compute_digest, flatten, is_finite
 from dask_dml._engine.environment import identify_kernels
-from dask_dml._engine.query import Block, Query, Receipt, ShardResult
+from dask_dml._engine.query import A, Block, Query, Receipt, ShardResult
 from dask_dml._engine.sums import TreeSum
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import FitError
@@ -33,21 +34,22 @@ class ReceiptRequest(NamedTuple):
         """Whether an answer needs a receipt, given those that the same task has written so far."""
         if block.number in self.blocks:
             return True
-        # This tells the driver which blocks prove nothing, and gives it another to audit instead.
+        # A block without weight proves nothing. The driver learns of it, and gets another instead.
         lacks_proof = bool(earlier) and all(receipt.is_weightless for receipt in earlier)
         if lacks_proof or _is_weightless(block):
             return True
+        # Of the answers that are not finite, the first is enough.
         return _are_finite(earlier) and not is_finite(answer)
 
 
 def compute_sums(
-    query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str
-) -> ShardResult[Any]:
+    query: Query[A], n_blocks: int, blocks: Iterable[Block], worker: str
+) -> ShardResult[A]:
     """Evaluate a query. Rounds and reruns all come here, which is where `Chaos` corrupts them."""
     return query.evaluate_shard(n_blocks, blocks, worker)
 
 
-def compute_answer(query: Query[Any], n_blocks: int, block: Block, worker: str) -> object:
+def compute_answer(query: Query[A], n_blocks: int, block: Block, worker: str) -> object:
     """Return the answer for one block, computed in the same way as in a round."""
     return _get_answer(compute_sums(query, n_blocks, [block], worker))
 
@@ -88,47 +90,59 @@ def get_receipts(error: BaseException) -> list[Receipt]:
 
 
 def evaluate_with_receipts(
-    query: Query[Any],
+    query: Query[A],
     n_blocks: int,
     blocks: Iterable[Block],
     worker: str,
     request: ReceiptRequest | None,
-) -> ShardResult[Any]:
+) -> ShardResult[A]:
     """Evaluate a query on a shard, whose ``blocks`` may have to be iterated more than once."""
     if request is None:
         return compute_sums(query, n_blocks, blocks, worker)
     request = request._replace(blocks=set(request.blocks))
+    evaluate = partial(_evaluate_in_groups, query, n_blocks, blocks, worker)
     if not request.expects_finite:
-        return _evaluate_in_groups(query, n_blocks, blocks, worker, request)
+        return evaluate(request)
+
+    # Most blocks are evaluated together. If that goes wrong, they are repeated one by one.
     one_by_one = request._replace(expects_finite=False)
     try:
-        result = _evaluate_in_groups(query, n_blocks, blocks, worker, request)
+        result = evaluate(request)
     except NUMERICAL_ERRORS as error:
         if not get_receipts(error):
-            _evaluate_in_groups(query, n_blocks, blocks, worker, one_by_one)  # raises it with one
+            evaluate(one_by_one)  # This raises the error again, with the receipt of its block.
         raise
-    if _has_finite_sums(result) or not _are_finite(result.receipts):
+    is_culprit_known = not _are_finite(result.receipts)
+    if _has_finite_sums(result) or is_culprit_known:
         return result
+
     # Evaluating the shard again tells which block's answer is not finite.
-    again = _evaluate_in_groups(query, n_blocks, blocks, worker, one_by_one)
+    again = evaluate(one_by_one)
     if not _has_finite_sums(again):
         return again
-    # This worker has contradicted itself. The first block of the wrong sum stands for all of them.
-    (level, index), value = next(node for node in result.nodes if not is_finite(node[1]))
-    block = next(block for block in blocks if block.number >> level == index)
-    return replace(result, receipts=[*result.receipts, write_receipt(value, block, worker)])
+    # This worker has contradicted itself, so the audit gets its first sum.
+    receipt = _write_receipt_for_sum(result, blocks, worker)
+    return replace(result, receipts=[*result.receipts, receipt])
+
+
+def _write_receipt_for_sum(result: ShardResult[A], blocks: Iterable[Block], worker: str) -> Receipt:
+    """Return a receipt for the first sum that is not finite, in the name of its first block."""
+    node, value = next((node, value) for node, value in result.nodes if not is_finite(value))
+    level, index = node
+    blocks_of_node = (block for block in blocks if block.number // 2**level == index)
+    return write_receipt(value, next(blocks_of_node), worker)
 
 
 def _evaluate_in_groups(
-    query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str, request: ReceiptRequest
-) -> ShardResult[Any]:
+    query: Query[A], n_blocks: int, blocks: Iterable[Block], worker: str, request: ReceiptRequest
+) -> ShardResult[A]:
     """Evaluate blocks alone if they may need a receipt, and others together, which is faster."""
     watch = Stopwatch()
-    total: TreeSum[Any] = TreeSum(n_blocks)
+    total: TreeSum[A] = TreeSum(n_blocks)
     receipts: list[Receipt] = []
     blas = ""
 
-    def evaluate_alone(block: Block) -> ShardResult[Any]:
+    def evaluate_alone(block: Block) -> ShardResult[A]:
         try:
             result = compute_sums(query, n_blocks, [block], worker)
         except NUMERICAL_ERRORS as error:
@@ -143,7 +157,7 @@ def _evaluate_in_groups(
         return block.number in request.blocks or not request.expects_finite
 
     for are_alone, group in groupby(blocks, is_alone):
-        results: Iterable[ShardResult[Any]]
+        results: Iterable[ShardResult[A]]
         if are_alone:
             results = map(evaluate_alone, group)
         else:
@@ -154,12 +168,12 @@ def _evaluate_in_groups(
     return ShardResult(total.nodes, watch.seconds, worker, blas, receipts=receipts)
 
 
-def _get_answer(result: ShardResult[Any]) -> object:
+def _get_answer(result: ShardResult[A]) -> object:
     """Return the answer of a shard of one block. Its other nodes stand for skipped blocks."""
     return next((value for _, value in result.nodes if value is not None), None)
 
 
-def _has_finite_sums(result: ShardResult[Any]) -> bool:
+def _has_finite_sums(result: ShardResult[A]) -> bool:
     return is_finite([value for _, value in result.nodes])
 
 

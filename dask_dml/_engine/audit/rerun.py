@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -64,7 +65,7 @@ class Rerun:
     @property
     def has_failed(self) -> bool:
         """Whether the answer has no finite number, as after an error."""
-        return not (self.receipt.is_finite or self.receipt.magnitude)
+        return not self.receipt.is_finite and self.receipt.magnitude == 0.0
 
     @property
     def is_repeatable(self) -> bool:
@@ -76,13 +77,16 @@ def rerun(
     computations: Sequence[Computation], sources: Sources, n_blocks: int, worker: str
 ) -> list[Rerun]:
     """Do each computation once. Those of a block are adjacent, oldest first, and share one read."""
-    by_block = [[*same] for _, same in groupby(computations, lambda each: each.block)]
+    groups = [list(group) for _, group in groupby(computations, attrgetter("block"))]
+    numbers = [group[0].block for group in groups]
     reruns = []
     with bypassing_cache():
-        raw_blocks = read_ahead((sources[same[0].block] for same in by_block), n_ahead=0)
-        for same in by_block:
-            fresh = _FreshBlock(same[0].block, next(raw_blocks), n_blocks, worker)
-            reruns += [Rerun([fresh.write_receipt(fresh.evaluate(each))]) for each in same]
+        raw_blocks = read_ahead((sources[number] for number in numbers), n_ahead=0)
+        for number, group in zip(numbers, groups, strict=True):
+            fresh = _FreshBlock(number, next(raw_blocks), n_blocks, worker)
+            for computation in group:
+                receipt = fresh.write_receipt(fresh.evaluate(computation))
+                reruns.append(Rerun([receipt]))
             del fresh  # free the memory before the next read
     return reruns
 
@@ -98,7 +102,9 @@ def rerun_in_detail(
     """Do each computation up to ``max_repeats`` times, and return its answer too."""
     with bypassing_cache():
         return [
-            _repeat(computation, sources[computation.block], n_blocks, worker, max_repeats)
+            _repeat(
+                computation, sources[computation.block], n_blocks, worker, max_repeats=max_repeats
+            )
             for computation in computations
         ]
 
@@ -110,18 +116,18 @@ def _repeat(
     worker: str,
     max_repeats: int,
 ) -> Rerun:
-    def read() -> RawBlock:
-        return source if isinstance(source, RawBlock) else source()
+    """Compute an answer, estimate how much rounding may change it, and see whether it recurs."""
 
     def open_block(raw: RawBlock) -> _FreshBlock:
         return _FreshBlock(computation.block, raw, n_blocks, worker)
 
     watch = Stopwatch()
-    raw = read()
+    raw = source if isinstance(source, RawBlock) else source()
     fresh = open_block(raw)
     answer = fresh.evaluate(computation)
     receipts = [fresh.write_receipt(answer)]
     arrays = deepcopy(flatten(answer))
+
     with np.errstate(all="ignore"):
         # The target is left alone, since it may hold labels.
         fresh = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
@@ -129,13 +135,13 @@ def _repeat(
     tolerances = estimate_tolerances(arrays, flatten(jittered))
     if computation.is_confidential:
         arrays, tolerances = reduce_to_totals(arrays, tolerances)
-    del raw, fresh
+    del raw, fresh  # free the memory before the next read
+
     while len(receipts) < max_repeats:
         if len(receipts) >= _MIN_REPEATS and watch.seconds > _REPEATING_S:
             break
-        receipts.append(
-            rerun([computation], {computation.block: source}, n_blocks, worker)[0].receipt
-        )
+        (repeated,) = rerun([computation], {computation.block: source}, n_blocks, worker)
+        receipts.append(repeated.receipt)
     return Rerun(receipts, arrays, tolerances)
 
 

@@ -77,11 +77,12 @@ class AuditSchedule:
         self._mean_blocks = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
         n_audited = self._count_audited_blocks(starts_round, blocks_of)
         self.is_due = n_audited > 0
-        n_chosen = max(n_audited, 0 if kind in self._kinds_in_round else 1)
+        # Even if no audit is due, the first query of its kind in a round gets a receipt.
+        n_chosen = n_audited if kind in self._kinds_in_round else max(n_audited, 1)
         self._kinds_in_round.add(kind)
-        chosen = [
-            b for worker, own in blocks_of.items() for b in self._choose(worker, own, n_chosen)
-        ]
+        chosen: list[int] = []
+        for worker, blocks in blocks_of.items():
+            chosen.extend(self._choose(worker, blocks, n_chosen))
         was_finite = kind in self._not_finite and not self._not_finite[kind]
         return ReceiptRequest(tuple(chosen), expects_finite=was_finite)
 
@@ -107,17 +108,20 @@ class AuditSchedule:
 
     def _reserve_traffic(self, blocks_of: Mapping[str, Sequence[int]]) -> bool:
         """Charge the copies for an audit of each worker, or return False if they cost too much."""
-        needed_bytes = sum(self._count_copied_bytes(own[0]) for own in blocks_of.values())
+        needed_bytes = sum(self._count_copied_bytes(blocks[0]) for blocks in blocks_of.values())
         if needed_bytes > self._credit_bytes:
             return False
         self._credit_bytes -= needed_bytes
         return True
 
     def _choose(self, worker: str, blocks: Sequence[int], n_chosen: float) -> Sequence[int]:
+        """Draw ``n_chosen`` of a worker's blocks, preferring those that have weight."""
         if n_chosen >= len(blocks):
             return blocks
         if self._weightless_blocks:
-            blocks = [block for block in blocks if block not in self._weightless_blocks] or blocks
+            weighted = [block for block in blocks if block not in self._weightless_blocks]
+            if weighted:
+                blocks = weighted
         if n_chosen != 1:
             return self._rng.sample(blocks, min(int(n_chosen), len(blocks)))
         if self._next_block.get(worker) not in blocks:
@@ -140,18 +144,26 @@ class AuditSchedule:
                 self._weightless_blocks.add(entry.receipt.block)
         requested = set(request.blocks)
         not_finite = set()
-        for worker, own in by_worker.items():
-            self._entries.pop((worker, kind), None)
-            self._entries[worker, kind] = _select_entries(own, requested)
-            self._last_entry[worker] = own[-1]
-            if not all(entry.receipt.is_finite for entry in own):
+        for worker, worker_entries in by_worker.items():
+            self._entries.pop((worker, kind), None)  # so that the new entries come last
+            self._entries[worker, kind] = _select_entries(worker_entries, requested)
+            self._last_entry[worker] = worker_entries[-1]
+            if not all(entry.receipt.is_finite for entry in worker_entries):
                 not_finite.add(worker)
+        self._note_not_finite(kind, not_finite)
+        self._earn_credit(query_s, query_bytes)
+
+    def _note_not_finite(self, kind: str, not_finite: set[str]) -> None:
+        """Make an audit due if a worker's answers have just stopped being finite."""
         # The passes before training often return NaN or inf on purpose, as for missing values.
         is_training = self._round >= 0
         newly_not_finite = not_finite - self._not_finite.get(kind, set())
         if is_training and newly_not_finite:
             self.is_due = True
         self._not_finite[kind] = not_finite
+
+    def _earn_credit(self, query_s: float, query_bytes: int) -> None:
+        """Let audits spend their fraction of a query's time and traffic."""
         self._credit_s += self._fraction * query_s
         self._credit_bytes += self._fraction * query_bytes
         if math.isinf(self._audit_s):  # The first query has waited for the blocks to be read.
@@ -191,7 +203,10 @@ class AuditSchedule:
 
 
 def _select_entries(entries: Sequence[Entry], requested: set[int]) -> list[Entry]:
-    """Keep what was requested of a worker, with one answer that has weight and one not finite."""
+    """Choose which of a worker's entries to keep: the requested ones, and at least one.
+
+    If possible, they include an answer that has weight, and an answer that is not finite.
+    """
     kept = [entry for entry in entries if entry.receipt.block in requested]
     if all(entry.receipt.is_weightless for entry in kept):
         kept += [entry for entry in entries if not entry.receipt.is_weightless][:1]

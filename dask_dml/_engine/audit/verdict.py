@@ -51,42 +51,55 @@ def reach_verdict(
 
     ``kernels`` are those of all workers that may have read the block or run its steps.
     """
-    repeatable = [each for each in reruns if each.is_repeatable]
+    repeatable = [rerun for rerun in reruns if rerun.is_repeatable]
     if not repeatable:
         return NoVerdict.NOT_DETERMINISTIC if len(reruns) > 1 else NoVerdict.TIED
 
-    def count_support(one: Rerun) -> int:
-        return sum(_agree(one, other) for other in repeatable)
-
-    def list_identical(one: Rerun) -> list[Rerun]:
-        return [other for other in repeatable if other.receipt.checksum == one.receipt.checksum]
-
-    best = max(repeatable, key=lambda each: (count_support(each), len(list_identical(each))))
-    right = [each for each in repeatable if all(_agree(each, b) for b in list_identical(best))]
-    right_workers = [each.receipt.worker for each in right]
+    right = _select_majority(repeatable)
+    right_workers = [rerun.receipt.worker for rerun in right]
     others = [
-        each
-        for each in reruns
-        if each.receipt.worker not in right_workers and not _varies_within_rounding(each, right)
+        rerun
+        for rerun in reruns
+        if rerun.receipt.worker not in right_workers and not _varies_within_rounding(rerun, right)
     ]
-    n_reruns = {each.receipt.worker: len(each.receipts) for each in reruns}
-    faulty = {
-        receipt.worker: Errors(
-            0, n_reruns.get(receipt.worker, 0), _is_wrongly_not_finite(receipt, right)
-        )
-        for receipt in disputed
-        if _is_refuted(receipt, right, kernels)
-    }
-    faulty |= {each.receipt.worker: _count_errors(each, right) for each in others}
+
+    # A worker is faulty if its disputed answer was wrong, or if its reruns are.
+    n_reruns = {rerun.receipt.worker: len(rerun.receipts) for rerun in reruns}
+    faulty = {}
+    for receipt in disputed:
+        if _is_refuted(receipt, right, kernels):
+            faulty[receipt.worker] = Errors(
+                n_wrong=0,
+                n_reruns=n_reruns.get(receipt.worker, 0),
+                is_not_finite=_is_wrongly_not_finite(receipt, right),
+            )
+    for rerun in others:
+        faulty[rerun.receipt.worker] = _count_errors(rerun, right)
     if not faulty:
         return Verdict(right_workers, {})
+
+    # Only a clear majority may accuse them.
     is_supported = len(right) >= 2 and len(right) >= len(others)
     if not is_supported:
         return NoVerdict.NOT_DETERMINISTIC if len(reruns) >= QUORUM else NoVerdict.TIED
-    are_others_united = all(each.is_repeatable and _agree(each, others[0]) for each in others)
+    are_others_united = all(rerun.is_repeatable and _agree(rerun, others[0]) for rerun in others)
     if len(others) == len(right) and are_others_united:
         return NoVerdict.TIED
     return Verdict([worker for worker in right_workers if worker not in faulty], faulty)
+
+
+def _select_majority(reruns: Sequence[Rerun]) -> list[Rerun]:
+    """Return the reruns that agree with the answer that has the most support."""
+
+    def list_identical(rerun: Rerun) -> list[Rerun]:
+        return [other for other in reruns if other.receipt.checksum == rerun.receipt.checksum]
+
+    def measure_support(rerun: Rerun) -> tuple[int, int]:
+        n_agreeing = sum(_agree(rerun, other) for other in reruns)
+        return n_agreeing, len(list_identical(rerun))
+
+    winners = list_identical(max(reruns, key=measure_support))
+    return [rerun for rerun in reruns if all(_agree(rerun, winner) for winner in winners)]
 
 
 def _agree(one: Rerun, other: Rerun) -> bool:
@@ -95,32 +108,32 @@ def _agree(one: Rerun, other: Rerun) -> bool:
     if one.receipt.rounds_like(other.receipt):
         return False
     # Both tolerances must hold, since a faulty worker may also get its tolerance wrong.
-    return are_close(one.arrays, other.arrays, one.tolerances) and are_close(
-        other.arrays, one.arrays, other.tolerances
-    )
+    if not are_close(one.arrays, other.arrays, one.tolerances):
+        return False
+    return are_close(other.arrays, one.arrays, other.tolerances)
 
 
 def _varies_within_rounding(rerun: Rerun, right: Sequence[Rerun]) -> bool:
-    """Whether a worker's own kernels can explain its answers, as they can if threads add sums."""
-    has_own_kernels = not any(rerun.receipt.rounds_like(each.receipt) for each in right)
+    """Whether a worker is right although its answers vary, as multithreaded sums may."""
+    has_own_kernels = not any(rerun.receipt.rounds_like(vote.receipt) for vote in right)
     return (
         has_own_kernels
-        and all(_agree(rerun, each) for each in right)
+        and all(_agree(rerun, vote) for vote in right)
         and not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
     )
 
 
 def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> bool:
     """Whether an answer of which only the receipt is left was wrong."""
-    if any(receipt.checksum == each.receipt.checksum for each in right):
+    if any(receipt.checksum == vote.receipt.checksum for vote in right):
         return False
     # Another worker may have prepared the block, so the checksum is proof only if the answer is
     # identical under all kernels.
-    expected = {each.receipt.checksum for each in right if receipt.rounds_like(each.receipt)}
-    agreeing_kernels = {each.receipt.kernels for each in right if each.receipt.checksum in expected}
+    expected = {vote.receipt.checksum for vote in right if receipt.rounds_like(vote.receipt)}
+    agreeing_kernels = {vote.receipt.kernels for vote in right if vote.receipt.checksum in expected}
     if expected and kernels <= agreeing_kernels:
         return True
-    return not any(_has_similar_magnitude(receipt, each) for each in right)
+    return not any(_has_similar_magnitude(receipt, vote) for vote in right)
 
 
 def _has_similar_magnitude(receipt: Receipt, rerun: Rerun) -> bool:
@@ -134,9 +147,9 @@ def _count_errors(rerun: Rerun, right: Sequence[Rerun]) -> Errors:
     is_not_finite = _is_wrongly_not_finite(rerun.receipt, right)
     if rerun.is_repeatable:
         return Errors(n_reruns, n_reruns, is_not_finite)
-    n_wrong = sum(_is_refuted(each, right, kernels=set()) for each in rerun.receipts)
+    n_wrong = sum(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
     return Errors(max(n_wrong, 1), n_reruns, is_not_finite)
 
 
 def _is_wrongly_not_finite(receipt: Receipt, right: Sequence[Rerun]) -> bool:
-    return not receipt.is_finite and all(each.receipt.is_finite for each in right)
+    return not receipt.is_finite and all(vote.receipt.is_finite for vote in right)
