@@ -1,7 +1,8 @@
 """Tells whether blocks differ more than random samples of the rows would.
 
-Each measure is the share of a quantity's variance that lies between the blocks, as in an analysis
-of variance. For classes it is Pearson's chi-squared statistic divided by the number of rows.
+Each measure is the fraction of a quantity's variance that lies between the blocks, as in an
+analysis of variance. For classes it is Pearson's chi-squared statistic divided by the number of
+rows.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from dask_dml._engine.sums import SumRecord
 from dask_dml._matrix.statistics import compute_moments
 from dask_dml._utils.typing import Array
 
-# Blocks differ in a quantity if this share of its variance, beyond chance, lies between them.
-_MAX_SHARE = 0.1
+# Blocks differ in a quantity if this fraction of its variance, beyond chance, lies between them.
+_MAX_FRACTION = 0.1
 # The probability that random samples exceed what `_bound_chance` allows for.
 _FALSE_ALARMS = 1e-3
 # That bound does not hold for rare values, so we also allow for this many rows of a block.
@@ -55,7 +56,7 @@ class CompareBlocks(Query[BlockScatter]):
         targets = [] if len(summary.classes) else summary.split_targets()
         return cls(
             feature_means=summary.mean,
-            target_means=np.array([each.target_moments.mean for each in targets], np.float64),
+            target_means=np.array([target.target_moments.mean for target in targets], np.float64),
             mean_weight=summary.weight / summary.n_rows,
             mean_block_rows=summary.n_rows / np.count_nonzero(summary.row_chunks),
         )
@@ -63,7 +64,12 @@ class CompareBlocks(Query[BlockScatter]):
     def __call__(self, block: Block) -> BlockScatter:
         n_rows = len(block.y)
         if not n_rows:
-            return BlockScatter(0.0 * self.feature_means, 0.0 * self.target_means, 0.0, 0.0)
+            return BlockScatter(
+                features=0.0 * self.feature_means,
+                targets=0.0 * self.target_means,
+                weights=0.0,
+                weight_squares=0.0,
+            )
         weight = aligned_weight(block.sample_weight)
         features = compute_moments(block.X, weight)
         target_means = self.target_means
@@ -82,25 +88,29 @@ def list_differences(
     summary: DataSummary, scatter: BlockScatter, feature_names: Sequence[str]
 ) -> list[str]:
     """Name what the blocks differ in: y, sample_weight and the feature that differs most."""
-    n_free = int(np.count_nonzero(summary.row_chunks)) - 1
-    n_effective = summary.weight**2 / scatter.weight_squares
+    n_blocks = int(np.count_nonzero(summary.row_chunks))
+    degrees_of_freedom = n_blocks - 1
+    n_effective = summary.weight**2 / scatter.weight_squares  # the effective sample size
 
     def select_most_different(between: Array, total: Array) -> int | None:
-        shares = between / np.where(total > 0.0, total, np.inf)
-        chance = _bound_chance(n_free, len(shares)) + _RARE_ROWS * (n_free + 1)
-        limit = _MAX_SHARE + chance / n_effective
-        return int(shares.argmax()) if shares.max() > limit else None
+        """Return the column with the most scatter between blocks, if that is over the limit."""
+        fractions = between / np.where(total > 0.0, total, np.inf)
+        chance = _bound_chance(degrees_of_freedom, len(fractions)) + _RARE_ROWS * n_blocks
+        limit = _MAX_FRACTION + chance / n_effective
+        return int(fractions.argmax()) if fractions.max() > limit else None
 
     if len(summary.classes):
-        chance = _bound_chance(n_free * (len(summary.classes) - 1))
-        is_target_unlike = _compute_chi_squared(summary) > _MAX_SHARE * summary.n_rows + chance
+        chance = _bound_chance(degrees_of_freedom * (len(summary.classes) - 1))
+        is_target_unlike = _compute_chi_squared(summary) > _MAX_FRACTION * summary.n_rows + chance
     else:
-        totals = np.array([each.target_moments.scatter for each in summary.split_targets()])
+        totals = np.array([target.target_moments.scatter for target in summary.split_targets()])
         is_target_unlike = select_most_different(scatter.targets, totals) is not None
     differences = ["y"] if is_target_unlike else []
-    weight_limit = _MAX_SHARE + _bound_chance(n_free) / summary.n_rows
+
+    weight_limit = _MAX_FRACTION + _bound_chance(degrees_of_freedom) / summary.n_rows
     if scatter.weights > weight_limit * scatter.weight_squares:
         differences.append("sample_weight")
+
     column = select_most_different(scatter.features, np.asarray(summary.feature_moments.scatter))
     if column is not None:
         differences.append(f"the feature {feature_names[column]!r}")
@@ -108,6 +118,11 @@ def list_differences(
 
 
 def _compute_chi_squared(summary: DataSummary) -> float:
+    """Return Pearson's statistic for the counts of the classes in the blocks.
+
+    It uses ``sum((observed - expected)^2 / expected) = sum(observed^2 / expected) - n_rows``, in
+    which the classes that a block lacks have no term.
+    """
     frequencies = summary.class_rows / summary.n_rows
     mean_block_rows = summary.n_rows / len(summary.class_runs)
     total = 0.0
@@ -123,7 +138,7 @@ def _trust(n_rows: float, mean_block_rows: float) -> float:
     return min(n_rows / mean_block_rows, 1.0)
 
 
-def _bound_chance(n_free: int, n_tests: int = 1) -> float:
+def _bound_chance(degrees_of_freedom: int, n_tests: int = 1) -> float:
     """Bound the largest of some chi-squared variables (Laurent & Massart 2000, lemma 1)."""
     level = math.log(n_tests / _FALSE_ALARMS)
-    return n_free + 2.0 * math.sqrt(n_free * level) + 2.0 * level
+    return degrees_of_freedom + 2.0 * math.sqrt(degrees_of_freedom * level) + 2.0 * level

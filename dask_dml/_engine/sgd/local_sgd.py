@@ -112,14 +112,10 @@ class DescentProgress:
         The losses are those of the validation set if there is one, and training losses otherwise.
         """
         objective = losses + penalties
-        monitored = losses if has_validation else objective
         self.objectives = np.append(self.objectives, objective.mean())
-        tol = self.tol + (self.relative_tol * np.abs(monitored) if self.relative_tol else 0.0)
-        with np.errstate(invalid="ignore"):  # an infinite objective is reported below
-            self.n_stalled = np.where(monitored > self.best - tol, self.n_stalled + 1, 0)
-        self.best = np.minimum(self.best, monitored)
+        self._count_stalled_epochs(losses if has_validation else objective)
         is_finite = bool(np.all(np.isfinite(objective)))
-        should_stop = is_finite and bool(self.n_stalled.min() >= self.n_iter_no_change)
+        should_stop = is_finite and bool(np.min(self.n_stalled) >= self.n_iter_no_change)
         if should_stop and self.is_adaptive and self.eta > self.min_eta:
             self.eta /= _ADAPTIVE_FACTOR
             self.n_stalled = 0
@@ -129,6 +125,13 @@ class DescentProgress:
         self.reason = check_convergence(
             n_iter=n_iter, max_iter=self.max_iter, is_exact=should_stop, obstacle=obstacle
         )
+
+    def _count_stalled_epochs(self, monitored: Array) -> None:
+        """Update `n_stalled` and `best` with each output's latest loss or objective."""
+        tol = self.tol + (self.relative_tol * np.abs(monitored) if self.relative_tol else 0.0)
+        with np.errstate(invalid="ignore"):  # an infinite objective is reported by `end_epoch`
+            self.n_stalled = np.where(monitored > self.best - tol, self.n_stalled + 1, 0)
+        self.best = np.minimum(self.best, monitored)
 
     def check_finite(self) -> None:
         """Raise a `NotFiniteError` if SGD has stopped because its objective is not finite."""
@@ -197,22 +200,24 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
         stop = step + self.schedule.n_steps * self.schedule.get_share(part)
         return replace(self.query, state=parameters, part=part, eta=eta, start=step, stop=stop)
 
-    def tell(self, state: DescentState, query: Any, answer: Any) -> DescentState:
+    def tell(self, state: DescentState, query: Any, answer: StepSums) -> DescentState:
         state = self.advance(state, query, answer)
         state.progress.check_finite()
         return state
 
     def advance(self, state: DescentState, query: LocalSteps, answer: StepSums) -> DescentState:
         """Like `tell`, but an objective that is not finite only stops the fit."""
+        moved = self._move(state, query, query.average(answer))
         state = replace(
-            self._move(state, query, query.average(answer)),
+            moved,
             step=query.stop,
             n_parts=state.n_parts + 1,
             losses=state.losses + query.share * answer.losses / answer.n_rows,
         )
         if state.n_parts < len(self._divide_epoch(state)):
             return replace(state, is_between=True)
-        progress = replace(state.progress)
+
+        progress = replace(state.progress)  # a copy, since `end_epoch` changes it
         progress.end_epoch(state.losses, query.penalty(state.parameters[0]), query.has_validation)
         return replace(
             state,

@@ -67,8 +67,8 @@ class BlockSchedule:
         n_steps = self.n_steps / n_blocks
         slices = []
         for first, stride in _list_doubling_slices(n_steps, n_steps_before=step / n_blocks):
-            n_pieces = math.ceil(n_steps / stride / self.max_local_steps) or 1
-            # Any fixed order will do that is not that of the rows, which may be sorted.
+            n_pieces = max(math.ceil(n_steps / stride / self.max_local_steps), 1)
+            # The rows may be sorted, so the pieces are visited in a fixed random order.
             pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
             slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
         turns = np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
@@ -101,8 +101,9 @@ class BlockSchedule:
         So does a group with fewer rows than the others, since it has a whole round to itself.
         """
         rows_per_step = part.stride * self.batch_size
-        own_steps = max(math.ceil(n_rows / rows_per_step), 1)
-        factor = min(math.ceil(self.max_full_rows / rows_per_step) / own_steps, 1.0)
+        n_steps = max(math.ceil(n_rows / rows_per_step), 1)
+        max_full_steps = math.ceil(self.max_full_rows / rows_per_step)
+        factor = min(max_full_steps / n_steps, 1.0)
         return factor * self._group_rows[part.group] / max(self._group_rows)
 
     @cached_property
@@ -121,12 +122,18 @@ class BlockSchedule:
         # total loss is the largest such sum over the k smallest blocks, so each k bounds L:
         # sum(fraction) - sum(fraction * size) / L <= _MAX_LOST_WEIGHT.
         excess = fractions.cumsum() - _MAX_LOST_WEIGHT
-        moved = (fractions * sizes).cumsum()
-        return float((moved[excess > 0.0] / excess[excess > 0.0]).min())
+        weighted_sizes = (fractions * sizes).cumsum()
+        is_binding = excess > 0.0
+        return float((weighted_sizes[is_binding] / excess[is_binding]).min())
 
 
 def _list_doubling_slices(n_steps: float, n_steps_before: float) -> list[tuple[int, int]]:
     """Return pairs (first, stride) that cover all rows, as in 0::4, 2::4 and 1::2."""
-    n_halvings = max(math.ceil(math.log2(n_steps / max(n_steps_before, _FIRST_STEPS))), 0)
-    strides = [2**power for power in range(n_halvings, 0, -1)]
-    return [(0, 2**n_halvings), *((stride // 2, stride) for stride in strides)]
+    max_first_steps = max(n_steps_before, _FIRST_STEPS)
+    n_halvings = max(math.ceil(math.log2(n_steps / max_first_steps)), 0)
+    stride = 2**n_halvings
+    slices = [(0, stride)]
+    while stride > 1:  # Each slice has the rows halfway between those of all earlier slices.
+        slices.append((stride // 2, stride))
+        stride //= 2
+    return slices

@@ -63,7 +63,7 @@ def measure_change(
 ) -> ObjectiveCheck:
     """Like `measure_outcome`, in one pass, for a fit that does not aim for the minimum."""
     start_value, value = objective.evaluate([start, end]).tolist()
-    is_worse = not value <= start_value + _tolerate(value, tol)
+    is_worse = _is_worse(value, start_value, tol)
     return ObjectiveCheck(
         value, start_value, is_worse_than_start=is_worse, is_short_of_minimum=False
     )
@@ -74,9 +74,8 @@ def measure_outcome(
 ) -> ObjectiveCheck:
     """Judge the parameters ``end``, in two passes. Differences up to ``tol`` do not count."""
     value, gradient = objective.differentiate(end)
-    tolerated_rise = _tolerate(value, tol)
     noise = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
-    required_fall = max(tolerated_rise, noise * abs(value))
+    required_fall = max(_compute_tolerance(value, tol), noise * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
         points = [start, extrapolate(start, end)]
         for direction in (*objective.list_directions(end, gradient), end - start):
@@ -91,12 +90,18 @@ def measure_outcome(
     return ObjectiveCheck(
         value=value,
         start_value=start_value,
-        is_worse_than_start=not value <= start_value + tolerated_rise,
+        is_worse_than_start=_is_worse(value, start_value, tol),
         is_short_of_minimum=has_lower and not is_as_good_as_zero,
     )
 
 
-def _tolerate(value: float, tol: float) -> float:
+def _is_worse(value: float, start_value: float, tol: float) -> bool:
+    """Whether the objective has clearly risen, or is NaN."""
+    is_acceptable = value <= start_value + _compute_tolerance(value, tol)
+    return not is_acceptable
+
+
+def _compute_tolerance(value: float, tol: float) -> float:
     """Return the largest difference from an objective that does not count."""
     return max(MAX_EXCESS * abs(value), tol)
 
@@ -117,9 +122,13 @@ def extrapolate(start: Array, end: Array) -> Array:
 
 
 def has_barely_begun(start_value: float, value: float, further_value: float, tol: float) -> bool:
-    """Whether `extrapolate` gains more than the whole fit has, whatever constant the loss holds."""
+    """Whether going on to `extrapolate`'s point would gain more than the whole fit has.
+
+    This compares differences, so a constant term in the loss cannot hide them.
+    """
     gain = start_value - value
-    return gain > 0.0 and value - further_value > max(gain, tol, _ROUNDING * abs(value))
+    further_gain = value - further_value
+    return gain > 0.0 and further_gain > max(gain, tol, _ROUNDING * abs(value))
 
 
 def falls_without_end(
@@ -129,6 +138,11 @@ def falls_without_end(
     with np.errstate(all="ignore"):
         values = evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
     falls = -np.diff(values[np.isfinite(values)])
-    if not (np.all(falls > 0.0) and values[-1] < -abs(values[0])):
+    keeps_falling = np.all(falls > 0.0)
+    ends_far_below_zero = values[-1] < -abs(values[0])
+    if not (keeps_falling and ends_far_below_zero):
         return False
-    return bool(np.isneginf(values[-1]) or falls[-1] > falls[-2] / 2.0)
+    if np.isneginf(values[-1]):
+        return True
+    # An objective that approaches a bound would fall less and less.
+    return bool(falls[-1] > falls[-2] / 2.0)
