@@ -15,9 +15,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from inspect import signature
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
@@ -55,15 +56,25 @@ _PARTS = {
     "FunctionTransformer": "sklearn.preprocessing",
     "MissingIndicator": "sklearn.impute",
 }
-# Other third-party classes that a saved transformer may contain, as {class name: (module, function
-# that returns an instance's constructor arguments)}.
-_OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
-    "BSpline": (
+
+
+class _ForeignClass(NamedTuple):
+    module: str
+    get_arguments: Callable[[Any], dict[str, object]]  # what the constructor needs for an instance
+
+
+# Other third-party classes that a saved transformer may contain, by name.
+_OBJECTS = {
+    "BSpline": _ForeignClass(
         "scipy.interpolate",
         lambda spline: {name: getattr(spline, name) for name in ("t", "c", "k", "extrapolate")},
     ),
-    "CategoricalDtype": ("pandas", lambda t: {"categories": t.categories, "ordered": t.ordered}),
-    "Index": ("pandas", lambda index: {"data": index.tolist(), "dtype": str(index.dtype)}),
+    "CategoricalDtype": _ForeignClass(
+        "pandas", lambda dtype: {"categories": dtype.categories, "ordered": dtype.ordered}
+    ),
+    "Index": _ForeignClass(
+        "pandas", lambda index: {"data": index.tolist(), "dtype": str(index.dtype)}
+    ),
 }
 # Arrays with fewer elements than this are stored in the JSON. Each Zarr array costs two files, and
 # a transformer may have a small array for every column.
@@ -83,7 +94,7 @@ _RECORDS = (
 
 
 def save(
-    model: Any,
+    model: BaseEstimator,
     store: Any,
     overwrite: bool = False,
     storage_options: Mapping[str, Any] | None = None,
@@ -130,7 +141,7 @@ def save(
     _write(_encode_model(model), store, overwrite, storage_options)
 
 
-def check_savable(estimator: Any) -> None:
+def check_savable(estimator: BaseEstimator) -> None:
     """Raise IncompatibleError if `save` is going to refuse an estimator after it is fitted."""
     if isinstance(estimator, Pipeline):
         for _, step in estimator.steps:
@@ -140,7 +151,7 @@ def check_savable(estimator: Any) -> None:
     if not _is_model(estimator):
         raise _cannot_save(estimator)
 
-    def get_state(value: Any) -> dict[str, Any] | None:
+    def get_state(value: object) -> dict[str, Any] | None:
         state = get_object_state(value)
         if isinstance(value, SavedWhole) and state and "transformers" in state:
             # The fit of a ColumnTransformer replaces its selectors by the columns that they choose.
@@ -187,15 +198,17 @@ def _write(
     # Imported here because zarr is slow to import.
     from dask_dml._data.zarr.atomic_write import save_arrays
 
-    save_arrays(store, dict(model.arrays), model.data, overwrite, storage_options)
+    save_arrays(
+        store, dict(model.arrays), model.data, overwrite=overwrite, storage_options=storage_options
+    )
 
 
-def _encode_model(model: Any) -> Encoded:
+def _encode_model(model: BaseEstimator) -> Encoded:
     """Encode a fitted estimator or pipeline. Arrays of pipeline step i get the name prefix "i/"."""
     if not isinstance(model, Pipeline):
         return encode(_describe(model), get_object_state, _INLINE_BELOW)
     steps = []
-    arrays = dict[str, Any]()
+    arrays: dict[str, NDArray[np.generic]] = {}
     for number, (name, step) in enumerate(model.steps):
         encoded = Encoded({}, {}) if step in (None, "passthrough") else _encode_model(step)
         arrays |= {f"{number}/{key}": values for key, values in encoded.arrays.items()}
@@ -203,7 +216,7 @@ def _encode_model(model: Any) -> Encoded:
     return Encoded({"kind": PIPELINE, "steps": steps}, arrays)
 
 
-def _describe(model: Any) -> dict[str, Any]:
+def _describe(model: BaseEstimator) -> dict[str, Any]:
     """Return a dict of all that is saved: the class name, attributes and library versions."""
     if not _is_model(model):
         raise _cannot_save(model)
@@ -217,21 +230,19 @@ def _describe(model: Any) -> dict[str, Any]:
         }
     state = _get_estimator_state(model)
     name = getattr(type(model), "_saved_prefix", "") + type(model).__name__
-    return {"kind": WHOLE, "estimator": name} | (
-        state
-        if isinstance(model, Storable)
-        else {"environment": describe_environment(), "state": state}
-    )
+    if isinstance(model, Storable):
+        return {"kind": WHOLE, "estimator": name, **state}
+    return {"kind": WHOLE, "estimator": name, "environment": describe_environment(), "state": state}
 
 
-def get_object_state(value: Any) -> dict[str, Any] | None:
+def get_object_state(value: object) -> dict[str, Any] | None:
     """Return the attributes to save for an object nested in a model, or None if unsupported."""
     if isinstance(value, BaseEstimator) or saved_wrappers.is_wrapper_or_part(value):
         return _identify_class(value) | _get_estimator_state(value)
     if isinstance(value, np.ufunc) and value in saved_wrappers.LOGARITHMS.values():
         return {"name": value.__name__}
     if (name := type(value).__name__) in _OBJECTS:
-        return _OBJECTS[name][1](value)
+        return _OBJECTS[name].get_arguments(value)
     return get_fields(value) if type(value) in _RECORDS else None
 
 
@@ -243,14 +254,14 @@ def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
     return {"class_prefix": prefix} if prefix else {}
 
 
-def _get_estimator_state(estimator: Any) -> dict[str, Any]:
+def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
     if is_wrapper(estimator):
         _check_wrapper(estimator)
     if saved_wrappers.is_wrapper_or_part(estimator):
         return saved_wrappers.get_wrapper_state(estimator)
     cls = type(estimator)
     try:
-        known = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
+        loaded_class = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
     except LookupError:
         raise _cannot_save(estimator) from None
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
@@ -260,22 +271,24 @@ def _get_estimator_state(estimator: Any) -> dict[str, Any]:
         return estimator._state()
     # A scikit-learn transformer nested in one of ours can be saved if we have a subclass with the
     # same name. It will be loaded as that subclass.
-    if issubclass(known, type(estimator)) and not issubclass(known, Storable):
+    if issubclass(loaded_class, type(estimator)) and not issubclass(loaded_class, Storable):
         return dict(vars(estimator))
     raise _cannot_save(estimator)
 
 
-def _cannot_save(model: Any) -> IncompatibleError:
+def _cannot_save(model: BaseEstimator) -> IncompatibleError:
     name = type(model).__name__
     library = type(model).__module__.partition(".")[0]
     modules = (f"dask_dml.{package}" for package in _PACKAGES)
-    ours = next((module for module in modules if name in import_module(module).__all__), None)
-    remedy = (
-        f"use {ours}.{name}"
-        if ours and library != "dask_dml"
-        else "save a pipeline that has only steps of dask_dml, such as the best_estimator_ of "
-        "a search, or use joblib.dump, which pickles"
-    )
+    with_namesake = (module for module in modules if name in import_module(module).__all__)
+    namesake_module = next(with_namesake, None)
+    if namesake_module is not None and library != "dask_dml":
+        remedy = f"use {namesake_module}.{name}"
+    else:
+        remedy = (
+            "save a pipeline that has only steps of dask_dml, such as the best_estimator_ of "
+            "a search, or use joblib.dump, which pickles"
+        )
     return IncompatibleError(f"{library}'s {name} cannot be saved without pickle: {remedy}")
 
 
@@ -324,19 +337,7 @@ def load_model(
     >>> loaded.predict([[0.0], [3.0]]).tolist()
     [0, 1]
     """
-    # Imported here because zarr is slow to import.
-    from dask_dml._data.zarr.archive import open_model
-    from dask_dml._data.zarr.atomic_write import load_arrays
-    from dask_dml._data.zarr.job_folder import locate_model
-    from dask_dml._data.zarr.locations import check_options, options_of
-
-    check_options(storage_options, store, "store")
-    is_list = isinstance(store, list | tuple)
-    loaded = []
-    for each in store if is_list else [store]:
-        location = locate_model(open_model(each, options_of(each, storage_options)))
-        arrays, attributes = load_arrays(location)
-        loaded.append((without_secrets(each), Encoded(attributes, arrays)))
+    loaded = _read_stores(store, storage_options)
     unused = set(functions)
 
     def get_function(**fields: str) -> Callable[..., Any]:
@@ -347,10 +348,11 @@ def load_model(
         return get_function if name == SavedFunction.__name__ else _get_class(name)
 
     try:
-        if is_list:
+        if isinstance(store, list | tuple):
             model = _from_description(join_slices(loaded, _get_class))
         else:
-            model = _decode_model(loaded[0][1], get_class)
+            _, encoded = loaded[0]
+            model = _decode_model(encoded, get_class)
     except DaskDMLError:
         raise
     except MALFORMED_CONTENT_ERRORS as error:
@@ -365,7 +367,27 @@ def load_model(
     return model
 
 
-def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> Any:
+def _read_stores(
+    store: Any, storage_options: Mapping[str, Any] | None
+) -> list[tuple[str, Encoded]]:
+    """Return the name and the content of a store, or of each store in a list."""
+    # Imported here because zarr is slow to import.
+    from dask_dml._data.zarr.archive import open_model
+    from dask_dml._data.zarr.atomic_write import load_arrays
+    from dask_dml._data.zarr.job_folder import locate_model
+    from dask_dml._data.zarr.locations import check_options, options_of
+
+    check_options(storage_options, store, "store")
+    stores = store if isinstance(store, list | tuple) else [store]
+    loaded = []
+    for one_store in stores:
+        location = locate_model(open_model(one_store, options_of(one_store, storage_options)))
+        arrays, attributes = load_arrays(location)
+        loaded.append((without_secrets(one_store), Encoded(attributes, arrays)))
+    return loaded
+
+
+def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> BaseEstimator:
     """Rebuild an estimator or pipeline from the output of `_encode_model`."""
     if (kind := model.data.get("kind")) in (WHOLE, SLICE):
         return _from_description(decode(model, get_class))
@@ -375,19 +397,24 @@ def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> Any:
     for number, step in enumerate(model.data["steps"]):
         prefix = f"{number}/"
         data = step["attributes"]
-        own = {k.removeprefix(prefix): v for k, v in model.arrays.items() if k.startswith(prefix)}
-        estimator = _decode_model(Encoded(data, own), get_class) if data else "passthrough"
+        arrays = {
+            name.removeprefix(prefix): array
+            for name, array in model.arrays.items()
+            if name.startswith(prefix)
+        }
+        estimator = _decode_model(Encoded(data, arrays), get_class) if data else "passthrough"
         steps.append((step["name"], estimator))
     return Pipeline(steps)
 
 
-def _from_description(model: dict[str, Any]) -> Any:
+def _from_description(model: dict[str, Any]) -> BaseEstimator:
     """Rebuild an estimator from the output of `_describe`."""
     name = model["estimator"]
     if name in WRAPPERS and not model.get("is_custom"):
         return saved_wrappers.build_wrapper(name, **model["state"])
     cls = _get_custom_class(name) if model.get("is_custom") else _get_estimator_class(name)
-    return _build_estimator(cls, **(model if issubclass(cls, Storable) else model["state"]))
+    state = model if issubclass(cls, Storable) else model["state"]
+    return _build_estimator(cls, **state)
 
 
 def _build_nested(
@@ -401,7 +428,7 @@ def _build_nested(
     return _build_estimator(_get_estimator_class(class_prefix + name), **state)
 
 
-def _build_estimator(cls: Any, /, **state: Any) -> Any:
+def _build_estimator(cls: type[BaseEstimator], /, **state: Any) -> BaseEstimator:
     if issubclass(cls, Storable):
         # If the model was saved per party, "parameters" is None except for the party that holds
         # the target.
@@ -412,8 +439,13 @@ def _build_estimator(cls: Any, /, **state: Any) -> Any:
     estimator = object.__new__(cls)
     # A later version of scikit-learn may have added parameters, which get their default values.
     parameters = signature(cls).parameters.values()
-    defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
-    getattr(cls, "_restore", SavedWhole._restore)(estimator, defaults | state)
+    defaults = {
+        parameter.name: parameter.default
+        for parameter in parameters
+        if parameter.default is not parameter.empty
+    }
+    restore = getattr(cls, "_restore", SavedWhole._restore)  # scikit-learn's classes have none
+    restore(estimator, defaults | state)
     return estimator
 
 
@@ -424,10 +456,10 @@ def _get_class(name: str) -> Callable[..., Any]:
     if name == "Index":
         return _build_index
     if name in _OBJECTS:
-        constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name][0]), name)
+        constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name].module), name)
         return constructor
     records = {record.__name__: record for record in _RECORDS}
-    return records.get(name) or partial(_build_nested, name)
+    return records[name] if name in records else partial(_build_nested, name)
 
 
 def _build_index(data: list[object], dtype: str) -> object:
@@ -440,10 +472,11 @@ def _build_index(data: list[object], dtype: str) -> object:
     return pd.Index(data, dtype=dtype)
 
 
-def _get_estimator_class(name: str) -> Any:
+def _get_estimator_class(name: str) -> type[BaseEstimator]:
     """Look up a class by name among our public estimators and the scikit-learn ones in `_PARTS`."""
     if name in _PARTS:
-        return getattr(import_module(_PARTS[name]), name)
+        part: type[BaseEstimator] = getattr(import_module(_PARTS[name]), name)
+        return part
     # The private models have the same names as the linear ones, so they are saved with a prefix.
     packages = ["privacy"] if name.startswith("privacy.") else _PACKAGES
     name = name.removeprefix("privacy.")
@@ -457,28 +490,35 @@ def _get_estimator_class(name: str) -> Any:
 
 def _is_custom(cls: type) -> bool:
     """Whether a class is built on `dask_dml.core` by a user, and not on a built-in model."""
-    ours = (base for base in cls.__mro__ if base.__module__.startswith("dask_dml."))
-    is_own = not cls.__module__.startswith("dask_dml.") and issubclass(cls, Storable)
-    return is_own and not any("fit" in vars(base) for base in ours)
+    if _is_built_in(cls) or not issubclass(cls, Storable):
+        return False
+    # The base classes in `dask_dml.core` have no `fit`, so a built-in base with one is a model.
+    extends_built_in_model = any(_is_built_in(base) and "fit" in vars(base) for base in cls.__mro__)
+    return not extends_built_in_model
 
 
-def _get_custom_class(name: str) -> Any:
+def _is_built_in(cls: type) -> bool:
+    return cls.__module__.startswith("dask_dml.")
+
+
+def _get_custom_class(name: str) -> type[BaseEstimator]:
     """Find a custom estimator by name among the classes that this process has already defined."""
     classes: list[type] = [Storable]
     for cls in classes:  # The list grows as we iterate.
         classes += cls.__subclasses__()
-    by_module = {c.__module__: c for c in classes if c.__name__ == name and _is_custom(c)}
+    by_module = {cls.__module__: cls for cls in classes if cls.__name__ == name and _is_custom(cls)}
     # Rerunning a notebook's cell or unpickling defines a class again. Its module has the right one.
     for module, latest in by_module.items():
         current = getattr(sys.modules.get(module), name, None)
         by_module[module] = current if current in classes else latest
     if len(by_module) != 1:
-        found = f"classes of that name in {sorted(by_module)}" if by_module else "no such class"
+        defined = f"classes of that name in {sorted(by_module)}" if by_module else "no such class"
         raise IncompatibleError(
-            f"this is a saved custom model of class {name}, and this process has {found}: import "
+            f"this is a saved custom model of class {name}, and this process has {defined}: import "
             "or define exactly one before load_model, which never imports code"
         )
-    return by_module.popitem()[1]
+    (custom_class,) = by_module.values()
+    return custom_class
 
 
 # -- estimators ---------------------------------------------------------------------------------
@@ -572,58 +612,65 @@ class Storable(BaseEstimator):
         """Return the dict of values to save. Its keys are listed in `docs/export.md`."""
         self._check_whole("be saved again")
         names = getattr(self, "feature_names_in_", None)
-        classes = getattr(self, "classes_", None)
-        if classes is not None:
-            dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
-            classes = {"dtype": dtype, "values": _as_plain(classes.tolist())}
-        idle = {name: _as_plain(getattr(self, name)) for name in sorted(names_without_effect(self))}
-        # Parameters that do not affect the fit are saved only if they are plain scalars or None. A
-        # RandomState, for example, is left out.
-        idle = {name: v for name, v in idle.items() if isinstance(v, str | int | float | None)}
-        return {
-            "parameters": self._plain_params() | idle,
+        state: dict[str, object] = {
+            "parameters": self._plain_params() | self._plain_params_without_effect(),
             "environment": getattr(self, "environment_", None) or describe_environment(),
             "n_features": int(self.n_features_in_),
             "feature_names": None if names is None else [str(name) for name in names],
-            **({"coordinates": self._coordinates} if self._coordinates else {}),
-            "classes": classes,
-            "ownership": self._ownership,
-            **{name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted},
-            **{name: _as_plain(getattr(self, f"{name}_")) for name in self._fitted_numbers},
-        } | (
-            {} if self._fitted or self._fitted_numbers else {"fitted": self._unlisted_attributes()}
-        )
+        }
+        if self._coordinates:
+            state["coordinates"] = self._coordinates
+        state["classes"] = _describe_classes(getattr(self, "classes_", None))
+        state["ownership"] = self._ownership
+        for name in self._fitted:
+            state[name] = np.asarray(getattr(self, f"{name}_"))
+        for name in self._fitted_numbers:
+            state[name] = _as_plain(getattr(self, f"{name}_"))
+        if not (self._fitted or self._fitted_numbers):
+            state["fitted"] = self._unlisted_attributes()
+        return state
+
+    def _plain_params_without_effect(self) -> dict[str, object]:
+        """Return the parameters that do not affect the fit, except objects like a RandomState."""
+        parameters: dict[str, object] = {}
+        for name in sorted(names_without_effect(self)):
+            value = _as_plain(getattr(self, name))
+            if isinstance(value, str | int | float | None):
+                parameters[name] = value
+        return parameters
 
     def _unlisted_attributes(self) -> dict[str, Any]:
         """Return the fitted attributes that only this kind of model has, if they can be saved."""
-        own = {k: v for k, v in vars(self).items() if _is_fitted_name(k) and k not in _COMMON}
+        attributes = {
+            name: value
+            for name, value in vars(self).items()
+            if _is_fitted_name(name) and name not in _COMMON
+        }
         try:
-            encode(own, get_object_state)
+            encode(attributes, get_object_state)
         except TypeError as error:
             raise IncompatibleError(f"{type(self).__name__}.{error}") from None
-        return own
+        return attributes
 
     def _restore(self, state: dict[str, Any]) -> None:
         """Set the fitted attributes from the output of `_state`, skipping those that are None."""
         for name in (*self._fitted, *self._fitted_numbers):
-            if (value := state[name]) is not None:
-                if isinstance(value, list):  # NumPy would pad all strings to the longest.
-                    items = np.asarray(value, dtype=object).flat
-                    require(all(isinstance(item, int | float) for item in items), name)
-                is_array = isinstance(value, np.ndarray | list)
-                setattr(self, f"{name}_", np.asarray(value)[()] if is_array else value)
+            if state[name] is not None:
+                setattr(self, f"{name}_", _restore_numbers(name, state[name]))
         for name, value in dict(state.get("fitted") or {}).items():
             require(_is_fitted_name(name), name)
             setattr(self, name, value)
         if (coordinates := state.get("coordinates")) is not None:
             require(len(coordinates) == state["n_features"], "coordinates")
-            self._coordinates = [*map(str, coordinates)]
+            self._coordinates = list(map(str, coordinates))
         if (labels := state["classes"]) is not None:
             self.classes_ = build_array(labels["dtype"], [len(labels["values"])], labels["values"])
         if state["feature_names"] is not None:
             self.feature_names_in_ = np.asarray(state["feature_names"], dtype=object)
-        self.environment_, self._ownership = state["environment"], state["ownership"]
-        self.n_features_in_, self._slice_owner = int(state["n_features"]), state.get("owner")
+        self.environment_ = state["environment"]
+        self._ownership = state["ownership"]
+        self.n_features_in_ = int(state["n_features"])
+        self._slice_owner = state.get("owner")
         if self._slice_owner is not None:
             start, stop = state["ownership"].columns[self._slice_owner]
             self.n_features_in_ = stop - start
@@ -640,15 +687,12 @@ class Storable(BaseEstimator):
         for name in self._shapes.keys() & self._fitted:
             if self._slice_owner is not None and f"{name}_" not in attributes:
                 continue
-            array = np.asarray(attributes[f"{name}_"])
-            axes = next((each for each in self._shapes[name] if len(each) == array.ndim), "")
-            expected = tuple(map(lengths.setdefault, axes, array.shape))
-            if array.dtype.kind != "f" or array.shape != expected:
-                raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {lengths}")
+            _check_shape(name, np.asarray(attributes[f"{name}_"]), self._shapes[name], lengths)
         if (classes := attributes.get("classes_")) is not None:
             n_outputs = lengths.get("k", classes.size)
-            is_binary = (n_outputs, classes.size) == (1, 2)
-            require(classes.ndim == 1 and (is_binary or n_outputs == classes.size > 0), "classes")
+            is_binary = n_outputs == 1 and classes.size == 2
+            has_output_per_class = n_outputs > 0 and n_outputs == classes.size
+            require(classes.ndim == 1 and (is_binary or has_output_per_class), "classes")
 
     def _check_whole(self, action: str) -> None:
         """Raise an error if the model is unfitted, or holds only one party's coefficients."""
@@ -672,15 +716,46 @@ class Storable(BaseEstimator):
         }
 
 
+def _describe_classes(classes: NDArray[np.generic] | None) -> dict[str, object] | None:
+    if classes is None:
+        return None
+    dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
+    return {"dtype": dtype, "values": _as_plain(classes.tolist())}
+
+
+def _restore_numbers(name: str, value: object) -> object:
+    """Turn a saved list into an array, and an array without dimensions into a scalar."""
+    if isinstance(value, list):  # Text is refused, since NumPy would pad it all to the longest.
+        items = np.asarray(value, dtype=object).flat
+        require(all(isinstance(item, int | float) for item in items), name)
+    return np.asarray(value)[()] if isinstance(value, np.ndarray | list) else value
+
+
+def _check_shape(
+    name: str, array: NDArray[np.generic], shapes: Sequence[str], lengths: dict[str, int]
+) -> None:
+    """Raise ValueError unless an array holds floats and has one of ``shapes``, such as "kp".
+
+    ``lengths`` has the value of each letter. The first array that uses a letter adds it.
+    """
+    letters = next((shape for shape in shapes if len(shape) == array.ndim), "")
+    for letter, length in zip(letters, array.shape, strict=False):
+        lengths.setdefault(letter, length)
+    expected = tuple(lengths[letter] for letter in letters)
+    if array.dtype.kind != "f" or array.shape != expected:
+        raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {lengths}")
+
+
 def _is_fitted_name(name: str) -> bool:
     return name.endswith("_") and not name.startswith("_")
 
 
-def _is_function(value: Any) -> bool:
-    return callable(value) and not (isinstance(value, type) and issubclass(value, np.generic))
+def _is_function(value: object) -> bool:
+    is_numpy_type = isinstance(value, type) and issubclass(value, np.generic)
+    return callable(value) and not is_numpy_type
 
 
-def _as_plain(value: Any) -> Any:
+def _as_plain(value: object) -> object:
     """Normalize a value: NumPy types become Python types, tuples become lists, dicts are sorted.
 
     A checkpoint identifies its fit by the parameters, so equal values must be stored identically.
@@ -688,5 +763,6 @@ def _as_plain(value: Any) -> Any:
     if isinstance(value, np.ndarray | np.generic):
         return value.tolist()
     if isinstance(value, dict):
-        return dict(sorted(((_as_plain(k), _as_plain(v)) for k, v in value.items()), key=repr))
-    return [*map(_as_plain, value)] if isinstance(value, list | tuple) else value
+        items = [(_as_plain(key), _as_plain(item)) for key, item in value.items()]
+        return dict(sorted(items, key=repr))
+    return list(map(_as_plain, value)) if isinstance(value, list | tuple) else value
