@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from os import PathLike
-from typing import Any
 
+from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 
 from dask_dml._data.coordinates import compare_labels, format_label, read_coordinates
@@ -30,7 +30,7 @@ def remember_coordinates(model: object, coordinates: list[str] | None) -> None:
             receiver._coordinates = coordinates
 
 
-def check_coordinates(model: object, X: Any, argument: str = "X") -> None:
+def check_coordinates(model: object, X: object, argument: str = "X") -> None:
     """Raise DataError if X labels its columns differently from the model's training data.
 
     Coordinates are compared with coordinates or with column names. Comparing names with names is
@@ -49,18 +49,19 @@ def check_coordinates(model: object, X: Any, argument: str = "X") -> None:
         )
 
 
-def _get_names(X: Any) -> list[str] | None:
+def _get_names(X: object) -> list[str] | None:
     """Return the column names of a frame or a dataset, unless they merely count the columns."""
     if isinstance(X, str | PathLike) and not are_table_files(X):
         X = open_rows(X).X
-    names = [*getattr(X, "columns", getattr(X, "feature_names", ()))]
-    if names in (default_names(len(names)), [*range(len(names))]):
+    names = list(getattr(X, "columns", getattr(X, "feature_names", ())))
+    are_positions = names == list(range(len(names)))
+    if are_positions or names == default_names(len(names)):
         return None
     # The levels of a MultiIndex may lack the names that stacked coordinates have.
-    return None if isinstance(names[0], tuple) else [*map(format_label, names)]
+    return None if isinstance(names[0], tuple) else list(map(format_label, names))
 
 
-def _iter_receivers(model: Any) -> Iterator[Any]:
+def _iter_receivers(model: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield the model, and the estimators within it that get its input unchanged."""
     if isinstance(model, Pipeline):
         inner = next(iter(flatten_pipeline(model)), None)

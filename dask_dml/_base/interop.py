@@ -11,7 +11,7 @@ import pandas as pd
 import scipy.sparse
 from dask.base import is_dask_collection
 from sklearn import get_config
-from sklearn.base import MetaEstimatorMixin
+from sklearn.base import BaseEstimator, MetaEstimatorMixin
 from sklearn.compose import ColumnTransformer
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
@@ -33,13 +33,15 @@ def takes_lazy_data(value: Any) -> bool:
     subclasses.
     """
     if isinstance(value, Mapping):
-        return takes_lazy_data([*value.values()])
+        return takes_lazy_data(list(value.values()))
     if isinstance(value, list | tuple) or (isinstance(value, np.ndarray) and value.dtype == object):
         return all(map(takes_lazy_data, value))
     if type(value) is Pipeline:
         return takes_lazy_data(value.steps)
-    if not (hasattr(value, "fit") and hasattr(value, "get_params")):
-        return not hasattr(value, "fit")
+    if not hasattr(value, "fit"):  # a plain parameter
+        return True
+    if not hasattr(value, "get_params"):
+        return False
     modules = {name for kind in type(value).__mro__ for name in kind.__module__.split(".")}
     if modules.isdisjoint({"dask", "dask_dml", "dask_ml"}):
         return False
@@ -54,20 +56,27 @@ def to_memory(*given: Any) -> list[Any]:
     A `Dataset` becomes its feature matrix, which is a DataFrame if it is dense with named columns.
     """
     opened = [_open(values) for values in given]
-    lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
-    # Graph optimization is disabled, so that tasks shared between the values run only once.
-    tasks = [np.array(opened[n].to_delayed(optimize_graph=False)).tolist() for n in lazy]
-    computed = [*map(widen_and_fill, given)]
-    for n, parts in zip(lazy, compute_tasks(tasks, is_local=False) if tasks else (), strict=True):
-        if is_dask_frame(opened[n]):
+    lazy_indices = [index for index, values in enumerate(opened) if is_dask_collection(values)]
+    tasks = [_list_tasks(opened[index]) for index in lazy_indices]
+    results = [widen_and_fill(values) for values in given]
+    if not tasks:
+        return results
+    for index, parts in zip(lazy_indices, compute_tasks(tasks, is_local=False), strict=True):
+        if is_dask_frame(opened[index]):
             from dask.dataframe.dispatch import concat
 
-            computed[n] = concat(parts)  # unlike pandas.concat, this merges the categories
+            results[index] = concat(parts)  # unlike pandas.concat, this merges the categories
         else:
-            rows = open_rows(given[n])
+            rows = open_rows(given[index])
             names = None if rows.dataset is None else rows.names
-            computed[n] = as_standard(_join(parts, axis=0), names)
-    return computed
+            results[index] = as_standard(_join(parts, axis=0), names)
+    return results
+
+
+def _list_tasks(collection: Any) -> object:
+    """Return a Delayed for each block or partition, in nested lists with one level per axis."""
+    # Graph optimization is disabled, so that tasks shared between collections run only once.
+    return np.array(collection.to_delayed(optimize_graph=False)).tolist()
 
 
 def as_standard(X: Any, names: Any = None) -> Any:
@@ -82,18 +91,20 @@ def as_standard(X: Any, names: Any = None) -> Any:
     return pd.DataFrame(X, columns=names) if is_named else X
 
 
-def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> dict[str, Any]:
+def route_weights(
+    estimator: BaseEstimator, weights: object, params: Mapping[str, Any]
+) -> dict[str, Any]:
     """Add a dataset's sample weights to the fit parameters, unless they already include weights."""
     name = "sample_weight"
-    last = estimator
     if weights is None or any(key.endswith(name) for key in params):
         return dict(params)
     if get_config()["enable_metadata_routing"]:
         return {**params, name: weights}
     prefix = ""
+    last = estimator
     while isinstance(last, Pipeline):
-        prefix = f"{prefix}{last.steps[-1][0]}__"
-        last = last.steps[-1][1]
+        step_name, last = last.steps[-1]
+        prefix += f"{step_name}__"
     if has_fit_parameter(last, name):
         return {**params, prefix + name: weights}
     if not takes_lazy_data(last):
@@ -117,5 +128,8 @@ def _join(parts: Any, axis: int) -> Any:
         return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
     blocks = [_join(part, axis + 1) for part in parts]
     if any(map(scipy.sparse.issparse, blocks)):
-        return (scipy.sparse.hstack if axis else scipy.sparse.vstack)(blocks, format="csr")
-    return blocks[0] if axis and len(blocks) == 1 else np.concatenate(blocks, axis=axis)
+        stack = scipy.sparse.vstack if axis == 0 else scipy.sparse.hstack
+        return stack(blocks, format="csr")
+    if axis > 0 and len(blocks) == 1:
+        return blocks[0]  # Joining the rows will copy it anyway.
+    return np.concatenate(blocks, axis=axis)

@@ -135,21 +135,7 @@ def open_dataset(
                     f"store: leave it out, or give a list, [{without_secrets(repr(store))}, ...]"
                 )
         return open_single_dataset(store, storage_options)
-    if len(store) < 2:
-        raise IncompatibleError(
-            f"open_dataset joins a list of two or more stores, and {len(store)} were given: give "
-            "the stores of all parties, or one store that is not in a list"
-        )
-    if join not in ("id", "rows"):
-        raise IncompatibleError(
-            "open_dataset of a list needs join='id', which matches rows by the ids of each store, "
-            f"or join='rows', which puts all rows into one dataset, and got join={join!r}"
-        )
-    if join == "rows" and not (key is None and target is None):
-        raise IncompatibleError(
-            "open_dataset(join='rows') matches no ids, and every store has a target: leave out "
-            "key=... and target=..., or use join='id'"
-        )
+    _check_join(len(store), join, key, target)
     check_options(storage_options, store, "store")
     from dask_dml._data.parties.join import (
         PartyReader,
@@ -159,16 +145,36 @@ def open_dataset(
         join_stores,
     )
 
-    site = PartyReader(is_pinned=False)
     if owners is None:
+        reader = PartyReader(is_pinned=False)
         owners = default_party_names(store, storage_options)
     else:
         from dask_dml._distributed.party_workers import pinned_site
         from dask_dml._supervision.client import current_client
 
         check_party_names(owners, len(store))
-        site = pinned_site(owners, current_client(), current_policy())
+        reader = pinned_site(owners, current_client(), current_policy())
     stores = dict(zip(owners, store, strict=True))
     if join == "rows":
-        return join_rows(stores, site, storage_options)
-    return join_stores(stores, key, target, site, storage_options)
+        return join_rows(stores, reader, storage_options)
+    return join_stores(stores, key, target, reader, storage_options=storage_options)
+
+
+def _check_join(
+    n_stores: int, join: str | None, key: bytes | str | None, target: str | None
+) -> None:
+    if n_stores < 2:
+        raise IncompatibleError(
+            f"open_dataset joins a list of two or more stores, and {n_stores} were given: give "
+            "the stores of all parties, or one store that is not in a list"
+        )
+    if join not in ("id", "rows"):
+        raise IncompatibleError(
+            "open_dataset of a list needs join='id', which matches rows by the ids of each store, "
+            f"or join='rows', which puts all rows into one dataset, and got join={join!r}"
+        )
+    if join == "rows" and (key is not None or target is not None):
+        raise IncompatibleError(
+            "open_dataset(join='rows') matches no ids, and every store has a target: leave out "
+            "key=... and target=..., or use join='id'"
+        )

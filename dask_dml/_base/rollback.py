@@ -50,14 +50,17 @@ def make_attempt_opener(estimator: object) -> Callable[[], AbstractContextManage
 
     If calls on the same estimator are nested, only the outermost one is repeated.
     """
-    return Rollback(estimator).open_attempt if get_rollback(estimator) is None else nullcontext
+    is_nested = get_rollback(estimator) is not None
+    return nullcontext if is_nested else Rollback(estimator).open_attempt
 
 
 def get_rollback(estimator: object) -> Rollback | None:
     """Return the rollback of the call that is fitting an estimator, if there is one."""
     reference = _current.get()
     rollback = None if reference is None else reference()
-    return rollback if rollback is not None and rollback.estimator is estimator else None
+    if rollback is None or rollback.estimator is not estimator:
+        return None
+    return rollback
 
 
 class Rollback:
@@ -76,7 +79,7 @@ class Rollback:
         """Reset the estimator if an audit fails, and swallow its error unless that is fatal."""
         attributes = vars(self.estimator)
         before = dict(attributes)
-        rewinds = [_save_generator(each) for each in _iter_generators(before.values())]
+        rewinds = [_save_generator(generator) for generator in _iter_generators(before.values())]
         self._n_runs = 0
         token = _current.set(ref(self))
         try:
@@ -100,7 +103,9 @@ class Rollback:
         if not isinstance(cv, Iterator):
             yield
             return
-        attributes["cv"], self._unread_splits = tee(self._unread_splits or cv)
+        splits = cv if self._unread_splits is None else self._unread_splits
+        # One copy is for this attempt, and the other for the next.
+        attributes["cv"], self._unread_splits = tee(splits)
         try:
             yield
         finally:
@@ -148,7 +153,7 @@ def _iter_generators(attributes: Iterable[Any]) -> Iterator[_Generator]:
         if isinstance(source, _Generator):
             yield source
         elif is_random_splitter and source is None:
-            yield check_random_state(None)
+            yield check_random_state(None)  # NumPy's global generator
 
 
 def _save_generator(generator: _Generator) -> Callable[[], None]:
@@ -160,6 +165,7 @@ def _save_generator(generator: _Generator) -> Callable[[], None]:
 
 @contextmanager
 def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
+    """Audit the last answers of a run, also if it ends in an error that they may have caused."""
     try:
         yield
     except (AuditError, ClusterError):
@@ -183,6 +189,13 @@ def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEve
     if driver is not None and driver.address in error.faulty:
         action += f". {driver.address} also hosts the driver, whose own arithmetic is not audited"
     return tuple(
-        FaultEvent(time.time(), FAULTY, worker, evidence, action, run=error.run)
+        FaultEvent(
+            time_s=time.time(),
+            kind=FAULTY,
+            worker=worker,
+            evidence=evidence,
+            action=action,
+            run=error.run,
+        )
         for worker, evidence in error.faulty.items()
     )

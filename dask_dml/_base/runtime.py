@@ -10,6 +10,7 @@ from typing import Any, Literal, Self
 
 import dask
 from distributed import Client, secede
+from sklearn.base import BaseEstimator
 
 from dask_dml._asynchronous.topology import TrainingPlan, check_groups
 from dask_dml._compat.distributed import fetch_workers
@@ -125,7 +126,7 @@ class Runtime:
     plan: TrainingPlan = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        names = (given.name for given in fields(TrainingPlan))
+        names = (setting.name for setting in fields(TrainingPlan))
         plan = TrainingPlan(**{name: getattr(self, name) for name in names})
         object.__setattr__(self, "plan", plan)
         if not (self.client is None or self.client == "local" or isinstance(self.client, Client)):
@@ -154,22 +155,29 @@ class Runtime:
         return self.driver == "client" or self.client == "local"
 
     def __repr__(self) -> str:
-        given, usual = (
-            [f"{each.name}={getattr(runtime, each.name)!r}" for each in fields(self) if each.repr]
-            for runtime in (self, Runtime())
-        )
-        return f"Runtime({', '.join(text for text in given if text not in usual)})"
+        default = Runtime()
+        names = [parameter.name for parameter in fields(self) if parameter.repr]
+        changed = []
+        for name in names:
+            # The texts are compared, since `mixing` may be an array.
+            text = repr(getattr(self, name))
+            if text != repr(getattr(default, name)):
+                changed.append(f"{name}={text}")
+        return f"Runtime({', '.join(changed)})"
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
         # sklearn.clone deep-copies parameters, but clones must share the client's connection.
         return self
 
     def __copy__(self) -> Self:
         return self
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         # A client cannot be pickled, and a fitted model must be able to outlive its cluster.
-        return vars(self) | ({"client": None} if isinstance(self.client, Client) else {})
+        state = dict(vars(self))
+        if isinstance(self.client, Client):
+            state["client"] = None
+        return state
 
     def _create_cache(self, source: Source) -> FitCache:
         """Return the disk cache for a fit on ``source``, which the caller has to close."""
@@ -204,7 +212,13 @@ class Runtime:
 
         with dask.annotate(**annotations_of(lazy)):
             return ClusterExecutor(
-                client, source, run_id, self.faults, expected_rounds, cache, faulty
+                client,
+                source,
+                run_id,
+                self.faults,
+                expected_rounds=expected_rounds,
+                cache=cache,
+                faulty=faulty,
             )
 
     def _shuffle(
@@ -219,10 +233,10 @@ class Runtime:
     def _sample_chunks(self, source: Source) -> DaskSource | None:
         """Return a chunk for each worker to read, or None if reading cannot be audited."""
         client = _cluster(self._client())
-        is_read = isinstance(source, DaskSource) and not source.is_on_cluster
-        if client is None or not is_read or not self.faults.audit:
+        if client is None or not self.faults.audit:
             return None
-        assert isinstance(source, DaskSource)
+        if not isinstance(source, DaskSource) or source.is_on_cluster:  # There is nothing to read.
+            return None
         n_workers = len(fetch_workers(client))
         return source.take_first_chunks(n_workers) if n_workers > 1 else None
 
@@ -252,9 +266,8 @@ class Runtime:
             if needs_rows:
                 raise IncompatibleError(
                     f"{request.requester} needs products of all columns of a row, and those of "
-                    f"{owners} "
-                    "may not be brought together: use solver='auto', 'lbfgs', 'block-newton' "
-                    "or 'gd', of an estimator that has them"
+                    f"{owners} may not be brought together: use solver='auto', 'lbfgs', "
+                    "'block-newton' or 'gd', of an estimator that has them"
                 )
             return source, f"columns of {owners} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid
@@ -292,7 +305,7 @@ class Runtime:
         return self.client
 
 
-def check_runtime_and_callbacks(estimator: Any) -> None:
+def check_runtime_and_callbacks(estimator: BaseEstimator) -> None:
     """Raise TypeError if an estimator's ``runtime`` or ``callbacks`` is of the wrong type."""
     if not isinstance(estimator.runtime, Runtime | None):
         raise wrong_argument(estimator, "runtime", "a dask_dml.Runtime or None", TypeError)
@@ -305,7 +318,7 @@ def default_runtime() -> Runtime:
     return Runtime(faults=current_policy())
 
 
-def get_runtime(estimator: Any) -> Runtime | None:
+def get_runtime(estimator: object) -> Runtime | None:
     """Return the runtime that decides on the driver: the most specific one among all steps."""
 
     def rank(runtime: Runtime) -> tuple[bool, bool, bool]:
@@ -314,18 +327,20 @@ def get_runtime(estimator: Any) -> Runtime | None:
     return max(_list_runtimes(estimator), key=rank, default=None)
 
 
-def _list_runtimes(value: Any) -> Iterator[Runtime]:
+def _list_runtimes(value: object) -> Iterator[Runtime]:
     """Yield the runtimes in an estimator, a pipeline, a search or a dict of these."""
     if isinstance(value, Runtime):
         yield value
     elif isinstance(value, Mapping):
-        yield from _list_runtimes([*value.values()])
+        yield from _list_runtimes(list(value.values()))
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _list_runtimes(item)
     elif hasattr(type(value), "get_params") and not isinstance(value, type):
         # Private and fitted attributes are skipped, which leaves the parameters.
-        yield from _list_runtimes([v for n, v in vars(value).items() if n == n.strip("_")])
+        for name, attribute in list(vars(value).items()):
+            if not (name.startswith("_") or name.endswith("_")):
+                yield from _list_runtimes(attribute)
 
 
 def _cluster(client: Client | Literal["local"] | None) -> Client | None:

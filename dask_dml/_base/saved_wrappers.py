@@ -71,12 +71,12 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
         if attributes.fitted in state:
             # The unfitted model may hold column selectors, and a frozen one would be saved twice.
             del state[attributes.parameter]
-    if "best_threshold_" in state:
+    if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         state["pos_label"] = compat.get_tuned_pos_label(wrapper)
     if "calibrators" in state and hasattr(wrapper.estimator, "predict_proba"):
         state["calibrates_probabilities"] = compat.calibrates_probabilities()
     if cls.__name__ == "IsotonicRegression":
-        state.pop("f_", None)
+        state.pop("f_", None)  # a SciPy interpolator, which is rebuilt from the thresholds
     return state
 
 
@@ -94,11 +94,13 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
     if name in WRAPPERS:
         models = get_wrapped(wrapper)
         parameter_name = WRAPPERS[name].parameter
-        require(models and all(isinstance(each, BaseEstimator) for each in models), parameter_name)
+        require(
+            models and all(isinstance(model, BaseEstimator) for model in models), parameter_name
+        )
         setattr(wrapper, parameter_name, models[0])  # A new fit clones it.
-    if "best_threshold_" in state:
+    if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         compat.set_tuned_pos_label(wrapper, state["pos_label"])
-    if "X_thresholds_" in state:
+    if "X_thresholds_" in state:  # a fitted IsotonicRegression
         for key in ("X_thresholds_", "y_thresholds_"):
             require(state[key].ndim == 1 and state[key].dtype.kind == "f", key)
         compat.build_interpolation(wrapper)

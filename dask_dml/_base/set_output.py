@@ -52,40 +52,46 @@ class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ign
 
 def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
-    def call(self: Any, X: Any, *args: Any, **options: Any) -> Any:
+    def call(self: RowTransformer, X: object, *args: object, **options: object) -> Any:
         return in_container(method(self, X, *args, **options), X, self)
 
     return call
 
 
-def names_out(transformer: Any) -> pd.Index[Any]:
+def names_out(transformer: TransformerMixin) -> pd.Index[Any]:
     """Return the output feature names, or integers if the training data had no column names."""
     names = transformer.get_feature_names_out()
     has_names = hasattr(transformer, "feature_names_in_")
     return pd.Index(names, dtype=object) if has_names else pd.RangeIndex(len(names))
 
 
-def in_container(output: Any, X: Any, transformer: Any) -> Any:
+def in_container(output: Any, X: Any, transformer: TransformerMixin) -> Any:
     """Wrap ``output`` in the container set with `set_output`, or else in the same type as X.
 
     Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
     same applies if X is None, which means that the input was a list of documents.
     """
-    requested = get_output_library(transformer)
-    if is_dask_frame(output) or (requested == "default" and is_frame(output) and is_frame(X)):
+    library = get_output_library(transformer)
+    is_frame_requested = library != "default"
+    if is_dask_frame(output):
         return output
-    is_sparse = isinstance(output, CategoricalBlock) or issparse(getattr(output, "_meta", output))
-    is_sparse |= getattr(transformer, "sparse_output", False) is True
+    if is_frame(output) and is_frame(X) and not is_frame_requested:
+        return output
     if isinstance(output, EncodedRows) and X is not None:
-        output.encoding = replace(
-            output.encoding, is_of_frame=is_of_frame(X) or requested != "default"
-        )
-    if requested != "default":
-        return _to_frame(output, X, requested, transformer.get_feature_names_out())
-    return output if is_sparse else like_rows(output, X, transformer)
+        output.encoding = replace(output.encoding, is_of_frame=is_of_frame(X) or is_frame_requested)
+    if is_frame_requested:
+        return _to_frame(output, X, library, transformer.get_feature_names_out())
+    if _is_sparse(output) or getattr(transformer, "sparse_output", False) is True:
+        return output
+    return like_rows(output, X, transformer)
 
 
-def like_rows(output: Any, X: Any, transformer: Any, names: Any = None) -> Any:
+def _is_sparse(output: object) -> bool:
+    example_block = getattr(output, "_meta", output)  # A dask array has `_meta`.
+    return isinstance(output, CategoricalBlock) or issparse(example_block)
+
+
+def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = None) -> Any:
     """If X is a DataFrame, convert ``output`` to the same type, with named columns."""
     if is_frame(X) or is_dask_frame(X):
         return _to_frame(output, X, "pandas", transformer._names_out if names is None else names)
@@ -95,9 +101,9 @@ def like_rows(output: Any, X: Any, transformer: Any, names: Any = None) -> Any:
         return type(X).from_pandas(table, preserve_index=False)
     if library not in get_frame_adapters():
         return output
-    return _to_frame(
-        output, X, library, transformer.get_feature_names_out() if names is None else names
-    )
+    if names is None:
+        names = transformer.get_feature_names_out()
+    return _to_frame(output, X, library, names)
 
 
 def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
@@ -105,7 +111,7 @@ def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
     adapter = get_frame_adapters()[library]
     if adapter.is_supported_container(output):
         return output
-    names = [*names]  # a plain list lets pandas choose its own string dtype
+    names = list(names)  # a plain list lets pandas choose its own string dtype
     if isinstance(output, EncodedRows):
         return output.to_frame(names)
     if isinstance(output, TransformedRows) and output.is_locked:

@@ -28,7 +28,9 @@ class Supervision(Scope):
     @property
     def faults(self) -> pd.DataFrame:
         """One row for each fault event in the scope, with the columns of a model's ``faults_``."""
-        return tabulate_faults([describe_fault(*fault) for fault in self.list_faults()])
+        return tabulate_faults(
+            [describe_fault(fault.event, fault.round) for fault in self.list_faults()]
+        )
 
     def give_up(self, message: str) -> None:
         """Do nothing, since a user who catches the error may add workers and try again."""
@@ -94,7 +96,9 @@ def supervise(
         if client is not None:
             opened.enter_context(using_client(client))
         scope = opened.enter_context(Supervision(faults))
-        if (client := client or cluster_client()) is not None:
+        if client is None:
+            client = cluster_client()
+        if client is not None:
             if not is_connected(client):
                 raise ClusterError(
                     f"supervise needs a connected client, but this one is {client.status}: create "
@@ -115,7 +119,8 @@ def supervised(function: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with open_scope(args[0] if args else kwargs.get("model")):
+        estimator = args[0] if args else kwargs.get("model")
+        with open_scope(estimator):
             return function(*args, **kwargs)
 
     return call
