@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates
@@ -26,6 +26,7 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._engine.solver import S, Solver
+from dask_dml._engine.sums import rebuild_sequence
 from dask_dml._matrix.operations import as_csr, is_csr
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError, IncompatibleError
@@ -36,9 +37,9 @@ T = TypeVar("T")
 def train(
     estimator: Estimator,
     make_solver: Callable[[DataSummary], Solver[S]],
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
+    X: object,
+    y: object = None,
+    sample_weight: object = None,
 ) -> S:
     """Run a solver on the data, and return its final state.
 
@@ -93,26 +94,25 @@ def train(
     1
     """
     estimator._check_arguments()
-    rows, form = open_samples(estimator, X, y, sample_weight)
-    return call_with_rollback(estimator, partial(_train, estimator, make_solver, rows, form))
+    rows, block_format = open_samples(estimator, X, y, sample_weight)
+    return call_with_rollback(estimator, lambda: _train(estimator, make_solver, rows, block_format))
 
 
 def _train(
     estimator: Estimator,
     make_solver: Callable[[DataSummary], Solver[S]],
     rows: Rows,
-    form: BlockFormat,
+    block_format: BlockFormat,
 ) -> S:
     with estimator._open_run(rows) as run:
         summary = run.summarize(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
         solver = make_solver(summary.total)
         spec = run.describe(type(estimator).__name__)
-        guarded = replace(run, executor=_GuardedExecutor(run.executor, form))
-        state: S
+        guarded = replace(run, executor=_GuardedExecutor(run.executor, block_format))
         state, passes = guarded.train(solver, spec, summary)
     estimator.n_iter_ = state.n_iter
     estimator.n_passes_ = passes
-    estimator.sample_shape_ = form.shape or (estimator.n_features_in_,)
+    estimator.sample_shape_ = block_format.shape or (estimator.n_features_in_,)
     if estimator._target_kind is TargetKind.CLASSES:
         estimator.classes_ = summary.total.classes
     return state
@@ -121,9 +121,9 @@ def _train(
 def ask(
     estimator: Estimator,
     query: Query[A],
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
+    X: object,
+    y: object = None,
+    sample_weight: object = None,
     steps: Sequence[Step] = (),
 ) -> A:
     """Evaluate a query on every block of the data, and return the sum of the results.
@@ -143,16 +143,18 @@ def ask(
     >>> ask(model, ColumnTotals(), X, y).tolist()
     [6.0]
     """
-    rows, form = open_samples(estimator, X, y, sample_weight)
-    check_sample_shape(estimator, form)
+    rows, block_format = open_samples(estimator, X, y, sample_weight)
+    check_sample_shape(estimator, block_format)
     check_coordinates(estimator, X)
-    guarded = [_GuardedStep(step, form) for step in steps]
+    guarded = [_GuardedStep(step, block_format) for step in steps]
     return estimator._run_query(
-        _GuardedQuery(query, form), rows.X, rows.y, rows.sample_weight, guarded
+        _GuardedQuery(query, block_format), rows.X, rows.y, rows.sample_weight, steps=guarded
     )
 
 
-def map_rows(estimator: Estimator, function: Callable[[Any], Any], X: Any, meta: Any = None) -> Any:
+def map_rows(
+    estimator: Estimator, function: Callable[[Any], Any], X: object, meta: ArrayLike | None = None
+) -> Any:
     """Apply a function to each block of samples, as a model's `predict` or `transform` does.
 
     Parameters
@@ -187,20 +189,23 @@ def map_rows(estimator: Estimator, function: Callable[[Any], Any], X: Any, meta:
     >>> offsets.shape, offsets[0].compute().tolist()
     ((4, 2), [-1.0, -1.0])
     """
-    rows, form = open_samples(estimator, X)
-    check_sample_shape(estimator, form)
+    rows, block_format = open_samples(estimator, X)
+    check_sample_shape(estimator, block_format)
     check_coordinates(estimator, X)
     if meta is None:
+        zeros = np.zeros((1, estimator.n_features_in_), rows.dtype)
         with np.errstate(all="ignore"):
-            meta = function(form.features(np.zeros((1, estimator.n_features_in_), rows.dtype)))
+            meta = function(block_format.features(zeros))
     empty = np.asarray(meta)[:0]
-    apply = partial(_apply, function, form, empty)
+    apply = partial(_apply, function, block_format, empty)
     mapped = estimator._map_rows(apply, rows.X, empty.dtype, empty.shape[1:])
     return as_predictions(mapped, estimator)
 
 
-def _apply(function: Callable[[Any], Any], form: BlockFormat, empty: Any, X: Any) -> Any:
-    return function(form.features(X)) if X.shape[0] else empty
+def _apply(
+    function: Callable[[Any], Any], block_format: BlockFormat, empty: NDArray[np.generic], X: Any
+) -> Any:
+    return function(block_format.features(X)) if X.shape[0] else empty
 
 
 @dataclass(frozen=True)
@@ -221,67 +226,84 @@ class BlockFormat:
 
     def __call__(self, block: Block) -> Block:
         y = block.y if self.has_target else None
-        return make_read_only(block._replace(X=None, y=y))._replace(X=self.features(block.X))
+        without_features = make_read_only(block._replace(X=None, y=y))
+        return without_features._replace(X=self.features(block.X))
 
 
 def open_samples(
-    estimator: Estimator, X: Any, y: Any = None, sample_weight: Any = None
+    estimator: Estimator, X: Any, y: object = None, sample_weight: object = None
 ) -> tuple[Rows, BlockFormat]:
     """Like `open_rows`, but also for samples of several dimensions, which are stored flat."""
     rows = open_rows(X, y, sample_weight)
     if rows.dataset is not None:
-        y = rows.y
-        stored = rows.dataset.y
-        if y is None and stored is not None:
-            # An unsupervised model may be fitted on a dataset with text labels.
-            is_usable = stored.dtype.kind in "biuf" or estimator._target_kind is not TargetKind.NONE
-            y = stored if is_usable else None
-        stored_shape = rows.dataset.sample_shape
-        shape = stored_shape if len(stored_shape) > 1 else ()
-        return replace(rows, y=y), BlockFormat(shape, y is not None)
+        return _open_dataset_samples(estimator, rows)
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     if isinstance(X, np.ndarray) and X.dtype == np.float16:
         X = X.astype(np.float32)  # as for a frame; scikit-learn would choose float64
-    shape = tuple(X.shape[1:]) if getattr(X, "ndim", 0) > 2 else ()
-    return replace(rows, X=flatten_samples(X) if shape else X), BlockFormat(shape, y is not None)
+    shape: tuple[int, ...] = ()
+    if getattr(X, "ndim", 0) > 2:
+        shape = tuple(X.shape[1:])
+        X = flatten_samples(X)
+    return replace(rows, X=X), BlockFormat(shape, has_target=y is not None)
 
 
-def check_sample_shape(estimator: Estimator, form: BlockFormat) -> None:
+def _open_dataset_samples(estimator: Estimator, rows: Rows) -> tuple[Rows, BlockFormat]:
+    dataset = rows.dataset
+    assert dataset is not None
+    y = rows.y
+    if y is None and dataset.y is not None:
+        # An unsupervised model may be fitted on a dataset with text labels, and then ignores them.
+        is_supervised = estimator._target_kind is not TargetKind.NONE
+        if is_supervised or dataset.y.dtype.kind in "biuf":
+            y = dataset.y
+    shape = _shape_unless_flat(dataset.sample_shape)
+    return replace(rows, y=y), BlockFormat(shape, has_target=y is not None)
+
+
+def _shape_unless_flat(sample_shape: tuple[int, ...]) -> tuple[int, ...]:
+    return sample_shape if len(sample_shape) > 1 else ()
+
+
+def check_sample_shape(estimator: Estimator, block_format: BlockFormat) -> None:
     """Raise a `DataError` if the samples have other dimensions than those of the training data.
 
     The numbers of features of matrices are compared later, together with their names.
     """
     check_is_fitted(estimator)
     fitted = vars(estimator).get("sample_shape_", (estimator.n_features_in_,))
-    if form.shape != (fitted if len(fitted) > 1 else ()):
-        found = f"samples of shape {form.shape}" if form.shape else "flat samples"
+    if block_format.shape != _shape_unless_flat(fitted):
+        actual = f"samples of shape {block_format.shape}" if block_format.shape else "flat samples"
         raise DataError(
-            f"X has {found}, but {type(estimator).__name__} was fitted on samples of shape "
+            f"X has {actual}, but {type(estimator).__name__} was fitted on samples of shape "
             f"{fitted}: use X.reshape{(-1, *fitted)}, where the X of a dataset is dataset.X"
         )
 
 
 def make_read_only(value: T) -> T:
     """Return a copy of nested containers and objects, with read-only views of their arrays."""
-    given: Any = value
-    if isinstance(given, np.ndarray):
-        result: Any = _normalize_memory(given).view()
-        result.flags.writeable = False
-    elif type(given) is dict:
-        result = {key: make_read_only(item) for key, item in given.items()}
-    elif isinstance(given, list | tuple):
-        result = getattr(type(given), "_make", type(given))(map(make_read_only, given))
-    elif names := _list_attributes(given):
-        result = copy(given)
-        for name in names:
-            object.__setattr__(result, name, make_read_only(getattr(given, name)))
-    else:
+    return cast(T, _make_read_only(value))
+
+
+def _make_read_only(value: object) -> object:
+    if isinstance(value, np.ndarray):
+        view = _normalize_memory(value).view()
+        view.flags.writeable = False
+        return view
+    if type(value) is dict:
+        return {key: _make_read_only(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return rebuild_sequence(value, map(_make_read_only, value))
+    names = _list_attributes(value)
+    if not names:
         return value
-    protected: T = result
-    return protected
+    copied = copy(value)
+    for name in names:
+        # Unlike `setattr`, this works on frozen dataclasses.
+        object.__setattr__(copied, name, _make_read_only(getattr(value, name)))
+    return copied
 
 
-def _normalize_memory(array: NDArray[Any]) -> NDArray[Any]:
+def _normalize_memory(array: NDArray[np.generic]) -> NDArray[np.generic]:
     """Return an array whose sums do not depend on whether it has been sent to another worker.
 
     Dask delivers arrays unaligned and contiguous, which changes the order in which NumPy adds.
@@ -291,15 +313,15 @@ def _normalize_memory(array: NDArray[Any]) -> NDArray[Any]:
     return array if array.flags.aligned else array.copy(order="K")
 
 
-def _list_attributes(value: Any) -> list[str]:
+def _list_attributes(value: object) -> list[str]:
     if is_csr(value):
         return ["data", "indices", "indptr"]
     if is_dataclass(value) and not isinstance(value, type):
         return [field.name for field in fields(value)]
-    return [*getattr(value, "__dict__", ())] if isinstance(value, Query | Step) else []
+    return list(getattr(value, "__dict__", ())) if isinstance(value, Query | Step) else []
 
 
-def call_guarded(function: Callable[..., T], *arguments: Any) -> T:
+def call_guarded(function: Callable[..., T], *arguments: object) -> T:
     """Call custom code, and explain NumPy's error if it writes to a read-only array."""
     try:
         return function(*arguments)
@@ -314,6 +336,7 @@ def call_guarded(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def _of_inner(name: str) -> Any:
+    """Return a property that reads an attribute of the wrapped query or step."""
     return property(lambda guard: getattr(guard.inner, name))
 
 
@@ -322,14 +345,20 @@ class _GuardedQuery(Query[A]):
     """Runs a custom query on a formatted block, with all shared arrays read-only."""
 
     inner: Query[A]
-    form: BlockFormat
+    block_format: BlockFormat
 
-    reads, is_aggregate, is_bulky = map(_of_inner, ("reads", "is_aggregate", "is_bulky"))
-    label, what, order, share = map(_of_inner, ("label", "what", "order", "share"))
-    class_name, result_nbytes = map(_of_inner, ("class_name", "result_nbytes"))
+    reads = _of_inner("reads")
+    is_aggregate = _of_inner("is_aggregate")
+    is_bulky = _of_inner("is_bulky")
+    label = _of_inner("label")
+    what = _of_inner("what")
+    order = _of_inner("order")
+    share = _of_inner("share")
+    class_name = _of_inner("class_name")
+    result_nbytes = _of_inner("result_nbytes")
 
     def __call__(self, block: Block) -> A:
-        return call_guarded(make_read_only(self.inner), self.form(block))
+        return call_guarded(make_read_only(self.inner), self.block_format(block))
 
     @property
     def delta(self) -> Self:
@@ -350,24 +379,25 @@ class _GuardedStep(Step):
     """Like `_GuardedQuery`, for a step."""
 
     inner: Step
-    form: BlockFormat
+    block_format: BlockFormat
 
-    name, reads = map(_of_inner, ("name", "reads"))
+    name = _of_inner("name")
+    reads = _of_inner("reads")
 
-    def __call__(self, block: Block) -> Any:
-        return call_guarded(make_read_only(self.inner), self.form(block))
+    def __call__(self, block: Block) -> object:
+        return call_guarded(make_read_only(self.inner), self.block_format(block))
 
     def for_block(self, number: int) -> Step:
         return replace(self, inner=self.inner.for_block(number))
 
 
 class _GuardedExecutor(Executor):
-    def __init__(self, inner: Executor, form: BlockFormat) -> None:
+    def __init__(self, inner: Executor, block_format: BlockFormat) -> None:
         super().__init__(inner)
-        self._form = form
+        self._block_format = block_format
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
-        return self.inner.run_round(_GuardedQuery(query, self._form), round)
+        return self.inner.run_round(_GuardedQuery(query, self._block_format), round)
 
     def derive(self, step: Step) -> None:
-        self.inner.derive(_GuardedStep(step, self._form))
+        self.inner.derive(_GuardedStep(step, self._block_format))

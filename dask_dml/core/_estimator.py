@@ -1,6 +1,7 @@
-"""The base class of all estimators, which opens the data, runs the fit and records its history.
+"""The base class of all estimators, which checks their parameters and their input.
 
-The built-in models call `_open_run`. Custom ones use the functions of `_custom`.
+The built-in models call `_open_run`. Custom ones use the functions of `_custom`. The work of
+opening a fit is in `_run` and `_resumption`, and that of comparing features in `_features`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
+from numpy.typing import DTypeLike
 from sklearn.base import ClassifierMixin
-from sklearn.utils import check_random_state
+from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._asynchronous.topology import TrainingPlan
@@ -71,6 +73,9 @@ from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
 from dask_dml.errors import DataError, IncompatibleError
 
+# With no more rows than this, it is not suspicious if most have a class of their own.
+_FEW_ROWS = 20
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -104,7 +109,7 @@ class RunParameters:
     checkpoint: Checkpoint | str | Path | None = None
 
 
-def draw_seed(random_state: Any) -> int:
+def draw_seed(random_state: int | np.random.RandomState | None) -> int:
     """Return a seed. None gives a fixed one, so that fits are reproducible by default."""
     return int(check_random_state(random_state or 0).randint(np.iinfo(np.int32).max))
 
@@ -178,7 +183,7 @@ class Estimator(FitsNearWorkers, Storable):
     # Whether it fits such columns one after another, in which case it cannot resume.
     _fits_targets_in_turn: ClassVar[bool] = False
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         if issubclass(cls, ClassifierMixin):
             cls._target_kind = TargetKind.CLASSES
@@ -214,9 +219,9 @@ class Estimator(FitsNearWorkers, Storable):
     def report(
         self,
         path: str | PathLike[str],
-        X: Any = None,
-        y: Any = None,
-        sample_weight: Any = None,
+        X: object = None,
+        y: object = None,
+        sample_weight: object = None,
         *,
         pos_label: str | float | None = None,
     ) -> None:
@@ -224,36 +229,39 @@ class Estimator(FitsNearWorkers, Storable):
         # Imported lazily, because most fits never write a report.
         from dask_dml.inspection._report import write_report
 
-        write_report(self, path, X, y, sample_weight, pos_label=pos_label)
+        write_report(self, path, X, y, sample_weight=sample_weight, pos_label=pos_label)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
+        state = dict(super().__getstate__())
         # Drop lazy attributes such as `labels_`, whose task graphs hold training data or futures.
-        state = super().__getstate__()
+        for name, value in list(state.items()):
+            if name.endswith("_") and is_dask_collection(value):
+                del state[name]
         # The tables of the history are dropped too, since skops, and so MLflow, rejects DataFrames.
-        derived = ("history_", "faults_") if "_history" in state else ()
-        return {
-            name: value
-            for name, value in state.items()
-            if not (name in derived or (name.endswith("_") and is_dask_collection(value)))
-        }
+        if "_history" in state:
+            state.pop("history_", None)
+            state.pop("faults_", None)
+        return state
 
     if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
 
         def __getattr__(self, name: str) -> Any:
             """Rebuild the tables that `__getstate__` has dropped, when they are first needed."""
             if name in ("history_", "faults_") and "_history" in vars(self):
-                self.history_, self.faults_ = self._history.frame(), self._history.faults_frame()
+                self.history_ = self._history.frame()
+                self.faults_ = self._history.faults_frame()
                 self.history_.attrs["environment"] = dict(self.environment_)
                 return vars(self)[name]
             return super().__getattr__(name)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
         # Unlike pickling, copying keeps the lazy attributes.
-        copied = memo[id(self)] = copy(self)
+        copied = copy(self)
+        memo[id(self)] = copied
         copied.__dict__.update(deepcopy(vars(self), memo))
         return copied
 
-    def __sklearn_tags__(self) -> Any:
+    def __sklearn_tags__(self) -> Tags:
         tags = super().__sklearn_tags__()
         tags.input_tags.sparse = True
         tags.target_tags.multi_output = self._is_multi_output
@@ -340,7 +348,12 @@ class Estimator(FitsNearWorkers, Storable):
             )
 
     def _run_query(
-        self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()
+        self,
+        query: Query[A],
+        X: object,
+        y: object,
+        sample_weight: object,
+        steps: Sequence[Step] = (),
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""
         with self._open_pass(self._open_rows(X, y, sample_weight)) as run:
@@ -359,7 +372,7 @@ class Estimator(FitsNearWorkers, Storable):
 
     # -- arguments --------------------------------------------------------------------------
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
         if name == "checkpoint" and isinstance(value, str) and without_secrets(value) != value:
             # scikit-learn's repr prints all parameters, which would expose credentials in the URL.
             # We wrap the URL in a `Checkpoint`, whose repr hides them.
@@ -405,8 +418,8 @@ class Estimator(FitsNearWorkers, Storable):
     def _map_rows(
         self,
         function: Callable[[Any], Any],
-        X: Any,
-        dtype: Any,
+        X: object,
+        dtype: DTypeLike,
         width: int | tuple[int, ...] = 0,
     ) -> Any:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
@@ -420,24 +433,27 @@ class Estimator(FitsNearWorkers, Storable):
                 f"{type(self).__name__} needs all columns of a row, and those of "
                 f"{rows.dataset.url} may not be brought together: use a linear model"
             )
-        widths = width if isinstance(width, tuple) else (width,) * (width > 0)
-        if has_partitions(rows.X) and len(widths) < 2:
-            return self._map_partitions(function, rows.X, dtype, *widths)
+        row_shape = _as_row_shape(width)
+        if has_partitions(rows.X) and len(row_shape) < 2:
+            n_columns = row_shape[0] if row_shape else 0
+            return self._map_partitions(function, rows.X, dtype, n_columns)
 
         def apply(features: Any) -> Any:
             if isinstance(function, ColumnSum) and has_column_chunks(features):
-                return function.map_chunks(features, dtype, widths)
+                return function.map_chunks(features, dtype, row_shape)
             if isinstance(features, da.Array):
                 features = with_whole_samples(features)
             return map_row_blocks(function, features, dtype, width)
 
-        if rows.parties is not None and isinstance(self, RowTransformer) and widths:
+        returns_features = isinstance(self, RowTransformer) and len(row_shape) > 0
+        if rows.parties is not None and returns_features:
+            # The result is federated data too, on which the next step of a pipeline can be fitted.
             placement = self._runtime().place(rows.parties)
             return rows.dataset.with_features(apply(widen_integers(rows.dataset.X)), placement)
         return self._apply(apply, rows)
 
     def _map_partitions(
-        self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
+        self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0
     ) -> Any:
         """Apply a function to each partition of a Dask DataFrame; see `map_frame`."""
         if not isinstance(self, RowTransformer) and is_of_frame(X):
@@ -460,7 +476,7 @@ class Estimator(FitsNearWorkers, Storable):
         self._feature_schema.check_width(features.shape[1])
         return self._pin_to_parties(function(features), rows.X)
 
-    def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
+    def _open_rows(self, X: object, y: object = None, sample_weight: object = None) -> Rows:
         """Open the input data, and check its feature names against those seen during fit."""
         check_is_fitted(self)
         rows = open_rows(X, y, sample_weight)
@@ -472,15 +488,22 @@ class Estimator(FitsNearWorkers, Storable):
         # `partial_fit` must not forget the coordinates after a batch that has none.
         return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 
-    def _pin_to_parties(self, values: Any, X: Any) -> Any:
+    def _pin_to_parties(self, values: Any, X: object) -> Any:
         """If X is federated, compute values for its rows at the parties that own those rows."""
         parties = get_parties(X)
         return values if parties is None else self._runtime().place(parties).pin(values)
 
-    def _choose_mean(self, X: Any) -> Callable[[Any, Any], Any]:
+    def _choose_mean(self, X: object) -> Callable[[Any, Any], Any]:
         """Return a function like `mean_of_rows` for the rows of X, which may be federated."""
         parties = get_parties(X)
         return mean_of_rows if parties is None else self._runtime().place(parties).mean
+
+
+def _as_row_shape(width: int | tuple[int, ...]) -> tuple[int, ...]:
+    """Return the shape of one row's result. A width of 0 stands for a scalar."""
+    if isinstance(width, tuple):
+        return width
+    return (width,) if width > 0 else ()
 
 
 class WeightedClasses(Estimator):
@@ -511,7 +534,8 @@ class WeightedClasses(Estimator):
         classes = summary.classes
         n_classes = len(summary.class_rows)
         n_rows = summary.n_rows
-        if classes.dtype.kind in "iuf" and n_classes > n_rows / 2 > 10:
+        are_labels_mostly_unique = n_rows > _FEW_ROWS and n_classes > n_rows / 2
+        if classes.dtype.kind in "iuf" and are_labels_mostly_unique:
             warnings.warn(
                 f"y has {n_classes:,} different numbers in {n_rows:,} rows: if it is an amount "
                 "and not a class, use a regressor such as Ridge",
@@ -539,7 +563,7 @@ class WeightedClasses(Estimator):
         classes = summary.classes
         if given is None:
             return None
-        if isinstance(given, str):
+        if isinstance(given, str):  # "balanced"; a class without weight gets the factor 0
             totals = np.where(summary.class_weight > 0.0, summary.class_weight, np.inf)
             return np.asarray(summary.class_weight.sum() / (len(classes) * totals))
         unknown = [label for label in given if label not in classes]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -81,7 +80,7 @@ class Resumption:
         except (TypeError, DaskDMLError):  # a parameter is not plain data
             return None
 
-    def _identify_fit(self, source: Source) -> dict[str, Any]:
+    def _identify_fit(self, source: Source) -> dict[str, object]:
         return identify_fit(
             estimator=type(self.estimator).__name__,
             arguments=self.estimator._plain_params(),

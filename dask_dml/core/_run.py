@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.rollback import Rollback
@@ -24,13 +23,13 @@ from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import (
     StateKeeper,
 )
-from dask_dml._engine.data_summary import DataSummaryQuery
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._engine.query import A, Query
-from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD
-from dask_dml._engine.solver import Solver
+from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, Q
+from dask_dml._engine.solver import S, Solver
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
 from dask_dml._supervision.scope import Scope
@@ -67,7 +66,7 @@ class Run:
         self.history.add_faults(result.faults, len(self.history.rows) - 1)
         return result.total
 
-    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
+    def summarize(self, query: DataSummaryQuery) -> RoundResult[DataSummary]:
         """Compute summary statistics of the data, such as the mean and variance of each feature.
 
         If there is a checkpoint, they are used to check that it was written for the same data.
@@ -83,7 +82,7 @@ class Run:
         return summary
 
     def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:
-        """Return an error whose block and row are those that the user knows."""
+        """Repeat a failed query without the shuffle, so that its error names the stored row."""
         if self.open_stored is not None:
             with closing(self.open_stored()) as executor:
                 try:
@@ -95,29 +94,49 @@ class Run:
     def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
         """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
         chunks = self.source.row_chunks
-        n_columns = len(self.source.feature_names)
-        size = sum(chunks), n_columns, len(chunks)
-        return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
+        return RunSpec(
+            run_id=self.run_id,
+            solver=solver,
+            loss=loss,
+            n_rows=sum(chunks),
+            n_columns=len(self.source.feature_names),
+            n_blocks=len(chunks),
+            max_iter=self.max_iter,
+            tol=self.tol,
+            why=why,
+        )
 
     def train(
-        self, solver: Solver[Any], spec: RunSpec, summary: RoundResult[Any], passes: float = 1.0
-    ) -> tuple[Any, float]:
+        self,
+        solver: Solver[S],
+        spec: RunSpec,
+        summary: RoundResult[DataSummary],
+        passes: float = 1.0,
+    ) -> tuple[S, float]:
         """Run the solver until it stops; see `run_solver`."""
         return run_solver(
-            solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints
+            solver,
+            self.executor,
+            spec,
+            summary,
+            callbacks=self.callbacks,
+            passes=passes,
+            checkpoints=self.checkpoints,
         )
 
     def descend(
-        self, descent: LocalSGD[Any], spec: RunSpec, summary: RoundResult[Any]
+        self, descent: LocalSGD[Q], spec: RunSpec, summary: RoundResult[DataSummary]
     ) -> DescentState:
         """Run SGD as `plan` asks: synchronously, with a parameter server, or among peers."""
         if self.plan.is_synchronous:
-            state: DescentState = self.train(descent, spec, summary)[0]
+            state, _ = self.train(descent, spec, summary)
             return state
         # Imported lazily, because most fits are synchronous.
         from dask_dml._asynchronous.sgd import run_sgd_on_workers
 
-        return run_sgd_on_workers(self.plan, descent, self.executor, spec, summary, self.callbacks)
+        return run_sgd_on_workers(
+            self.plan, descent, self.executor, spec, summary=summary, callbacks=self.callbacks
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,7 @@ def plan_shuffle(
 ) -> ShufflePlan | None:
     """Return how to shuffle a source, or None if it is one block or its rows may not move."""
     n_blocks = max(count_shuffled_blocks(source, n_usual), min_blocks)
-    is_one_block = n_blocks == np.count_nonzero(source.row_chunks) == 1
+    is_one_block = n_blocks == 1 and np.count_nonzero(source.row_chunks) == 1
     if is_one_block or source.columns.is_owned:
         return None
     return ShufflePlan(sum(source.row_chunks), n_blocks, seed)
