@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self, TypeVar
 
 import dask
 
@@ -22,7 +22,7 @@ DELAY_S = 0.5
 class Settings(NamedTuple):
     """The settings of a client, which apply to its fit even if a worker runs that fit."""
 
-    section: Mapping[str, Any]  # the ``dml`` section of Dask's configuration
+    section: Mapping[str, object]  # the ``dml`` section of Dask's configuration
     folder: str  # the working directory
     shows_progress: bool
 
@@ -60,7 +60,8 @@ def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
     does.
     """
     settings = _settings.get()
-    value = dask.config.get(name, None, None if settings is None else {"dml": settings.section})
+    client_config = None if settings is None else {"dml": settings.section}
+    value = dask.config.get(name, default=None, config=client_config)
     try:
         return parse(default if value is None else value)
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -79,7 +80,9 @@ def shows_progress_bars() -> bool:
     if (settings := _settings.get()) is not None:
         return settings.shows_progress
     setting = dask.config.get("dml.progress", "auto")
-    return bool(sys.stderr.isatty() or is_in_notebook() if setting == "auto" else setting)
+    if setting == "auto":
+        return sys.stderr.isatty() or is_in_notebook()
+    return bool(setting)
 
 
 def is_in_notebook() -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-_number = "{:.4g}".format
+_format_number = "{:.4g}".format
 
 
 class Printed:
@@ -29,20 +29,20 @@ class Printed:
         )
 
     def _as_text(self, table: pd.DataFrame) -> str:
-        text = table[: self._max_rows].to_string(float_format=_number)
+        text = table[: self._max_rows].to_string(float_format=_format_number)
         n_left = len(table[self._max_rows :]) if self._max_rows else 0
         return f"{text}\n... and {n_left:,} more rows" if n_left else text
 
     def _repr_html_(self) -> str:
-        return "".join(
-            f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
-            if isinstance(part, str)
-            else part[: self._max_rows].to_html(float_format=_number)
-            for part in self._parts()
-        )
+        return "".join(self._as_html(part) for part in self._parts())
+
+    def _as_html(self, part: str | pd.DataFrame) -> str:
+        if isinstance(part, str):
+            return f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
+        return part[: self._max_rows].to_html(float_format=_format_number)
 
 
-def plain_json(value: Any) -> Any:
+def plain_json(value: object) -> Any:
     """Convert a value to JSON-serializable types; NaN and infinity become None."""
     if isinstance(value, dict):
         return {str(name): plain_json(item) for name, item in value.items()}

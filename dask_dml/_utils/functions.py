@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import numpy as np
 
@@ -24,7 +24,7 @@ class SavedFunction:
     digest: str  # lets a checkpoint notice that the function was edited
 
     @classmethod
-    def of(cls, parameter: str, function: Any) -> SavedFunction:
+    def of(cls, parameter: str, function: object) -> SavedFunction:
         """Describe the function that is the value of ``parameter``."""
         if isinstance(function, SavedFunction):
             return function
@@ -36,52 +36,62 @@ class SavedFunction:
     def __str__(self) -> str:
         return f"the function {self.name}, digest {self.digest}"
 
-    def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def __call__(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
             f"this model needs its function {self.name!r}, but a saved model contains no code: "
             f"pass it, as in load_model(path, {self.parameter}=...)"
         )
 
 
-def _list_parts(value: Any, depth: int = 4) -> Iterator[bytes]:
+def _list_parts(value: object, depth: int = 4) -> Iterator[bytes]:
     """Yield a callable's bytecode, and the constants, arrays and functions that are bound to it.
 
     Global variables and mutable containers are left out, since they may hold caches or logs.
     """
-    parts: list[Any] = []
     if isinstance(value, int | float | str | bytes | np.generic):
         yield repr(value).encode()
     elif isinstance(value, np.ndarray) and not value.dtype.hasobject:
         yield value.tobytes()
-    elif isinstance(value, tuple):
-        parts = [*value]
-    elif isinstance(value, partial):
-        parts = [value.func, *value.args, *sorted(value.keywords.items())]
-    elif isinstance(value, CodeType):
-        parts = [value.co_code, *value.co_names, *value.co_consts]
-    elif isinstance(code := getattr(value, "__code__", None), CodeType):
-        parts = [
-            code,
-            *(getattr(value, "__defaults__", None) or ()),
-            getattr(value, "__self__", None),
-        ]
-        parts += (getattr(value, "__kwdefaults__", None) or {}).values()
-        for cell in getattr(value, "__closure__", None) or ():
-            with suppress(ValueError):  # the variable has no value yet
-                parts.append(cell.cell_contents)
-    elif isinstance(value, type):
-        parts = [each for each in vars(value).values() if isinstance(each, FunctionType)]
-    elif hasattr(value, "__dict__") and not isinstance(value, ModuleType):
-        parts = [type(value), *vars(value).values()]
-    for part in parts if depth else ():
-        yield from _list_parts(part, depth - 1)
+    elif depth > 0:
+        for member in _list_members(value):
+            yield from _list_parts(member, depth - 1)
+
+
+def _list_members(value: object) -> list[object]:
+    """Return the objects that a callable, or something bound to it, directly consists of."""
+    if isinstance(value, tuple):
+        return list(value)
+    if isinstance(value, partial):
+        return [value.func, *value.args, *sorted(value.keywords.items())]
+    if isinstance(value, CodeType):
+        return [value.co_code, *value.co_names, *value.co_consts]
+    code = getattr(value, "__code__", None)
+    if isinstance(code, CodeType):
+        return [code, *_list_bound_values(value)]
+    if isinstance(value, type):
+        return [member for member in vars(value).values() if isinstance(member, FunctionType)]
+    if hasattr(value, "__dict__") and not isinstance(value, ModuleType):
+        return [type(value), *vars(value).values()]
+    return []
+
+
+def _list_bound_values(function: object) -> list[object]:
+    """Return a function's default arguments, its ``self`` and the variables of its closure."""
+    defaults = getattr(function, "__defaults__", None) or ()
+    keyword_defaults = getattr(function, "__kwdefaults__", None) or {}
+    closure = getattr(function, "__closure__", None) or ()
+    values = [*defaults, getattr(function, "__self__", None), *keyword_defaults.values()]
+    for cell in closure:
+        with suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    return values
 
 
 class CallOnLoad:
     """An object that unpickles to the result of calling ``function(*arguments)``."""
 
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
         self._call = function, arguments
 
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         return self._call

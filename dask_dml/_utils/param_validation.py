@@ -6,6 +6,7 @@ import ast
 import inspect
 import math
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
 from numbers import Real
 from typing import (
@@ -72,25 +73,41 @@ def with_parameters(cls: type[T]) -> type[T]:
 
 def _complete_doc(cls: type) -> str:
     """Return a class's docstring, adding any entries that only its base classes document."""
-    sections = _split_doc(cls)
-    parameters = {each.name for each in fields(cls)}
-    complete = {"": sections.pop("")}
-    for title in ("Parameters", "Attributes"):
-        entries: dict[str, str] = {}
-        for entry in (each for base in cls.__mro__ for each in _entries(base, title)):
-            names = re.split(r" :|\n", entry)[0].split(", ")
-            is_known = title == "Attributes" or parameters.issuperset(names)
-            if is_known and entries.keys().isdisjoint(names):
-                entries |= dict.fromkeys(names, entry)
-        ignored = (
-            sorted(names_without_effect(cls) - entries.keys()) if title == "Parameters" else []
-        )
-        if ignored:
-            entries[""] = f"{', '.join(ignored)}\n    As in scikit-learn; without effect here."
-        if entries:
-            complete[title] = "\n".join(dict.fromkeys(entries.values()))
-    complete = {**complete, **{k: v for k, v in sections.items() if k not in complete}}
-    return "\n\n".join(f"{k}\n{'-' * len(k)}\n{v}" if k else v for k, v in complete.items())
+    own_sections = _split_doc(cls)
+    paragraphs = [own_sections.pop("")]
+    merged = {"Parameters": _document_parameters(cls), "Attributes": _document_attributes(cls)}
+    sections = {title: text for title, text in merged.items() if text}
+    for title, text in own_sections.items():
+        sections.setdefault(title, text)
+    for title, text in sections.items():
+        underline = "-" * len(title)
+        paragraphs.append(f"{title}\n{underline}\n{text}")
+    return "\n\n".join(paragraphs)
+
+
+def _document_parameters(cls: type) -> str:
+    """Return the section "Parameters". Base classes may document some that ``cls`` lacks."""
+    undocumented = {parameter.name for parameter in fields(cls)}
+    entries = []
+    for names, entry in _iter_entries(cls, "Parameters"):
+        if undocumented.issuperset(names):
+            undocumented.difference_update(names)
+            entries.append(entry)
+    ignored = sorted(names_without_effect(cls) & undocumented)
+    if ignored:
+        entries.append(f"{', '.join(ignored)}\n    As in scikit-learn; without effect here.")
+    return "\n".join(entries)
+
+
+def _document_attributes(cls: type) -> str:
+    """Return the section "Attributes", with the first entry for each name."""
+    documented: set[str] = set()
+    entries = []
+    for names, entry in _iter_entries(cls, "Attributes"):
+        if documented.isdisjoint(names):
+            documented.update(names)
+            entries.append(entry)
+    return "\n".join(entries)
 
 
 def _split_doc(cls: type) -> dict[str, str]:
@@ -99,16 +116,27 @@ def _split_doc(cls: type) -> dict[str, str]:
     The text before the first section is stored under the empty string.
     """
     doc = inspect.cleandoc(vars(cls).get("__doc__") or "")
-    first, *others = re.split(r"\n\n(?=\w+\n---)", doc)
-    return {"": first} | {title: text for title, _, text in (o.split("\n", 2) for o in others)}
+    introduction, *titled = re.split(r"\n\n(?=\w+\n---)", doc)
+    sections = {"": introduction}
+    for section in titled:
+        title, _underline, text = section.split("\n", 2)
+        sections[title] = text
+    return sections
 
 
-def _entries(cls: type, title: str) -> list[str]:
-    section = _split_doc(cls).get(title)
-    return re.split(r"\n(?=\S)", section) if section else []
+def _iter_entries(cls: type, title: str) -> Iterator[tuple[list[str], str]]:
+    """Yield the names and the text of each entry in a section, of a class and then of its bases."""
+    for base in cls.__mro__:
+        section = _split_doc(base).get(title)
+        if not section:
+            continue
+        # An entry starts with a line like "name, other : type", and its other lines are indented.
+        for entry in re.split(r"\n(?=\S)", section):
+            names = re.split(r" :|\n", entry)[0].split(", ")
+            yield names, entry
 
 
-def no_effect(default: Any) -> Any:
+def no_effect(default: object) -> Any:
     """Declare a parameter that exists for compatibility with scikit-learn but has no effect."""
     return field(default=default, metadata={_NO_EFFECT: True})
 
@@ -117,10 +145,12 @@ def names_without_effect(estimator: Any) -> frozenset[str]:
     """Return the names of the parameters that were declared by `no_effect`."""
     if not hasattr(estimator, "__dataclass_fields__"):
         return frozenset()
-    return frozenset(each.name for each in fields(estimator) if _NO_EFFECT in each.metadata)
+    return frozenset(
+        parameter.name for parameter in fields(estimator) if _NO_EFFECT in parameter.metadata
+    )
 
 
-def is_unset(value: Any) -> bool:
+def is_unset(value: object) -> bool:
     """Return whether a value is scikit-learn's placeholder for a deprecated parameter."""
     return isinstance(value, str) and value == "deprecated"
 
@@ -132,32 +162,40 @@ def check_parameters(estimator: Any) -> None:
     this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``.
     """
     for parameter in fields(estimator):
-        name = parameter.name
-        value = getattr(estimator, parameter.name)
-        kind, has_sentinel, _ = str(parameter.type).partition(" | Literal['deprecated']")
-        if has_sentinel and is_unset(value):
-            continue
-        kind, has_none, _ = kind.partition(" | None")
-        if kind == "bool":
-            check_choice(estimator, name, True, False)
-        elif kind.startswith("Literal["):
-            choices = ast.literal_eval(kind.removeprefix("Literal"))
-            check_choice(estimator, name, *choices, *([None] if has_none else []))
-        elif get_origin(globals().get(kind)) is Annotated and not (has_none and value is None):
-            _, expected, is_valid = get_args(globals()[kind])
-            if not (isinstance(value, Real) and is_valid(value)):
-                raise wrong_argument(estimator, name, expected)
+        _check_parameter(estimator, parameter.name, annotation=str(parameter.type))
+
+
+def _check_parameter(estimator: object, name: str, annotation: str) -> None:
+    value = getattr(estimator, name)
+    annotation, allows_sentinel, _ = annotation.partition(" | Literal['deprecated']")
+    if allows_sentinel and is_unset(value):
+        return
+    type_name, allows_none, _ = annotation.partition(" | None")
+    numeric_type = globals().get(type_name)  # such as `Positive`
+    if type_name == "bool":
+        check_choice(estimator, name, True, False)
+    elif type_name.startswith("Literal["):
+        choices = ast.literal_eval(type_name.removeprefix("Literal"))
+        if allows_none:
+            choices.append(None)
+        check_choice(estimator, name, *choices)
+    elif get_origin(numeric_type) is Annotated:
+        if allows_none and value is None:
+            return
+        _, expected, is_valid = get_args(numeric_type)
+        if not (isinstance(value, Real) and is_valid(value)):
+            raise wrong_argument(estimator, name, expected)
 
 
 def wrong_argument(
-    estimator: Any, name: str, expected: str, kind: type[Exception] = ValueError
+    estimator: object, name: str, expected: str, kind: type[Exception] = ValueError
 ) -> Exception:
     """Return an exception stating that the parameter ``name`` must be ``expected``."""
     given = f"{type(estimator).__name__}({name}=...)"
     return kind(f"{given} must be {expected}, got {getattr(estimator, name)!r}")
 
 
-def check_choice(estimator: Any, name: str, *choices: Any) -> None:
+def check_choice(estimator: object, name: str, *choices: object) -> None:
     """Raise IncompatibleError unless the parameter ``name`` is one of ``choices``."""
     value = getattr(estimator, name)
     if isinstance(value, str | bool | np.bool_ | None) and value in choices:

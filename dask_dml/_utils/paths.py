@@ -6,7 +6,7 @@ import re
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from os import PathLike
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
@@ -22,20 +22,21 @@ LOCK_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 # This matches the user name and password or token in a URL. Azure URLs are excluded because they
 # have the container name in that position.
 _USER = re.compile(r"\b((?!abfs|wasb)[\w+.-]+://)(?:[^/\s]+|[^/@:\s]*:(?!\d+/)[^@\s]+)@")
+# This matches a query string, or a fragment such as "#key=...", which may hold a signature.
 _QUERY = re.compile(r"(://[^\s?'\"]*\?|\S\?(?=[^\s?]*=)|\S#(?=[\w.-]+=))[^\s'\"<>()]+")
 
 
-def without_secrets(location: Any) -> str:
+def without_secrets(location: object) -> str:
     """Return a path, URL, store or message as text, with passwords and signatures redacted."""
     return _QUERY.sub(r"\1...", _USER.sub(r"\1...@", str(location)))
 
 
-def is_url(location: Any) -> bool:
+def is_url(location: object) -> bool:
     """Whether a location is a URL, such as ``s3://bucket/folder``, rather than a local path."""
     return re.match(r"[\w+.-]+://", str(location)) is not None
 
 
-def refuse_url(path: Any, argument: str) -> None:
+def refuse_url(path: object, argument: str) -> None:
     """Raise IncompatibleError if a URL is given where a local path is required."""
     if is_url(path):
         raise IncompatibleError(
@@ -72,26 +73,37 @@ def retry_if_locked(rename: Callable[[Path], object], target: Path) -> None:
     rename(target)
 
 
-@contextmanager
 def atomic_path(
     path: str | PathLike[str], storage_options: Mapping[str, Any] | None = None
-) -> Iterator[Path]:
+) -> AbstractContextManager[Path]:
     """Yield a temporary path, and move that file to a path or URL if no exception is raised.
 
     The temporary path keeps the suffix, because libraries use it to choose the file format.
     """
-    if (target := as_local_path(path)) is None:
-        filesystem, remote = fsspec.core.url_to_fs(str(path), **(storage_options or {}))
-        with TemporaryDirectory() as folder:
-            yield (temporary := Path(folder, f"upload{PurePosixPath(remote).suffix}"))
-            try:
-                filesystem.put_file(str(temporary), remote)
-            except Exception as error:  # noqa: BLE001 - chaining it would leak secrets
-                problem = without_secrets(f"{path} cannot be written ({error!r})")
-            else:
-                return
-        raise StoreError(f"{problem}: check the URL, and the credentials in the environment")
-    check_folder(target := target.resolve())
+    local_path = as_local_path(path)
+    if local_path is None:
+        return _upload_at_exit(str(path), storage_options or {})
+    return _rename_at_exit(local_path.resolve())
+
+
+@contextmanager
+def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator[Path]:
+    filesystem, remote = fsspec.core.url_to_fs(url, **storage_options)
+    with TemporaryDirectory() as folder:
+        temporary = Path(folder, f"upload{PurePosixPath(remote).suffix}")
+        yield temporary
+        try:
+            filesystem.put_file(str(temporary), remote)
+        except Exception as error:  # noqa: BLE001 - chaining it would leak secrets
+            problem = without_secrets(f"{url} cannot be written ({error!r})")
+        else:
+            return
+    raise StoreError(f"{problem}: check the URL, and the credentials in the environment")
+
+
+@contextmanager
+def _rename_at_exit(target: Path) -> Iterator[Path]:
+    check_folder(target)
     temporary = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
     try:
         yield temporary
@@ -102,5 +114,9 @@ def atomic_path(
 
 def check_folder(path: str | PathLike[str]) -> None:
     """Raise FileNotFoundError if a local file cannot be written because its folder is absent."""
-    if (file := as_local_path(path)) and not (folder := file.resolve().parent).is_dir():
+    file = as_local_path(path)
+    if file is None:
+        return
+    folder = file.resolve().parent
+    if not folder.is_dir():
         raise FileNotFoundError(f"there is no folder {folder}: create it, or choose another path")

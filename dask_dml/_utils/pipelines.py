@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
@@ -63,7 +63,9 @@ def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:
     if wrapper.fitted is None or wrapper.fitted not in vars(model):
         return [getattr(model, wrapper.parameter)]
     fitted = getattr(model, wrapper.fitted)
-    return [pair.estimator for pair in fitted] if isinstance(fitted, list) else [fitted]
+    if isinstance(fitted, list):  # a classifier and its calibrators for each fold
+        return [pair.estimator for pair in fitted]
+    return [fitted]
 
 
 def check_can_predict(model: BaseEstimator) -> None:
@@ -73,17 +75,17 @@ def check_can_predict(model: BaseEstimator) -> None:
     check_is_fitted(model)
 
 
-def flatten_pipeline(estimator: Any) -> list[Any]:
+def flatten_pipeline(estimator: BaseEstimator) -> list[BaseEstimator]:
     """List the estimators of a nested pipeline, leaving out placeholders such as "passthrough".
 
     If ``estimator`` is not a pipeline, the list contains just that estimator.
     """
     if isinstance(estimator, Pipeline):
-        return [step for _, each in estimator.steps for step in flatten_pipeline(each)]
+        return [step for _, child in estimator.steps for step in flatten_pipeline(child)]
     return [] if estimator is None or isinstance(estimator, str) else [estimator]
 
 
-def iter_steps(model: Any) -> Iterator[Any]:
+def iter_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield the steps of a fitted model.
 
     A hyperparameter search is replaced by the steps of its best estimator. If the model is neither
@@ -108,10 +110,13 @@ def iter_unwrapped_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:
 def list_first_steps(model: BaseEstimator) -> list[BaseEstimator]:
     """List the steps that receive a model's input: one, or one for each model of a wrapper."""
     first = next(iter_steps(model))
-    return [step for each in get_wrapped(first) for step in list_first_steps(each)] or [first]
+    wrapped = get_wrapped(first)
+    if not wrapped:
+        return [first]
+    return [step for inner in wrapped for step in list_first_steps(inner)]
 
 
-def walk_steps(model: Any) -> Iterator[Any]:
+def walk_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield the steps of a fitted model, including those in a `ColumnTransformer` or a wrapper."""
     for step in iter_steps(model):
         yield step

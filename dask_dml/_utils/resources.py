@@ -21,18 +21,20 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
     ``root`` is the folder that contains ``proc`` and ``sys``.
     """
-    return min(
-        [_dask_limit_bytes(), _address_limit_bytes(), *(limit for limit, _ in _memory_groups(root))]
-    )
+    cgroup_limits = [limit for limit, _ in _memory_groups(root)]
+    return min(_dask_limit_bytes(), _address_limit_bytes(), *cgroup_limits)
 
 
 def free_memory_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory this process can allocate; see `memory_bytes`."""
-    free = int(psutil.virtual_memory().available)
     usage = psutil.Process().memory_info()
-    own = min(_dask_limit_bytes() - int(usage.rss), _address_limit_bytes() - int(usage.vms))
-    left = (limit - used for limit, used in _memory_groups(root))
-    return max(min([free, own, *left]), 0)
+    headrooms_bytes = [
+        int(psutil.virtual_memory().available),
+        _dask_limit_bytes() - int(usage.rss),
+        _address_limit_bytes() - int(usage.vms),
+    ]
+    headrooms_bytes += [limit - used for limit, used in _memory_groups(root)]
+    return max(min(headrooms_bytes), 0)
 
 
 def _dask_limit_bytes() -> int:
@@ -53,10 +55,11 @@ def _address_limit_bytes() -> int:
 def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
     top = root / "sys/fs/cgroup"
-    own = "/"
-    with suppress(OSError):  # This file exists only on Linux.
-        own = (root / "proc/self/cgroup").read_text(encoding="utf-8").rpartition("::")[2].strip()
-    folder = top / own.lstrip("/")
+    group_path = "/"
+    with suppress(OSError):  # This file exists only on Linux, and ends in "0::/path/of/group".
+        membership = (root / "proc/self/cgroup").read_text(encoding="utf-8")
+        group_path = membership.rpartition("::")[2].strip()
+    folder = top / group_path.lstrip("/")
     # The limits of all ancestor cgroups apply too. We include the root cgroup, `top`, because
     # inside a container the root holds the container's own limit.
     for group in (folder, *folder.parents):

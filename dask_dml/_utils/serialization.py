@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import date
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from uuid import UUID
 
 import msgpack
@@ -37,6 +37,9 @@ _SAFE_KEY = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 _MAX_TEXT_PADDING = 32
 _MAX_EMPTY_ROWS = 1_000_000
 _SCALARS = {np.dtype(code).name: np.dtype(code).type for code in "?bhiqBHIQefd"}
+
+_GetState = Callable[[Any], Mapping[str, object] | None]
+_KeyPath = tuple[str | int, ...]  # the keys and indices that lead to a nested value
 
 
 class Encoded(NamedTuple):
@@ -59,8 +62,8 @@ def get_fields(value: Any) -> dict[str, Any] | None:
 
 
 def encode(
-    value: Any,
-    get_state: Callable[[Any], Mapping[str, Any] | None] = get_fields,
+    value: object,
+    get_state: _GetState = get_fields,
     inline_below: float = 0,
 ) -> Encoded:
     """Encode a value as JSON data plus a dict of its numeric arrays.
@@ -81,50 +84,72 @@ def encode(
     >>> decode(encoded)
     {'coef': array([0., 0.]), 'bounds': (0, inf)}
     """
-    arrays: dict[str, NDArray[Any]] = {}
+    encoder = _ValueEncoder(get_state, inline_below)
+    data = encoder.write(value, path=())
+    return Encoded(data, encoder.arrays)
 
-    def write(value: Any, path: tuple[Any, ...]) -> Any:
+
+class _ValueEncoder:
+    """Converts values to JSON data, and collects their arrays; see `encode`."""
+
+    def __init__(self, get_state: _GetState, inline_below: float) -> None:
+        self.arrays: dict[str, NDArray[np.generic]] = {}
+        self._get_state = get_state
+        self._inline_below = inline_below
+
+    def write(self, value: object, path: _KeyPath) -> object:
+        """Return the JSON data for the value at ``path``."""
         if isinstance(value, np.generic) and value.dtype.name in _SCALARS:
-            return {value.dtype.name: write(value.item(), path)}
+            return {value.dtype.name: self.write(value.item(), path)}
         if isinstance(value, float) and not math.isfinite(value):
             return {"float": str(value)}
         if value is None or isinstance(value, str | int | float):
             return value
         if isinstance(value, list):
-            return [write(item, (*path, i)) for i, item in enumerate(value)]
+            return [self.write(item, (*path, index)) for index, item in enumerate(value)]
         if isinstance(value, np.ndarray):
-            is_small = len(path) > 1 and value.size < inline_below
-            if is_small or value.dtype.kind not in _NUMERIC_KINDS:
-                return {"inline": write(_flatten(value), path)}
-            name = ".".join(map(str, path))
-            arrays[name] = value
-            return {"array": name}
+            return self._write_array(value, path)
         if isinstance(value, Mapping):
-            is_ambiguous = len(value) == 1 and next(iter(value)) in _TAGS
-            if is_ambiguous or not all(isinstance(key, str) for key in value):
-                return {"items": write([[*item] for item in value.items()], path)}
-            return write_entries(value, path)
+            return self._write_mapping(value, path)
         if (tagged := _tag_builtin(value)) is not None:
-            return {tagged[0]: write(tagged[1], path)}
-        if (state := get_state(value)) is not None:
-            return {"object": [type(value).__name__, write_entries(state, path)]}
+            tag, content = tagged
+            return {tag: self.write(content, path)}
+        if (state := self._get_state(value)) is not None:
+            return {"object": [type(value).__name__, self._write_entries(state, path)]}
         raise TypeError(
             f"{'.'.join(map(str, path))}={value!r} cannot be stored without pickle: use numbers, "
             "strings, arrays, or containers of these"
         )
 
-    def write_entries(entries: Mapping[str, Any], path: tuple[Any, ...]) -> dict[str, Any]:
-        return {
-            key: write(item, (*path, key if _SAFE_KEY.fullmatch(key) else i))
-            for i, (key, item) in enumerate(entries.items())
-        }
+    def _write_array(self, array: NDArray[np.generic], path: _KeyPath) -> object:
+        is_small_and_nested = array.size < self._inline_below and len(path) > 1
+        if is_small_and_nested or array.dtype.kind not in _NUMERIC_KINDS:
+            return {"inline": self.write(_flatten(array), path)}
+        name = ".".join(map(str, path))
+        self.arrays[name] = array
+        return {"array": name}
 
-    encoded = Encoded(write(value, ()), dict(arrays))
-    arrays.clear()  # `write` refers to itself, and would keep them until the collector runs.
-    return encoded
+    def _write_mapping(self, mapping: Mapping[Any, object], path: _KeyPath) -> object:
+        has_text_keys = all(isinstance(key, str) for key in mapping)
+        if has_text_keys and not _looks_tagged(mapping):
+            return self._write_entries(mapping, path)
+        pairs = [[key, item] for key, item in mapping.items()]
+        return {"items": self.write(pairs, path)}
+
+    def _write_entries(self, entries: Mapping[str, object], path: _KeyPath) -> dict[str, object]:
+        written = {}
+        for position, (key, item) in enumerate(entries.items()):
+            safe_key = key if _SAFE_KEY.fullmatch(key) else position
+            written[key] = self.write(item, (*path, safe_key))
+        return written
 
 
-def _allow_nothing(name: str) -> Any:
+def _looks_tagged(mapping: Mapping[str, object]) -> bool:
+    """Whether a dict's only key is a tag."""
+    return len(mapping) == 1 and next(iter(mapping)) in _TAGS
+
+
+def _allow_nothing(name: str) -> NoReturn:
     raise LookupError(f"found an object of class {name!r}, expected plain data")
 
 
@@ -143,16 +168,16 @@ def _read(data: Any, arrays: dict[str, NDArray[Any]], get_class: Callable[[str],
         return [_read(item, arrays, get_class) for item in data]
     if not isinstance(data, dict):
         return data
-    if len(data) != 1 or next(iter(data)) not in _TAGS:
+    if not _looks_tagged(data):
         return {key: _read(item, arrays, get_class) for key, item in data.items()}
     ((tag, content),) = data.items()
     if tag == "array":
         return arrays.pop(content)  # Forged data could multiply an array by naming it again.
     if tag == "object":
         name, state = content
-        return get_class(name)(
-            **{key: _read(item, arrays, get_class) for key, item in state.items()}
-        )
+        build = get_class(name)
+        arguments = {key: _read(item, arrays, get_class) for key, item in state.items()}
+        return build(**arguments)
     parts = _read(content, arrays, get_class)
     require(not isinstance(parts, np.ndarray), tag)
     return _READERS[tag](parts)
@@ -164,23 +189,24 @@ def require(condition: object, name: str) -> None:
         raise ValueError(f"{name} has impossible values")
 
 
-def check_arrays(dtype: Any, shape: tuple[Any, ...], **arrays: Any) -> None:
+def check_arrays(dtype: DTypeLike, shape: tuple[object, ...], **arrays: object) -> None:
     """Raise ValueError unless the decoded values, passed by name, have this dtype and shape."""
     for name, array in arrays.items():
-        found = (array.dtype, array.shape) if isinstance(array, np.ndarray) else type(array)
-        if found != (np.dtype(dtype), shape):
-            raise ValueError(f"{name} is {found}, expected {np.dtype(dtype)} of shape {shape}")
+        actual = (array.dtype, array.shape) if isinstance(array, np.ndarray) else type(array)
+        if actual != (np.dtype(dtype), shape):
+            raise ValueError(f"{name} is {actual}, expected {np.dtype(dtype)} of shape {shape}")
 
 
-def _tag_builtin(value: Any) -> tuple[str, Any] | None:
+def _tag_builtin(value: object) -> tuple[str, object] | None:
     """Convert a Python or NumPy value that has no JSON equivalent, such as a tuple or a dtype.
 
     Returns the name of its type and its content in simpler types, or None if it is not supported.
     """
     if type(value) is tuple:
-        return "tuple", [*value]
+        return "tuple", list(value)
     if isinstance(value, set | frozenset):
-        return "set" if isinstance(value, set) else "frozenset", sorted(value, key=repr)
+        tag = "set" if isinstance(value, set) else "frozenset"
+        return tag, sorted(value, key=repr)
     if isinstance(value, slice):
         return "slice", [value.start, value.stop, value.step]
     if isinstance(value, complex):
@@ -199,15 +225,20 @@ def _tag_builtin(value: Any) -> tuple[str, Any] | None:
     return None
 
 
-def _flatten(array: NDArray[Any]) -> list[Any]:
-    kind = array.dtype.kind
-    values = array.astype(np.int64) if kind in "mM" else array
-    return ["T" if kind == "T" else array.dtype.str, [*array.shape], values.ravel().tolist()]
+def _flatten(array: NDArray[np.generic]) -> list[object]:
+    """Return the arguments from which `build_array` rebuilds an array."""
+    is_time = array.dtype.kind in "mM"
+    values = array.astype(np.int64) if is_time else array
+    dtype = "T" if array.dtype.kind == "T" else array.dtype.str  # "T" is text of variable width
+    return [dtype, list(array.shape), values.ravel().tolist()]
 
 
 def check_shape(shape: Sequence[int]) -> None:
     """Raise ValueError for a vast number of empty rows, which are free to store but not to list."""
-    require(all(shape) or math.prod(takewhile(bool, shape)) <= _MAX_EMPTY_ROWS, "shape")
+    is_empty = not all(shape)
+    if is_empty:
+        lengths_before_zero = takewhile(bool, shape)
+        require(math.prod(lengths_before_zero) <= _MAX_EMPTY_ROWS, "shape")
 
 
 def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> NDArray[Any]:
@@ -220,14 +251,20 @@ def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> ND
     check_shape(shape)
     if dtype.kind in "SU":
         require(all(isinstance(value, str | bytes) for value in values), "an array of text")
-        lengths = [len(value) for value in values]
-        declared_width = dtype.itemsize // 4 if dtype.kind == "U" else dtype.itemsize
-        width = declared_width or max(lengths, default=0)
-        if width * len(values) > _MAX_TEXT_PADDING * (len(values) + sum(lengths)):
+        if _is_mostly_padding(dtype, values):
             dtype = np.dtype(object)
     # `np.array` would merge the elements of an object array if they are arrays of equal length.
     flat = np.fromiter(values, object) if dtype.kind == "O" else np.array(values, dtype)
     return flat.reshape(shape)
+
+
+def _is_mostly_padding(dtype: np.dtype[np.generic], texts: Sequence[str | bytes]) -> bool:
+    lengths = [len(text) for text in texts]
+    character_bytes = 4 if dtype.kind == "U" else 1
+    width = dtype.itemsize // character_bytes
+    if width == 0:  # NumPy then takes the width of the longest text.
+        width = max(lengths, default=0)
+    return width * len(texts) > _MAX_TEXT_PADDING * (len(texts) + sum(lengths))
 
 
 _READERS: dict[str, Callable[[Any], Any]] = {
@@ -252,9 +289,9 @@ _TAGS = {*_READERS, "array", "object"}
 # -- bytes --------------------------------------------------------------------------------------
 
 
-def to_bytes(value: Any) -> bytes:
+def to_bytes(value: object) -> bytes:
     """Encode a value as bytes. It must not contain dataclasses, named tuples or other objects."""
-    data, arrays = encode(value, lambda _: None)
+    data, arrays = encode(value, get_state=lambda _: None)
     # The header is JSON text because MessagePack has no integers beyond 64 bits.
     return b"".join(pack(json.dumps(data), arrays))
 
@@ -265,7 +302,7 @@ def from_bytes(content: bytes) -> Any:
     return decode(Encoded(json.loads(text), arrays))
 
 
-def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
+def pack(header: object, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
     """Return a list of buffers that hold a MessagePack header followed by the numeric arrays.
 
     Contiguous arrays are not copied.
@@ -289,11 +326,12 @@ def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArra
     header, specs = msgpack.unpackb(head, use_list=False, strict_map_key=False)
     arrays = {}
     for name, (shape, code) in specs.items():
+        dtype = np.dtype(code)
         # An object array would interpret the received bytes as raw pointers, which is unsafe.
-        if (dtype := np.dtype(code)).kind not in _NUMERIC_KINDS:
+        if dtype.kind not in _NUMERIC_KINDS:
             raise ValueError(f"array {name!r} has {dtype}, expected numbers")
         end += len(_padding(end))
-        array: NDArray[Any] = np.ndarray(shape, dtype, frame, end)
+        array: NDArray[Any] = np.ndarray(shape, dtype, buffer=frame, offset=end)
         end += array.nbytes
         arrays[name] = array if array.flags.writeable else array.copy()
     return header, arrays

@@ -25,7 +25,7 @@ def map_row_batches(function: Callable[[Any], T], X: Any, n_rows: int) -> list[T
     is_main_thread = threading.current_thread() is threading.main_thread()
     with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
         starts = range(0, X.shape[0], n_rows)
-        return [*pool.map(lambda first: function(X[first : first + n_rows]), starts)]
+        return list(pool.map(lambda first: function(X[first : first + n_rows]), starts))
 
 
 def start_thread(function: Callable[[], None], name: str) -> threading.Thread:
@@ -71,7 +71,7 @@ class HelperThreads:
         started = [self._pool.submit(work) for _ in range(n_helpers)]
         work()
         for future in started:
-            if not future.cancel():
+            if not future.cancel():  # A helper that has not begun is no longer needed.
                 future.result()
 
     def close(self) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
 
 Receiver = Callable[[str, type[Warning]], object]
 
@@ -23,7 +22,9 @@ class _Dispatcher:
 
     show: Callable[..., None]
 
-    def __call__(self, message: Any, category: type[Warning], *args: Any, **kwargs: Any) -> None:
+    def __call__(
+        self, message: Warning | str, category: type[Warning], *args: object, **kwargs: object
+    ) -> None:
         if (receive := _receiver.get()) is None:
             self.show(message, category, *args, **kwargs)
         else:
