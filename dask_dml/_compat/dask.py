@@ -40,7 +40,7 @@ UNUSED_META = (None, object)
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimizer may still select
 # columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
 # pickled by value, which means that dask_dml need not be installed on the scheduler.
-_READERS: dict[Any, Any] = {
+_READERS: dict[type, type] = {
     reader: type(
         f"Frozen{reader.__name__}",
         (reader,),
@@ -50,17 +50,9 @@ _READERS: dict[Any, Any] = {
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
-# Subclasses of Dask's sorts that the optimizer does not move a filter past. It does so only in some
-# computations, and the sort then cuts its partitions at the quantiles of different rows.
-_SORTS: dict[Any, Any] = {
-    sort: type(
-        f"Frozen{sort.__name__}", (sort,), {"_filter_passthrough_available": lambda *_: False}
-    )
-    for sort in (SetIndex, SortValues)
-}
 
 
-def _freeze_sort(sort: Any) -> Any:
+def _freeze_sort(sort: type[Expr]) -> type:
     """Return a subclass of a sort whose partitions do not depend on what is computed from it.
 
     A sort cuts its partitions at quantiles of its input. Dask moves filters and repartitioning past
@@ -69,7 +61,7 @@ def _freeze_sort(sort: Any) -> Any:
     depends on the selected columns. So only column selections may pass, and only to simple inputs.
     """
 
-    def simplify_up(self: Any, parent: Any, dependents: Any) -> Any:
+    def simplify_up(self: Expr, parent: Expr, dependents: Any) -> object:
         is_simple = all(isinstance(node, Blockwise) for node in self.frame.walk())
         if is_simple and isinstance(parent, Projection):
             return sort._simplify_up(self, parent, dependents)
@@ -88,28 +80,30 @@ def freeze_partitions(*frames: Any) -> list[Any]:
     read, and Dask's configuration is left untouched.
     """
     if len(frames) == 1 and not any(map(_needs_freezing, frames[0].expr.walk())):
-        return [*frames]  # `map_partitions` would build a Series for each column.
+        return list(frames)  # `map_partitions` would build a Series for each column.
+    # One expression over all frames, which is never computed, lets them be rewritten together.
     together: Any = dd.map_partitions(_first, *frames, meta=UNUSED_META).expr
-    nodes = [*together.walk()]
+    nodes = list(together.walk())
     if not any(map(_needs_freezing, nodes)):
-        return [*frames]
+        return list(frames)
     if any(type(node) is ReadParquetPyarrowFS for node in nodes):
         together = together.simplify()  # Push filters into this reader, once for all frames.
     # Run the optimizer's "tune" pass now, since it sets the number of partitions of a groupby.
     together = _freeze_expression(together, {}).rewrite("tune", {})
-    return [new_collection(each) for each in together.args]
+    return [new_collection(expression) for expression in together.args]
 
 
-def _first(*partitions: Any) -> Any:
+def _first(*partitions: object) -> object:
     return partitions[0]
 
 
-def _needs_freezing(node: Any) -> bool:
+def _needs_freezing(node: Expr) -> bool:
     is_replaced = type(node) in _READERS or _repartitions_by_size(node) or type(node) is Categorize
     return is_replaced or _shuffle_parameter(node) is not None
 
 
-def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
+def _freeze_expression(node: Expr, frozen: dict[str, Expr]) -> Any:
+    """Return the frozen version of an expression. ``frozen`` caches the results by name."""
     if _repartitions_by_size(node):
         # Drop `repartition(partition_size=...)`. Its result depends on which columns are selected,
         # and measuring the size with all columns would mean reading the whole frame.
@@ -120,26 +114,34 @@ def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
         dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
         return _freeze_expression(node.frame.astype(dtypes), frozen)
     if node._name not in frozen:
-        operands = [
-            _freeze_expression(each, frozen) if isinstance(each, Expr) else each
-            for each in node.operands
-        ]
-        if (name := _shuffle_parameter(node)) is not None:
-            slot = node._parameters.index(name)
-            if (operands[slot] or get_default_shuffle_method()) == "disk":
-                # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
-                operands[slot] = "tasks"
-        kind: Any = (_READERS | _SORTS).get(type(node), type(node))
-        is_same = all(new is old for new, old in zip(operands, node.operands, strict=True))
-        frozen[node._name] = node if is_same and kind is type(node) else kind(*operands)
+        frozen[node._name] = _rebuild_frozen(node, frozen)
     return frozen[node._name]
 
 
-def _repartitions_by_size(node: Any) -> bool:
+def _rebuild_frozen(node: Expr, frozen: dict[str, Expr]) -> Expr:
+    """Give an expression frozen inputs, a deterministic shuffle and a frozen class, as needed."""
+    operands = [
+        _freeze_expression(operand, frozen) if isinstance(operand, Expr) else operand
+        for operand in node.operands
+    ]
+    if (name := _shuffle_parameter(node)) is not None:
+        slot = node._parameters.index(name)
+        method = operands[slot] or get_default_shuffle_method()
+        if method == "disk":
+            # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
+            operands[slot] = "tasks"
+    cls: type[Expr] = (_READERS | _SORTS).get(type(node), type(node))
+    has_same_operands = all(new is old for new, old in zip(operands, node.operands, strict=True))
+    if has_same_operands and cls is type(node):
+        return node
+    return cls(*operands)
+
+
+def _repartitions_by_size(node: Expr) -> bool:
     return type(node) is Repartition and node.partition_size is not None
 
 
-def _shuffle_parameter(node: Any) -> str | None:
+def _shuffle_parameter(node: Expr) -> str | None:
     """Return the name of an expression's shuffle-method parameter, or None if it has none."""
     name = "method" if isinstance(node, ShuffleBase) else "shuffle_method"
     return name if name in node._parameters else None
@@ -194,14 +196,14 @@ def has_arbitrary_order(frame: Any) -> bool:
     while nodes:
         node = nodes.pop()
         inputs = node.dependencies()
-        if node._name in seen or any(type(each) is _PerPartition for each in inputs):
-            # Stop at the output of a train/test split (recognized by its `_PerPartition` input),
-            # because its row order is already fixed.
+        # The output of a train/test split has a fixed row order, whatever came before it.
+        is_split_output = any(type(child) is _PerPartition for child in inputs)
+        if node._name in seen or is_split_output:
             continue
         seen.add(node._name)
         if isinstance(node, ShuffleBase | DropDuplicates):
             return True
-        if isinstance(node, Merge) and min(count_partitions(each) for each in inputs) > 1:
+        if isinstance(node, Merge) and min(count_partitions(side) for side in inputs) > 1:
             return True
         nodes += inputs
     return False
@@ -210,7 +212,8 @@ def has_arbitrary_order(frame: Any) -> bool:
 def source_metas(frame: Any) -> list[Any]:
     """Return the ``meta`` of each source, such as a file reader, that a frame derives from."""
     metas = []
-    for source in (node for node in frame.expr.walk() if not node.dependencies()):
+    sources = [node for node in frame.expr.walk() if not node.dependencies()]
+    for source in sources:
         with suppress(NotImplementedError):  # The inputs of `from_delayed` are not frames.
             metas.append(source._meta)
     return metas
@@ -234,7 +237,10 @@ def have_same_rows(frames: Sequence[Any]) -> bool:
             node = node.dependencies()[0]
         sources[node._name] = node
     source, *others = sources.values()
-    return not others and not any(map(_shuffle_parameter, source.walk()))
+    if others:
+        return False
+    is_shuffled = any(_shuffle_parameter(node) is not None for node in source.walk())
+    return not is_shuffled
 
 
 class _PerPartition(Expr):
@@ -245,11 +251,11 @@ class _PerPartition(Expr):
     def _divisions(self) -> tuple[None, ...]:
         return (None,) * (len(self.operand("values")) + 1)
 
-    def _task(self, key: Any, index: int) -> Any:
+    def _task(self, key: Key, index: int) -> Any:
         return DataNode(key, self.operand("values")[index])
 
 
-def per_partition(values: Sequence[Any]) -> Any:
+def per_partition(values: Sequence[object]) -> Expr:
     """Return a `map_partitions` argument that takes a different value in each partition.
 
     Unlike ``partition_info``, this argument stays correct if only some partitions are computed, for
@@ -266,7 +272,7 @@ class _WithPosition(Blockwise):
     def _meta(self) -> Any:
         return self.frame._meta
 
-    def _task(self, name: Any, index: int) -> Any:
+    def _task(self, name: Key, index: int) -> Task:
         part = TaskRef((self.frame._name, index))
         return Task(name, self.function, part, index, self.frame.npartitions)
 

@@ -75,15 +75,20 @@ def _describe_parquet(node: ReadParquetFSSpec | ReadParquetPyarrowFS) -> Parquet
 
 def _list_pieces(node: ReadParquetFSSpec) -> Iterator[tuple[str, tuple[int, ...] | None]]:
     plan = node._plan
-    for index in () if plan["empty"] else node._partitions:
+    if plan["empty"]:
+        return
+    for index in node._partitions:
         part = plan["parts"][index]
-        for each in part if isinstance(part, list) else [part]:
-            source, row_groups, _ = each["piece"]
+        reads = part if isinstance(part, list) else [part]
+        for read in reads:
+            source, row_groups, _ = read["piece"]
+            path = getattr(source, "path", source)
             is_whole = row_groups is None or None in row_groups
-            yield getattr(source, "path", source), None if is_whole else tuple(row_groups)
+            yield path, (None if is_whole else tuple(row_groups))
 
 
 def _describe_csv(node: FromMapProjectable, blocks: Sequence[Task]) -> CsvRead:
+    # The arguments of each task are a file, an offset, a length and the line delimiter.
     files, _, lengths_bytes, _ = zip(*(block.args for block in blocks), strict=True)
     dtypes = node.frame_meta.dtypes[node.columns]
     return CsvRead(

@@ -134,7 +134,9 @@ def is_loop_closed(worker: Worker) -> bool:
     return bool(loop.asyncio_loop.is_closed())
 
 
-def call_scheduler(node: Client | Worker, op: str, /, **message: Any) -> Coroutine[Any, Any, Any]:
+def call_scheduler(
+    node: Client | Worker, op: str, /, **message: object
+) -> Coroutine[Any, Any, Any]:
     """Call a handler of the scheduler. The reply is None if it has no such handler."""
     request: Coroutine[Any, Any, Any] = getattr(node.scheduler, op)(**message)
     return request
@@ -147,7 +149,7 @@ def connection_pool(client: Client) -> Callable[[str], Any]:
 
 
 async def call_handler(
-    pool: Callable[[str], Any], server: str, op: str, limit_s: float, /, **message: Any
+    pool: Callable[[str], Any], server: str, op: str, limit_s: float, /, **message: object
 ) -> Any:
     """Call a handler on a worker or nanny, using the `rpc` pool of a scheduler or worker.
 
@@ -165,8 +167,8 @@ async def run_on_worker(
     pool: Callable[[str], Any],
     worker: str,
     limit_s: float,
-    function: Callable[..., Any],
-    *args: Any,
+    function: Callable[..., object],
+    *args: object,
 ) -> Any:
     """Like `Client.run` for one worker, but not through the scheduler; see `call_handler`."""
     message = {"function": dumps(function), "args": dumps(args)}
@@ -242,14 +244,16 @@ def _sync(
     choose_wait: Callable[[], Wait | None],
     /,
     func: Callable[..., Any],
-    *args: Any,
+    *args: object,
     asynchronous: bool | None = None,
-    callback_timeout: Any = None,
-    **kwargs: Any,
+    callback_timeout: float | str | None = None,
+    **kwargs: object,
 ) -> Any:
+    """Stand in for `Client.sync`; see `intercept_waits`."""
     wait = choose_wait()
-    is_unbounded = not (asynchronous or client.asynchronous) and callback_timeout is None
-    if wait is None or not (is_unbounded and is_connected(client)):
+    is_blocking = not (asynchronous or client.asynchronous)
+    may_block_forever = is_blocking and callback_timeout is None
+    if wait is None or not may_block_forever or not is_connected(client):
         options = {"asynchronous": asynchronous, "callback_timeout": callback_timeout}
         return type(client).sync(client, func, *args, **options, **kwargs)
     errors: list[Exception] = []
@@ -290,7 +294,9 @@ def connect_from_worker(worker: Worker) -> Client:
 
 def adopt_keys(client: Client, keys: Iterable[Hashable]) -> None:
     """Have the scheduler report to a client on futures that it created from their keys alone."""
-    client._send_to_scheduler({"op": "client-desires-keys", "keys": [*keys], "client": client.id})
+    client._send_to_scheduler(
+        {"op": "client-desires-keys", "keys": list(keys), "client": client.id}
+    )
 
 
 def runs_its_scheduler(client: Client) -> bool:
@@ -301,8 +307,8 @@ def runs_its_scheduler(client: Client) -> bool:
 def runs_its_workers(client: Client) -> bool:
     """Whether the workers of a client's cluster were started by this process, on this machine."""
     cluster: Any = client.cluster
-    workers = [*cluster.workers.values()] if isinstance(cluster, SpecCluster) else []
-    is_local = bool(workers) and all(isinstance(each, Nanny | Worker) for each in workers)
+    workers = list(cluster.workers.values()) if isinstance(cluster, SpecCluster) else []
+    is_local = bool(workers) and all(isinstance(worker, Nanny | Worker) for worker in workers)
     return is_local or isinstance(cluster, LocalCluster)
 
 
@@ -325,7 +331,7 @@ def shorten_batch_interval(client: Client) -> Iterator[None]:
             stream.interval = original_s
 
 
-def run_without_waiting(client: Client, function: Callable[..., Any]) -> None:
+def run_without_waiting(client: Client, function: Callable[..., object]) -> None:
     """Run a function on every worker, ignoring errors. Unlike `Client.run`, this cannot hang."""
     loop: Any = client.loop
     loop.add_callback(client.run, function, on_error="ignore")
@@ -341,7 +347,8 @@ def retry_key(client: Client, key: Hashable) -> None:
 
 def install_scheduler_plugin(client: Client, module: str, class_name: str) -> None:
     """Have the scheduler import and create a plugin, unless it already has one of that name."""
-    plugin = CallOnLoad(operator.call, CallOnLoad(resolve_name, f"{module}:{class_name}"))
+    plugin_class = CallOnLoad(resolve_name, f"{module}:{class_name}")
+    plugin = CallOnLoad(operator.call, plugin_class)
     request = partial(call_scheduler, client, "register_scheduler_plugin")
     client.sync(request, plugin=pickle.dumps(plugin), idempotent=True)
 
@@ -366,7 +373,7 @@ def extend_metrics(scheduler: Scheduler, render: Callable[[], bytes]) -> None:
             rule.target = ExtendedHandler
 
 
-def cancel_keys(client: Client, keys: Iterable[Any]) -> None:
+def cancel_keys(client: Client, keys: Iterable[Hashable]) -> None:
     """Cancel tasks that a client has submitted, even if their futures are lost.
 
     Tasks that depend on them are left alone. `Client.cancel` follows those, and the scheduler drops
@@ -457,7 +464,9 @@ def is_around_task(modules: Collection[str]) -> bool:
 def get_pause_bytes(worker: Worker) -> float:
     """Return the memory of a worker's process at which Dask pauses it, or inf if it never does."""
     manager = worker.memory_manager
-    return (manager.memory_limit or 0) * manager.memory_pause_fraction or float("inf")
+    if not manager.memory_limit or not manager.memory_pause_fraction:
+        return float("inf")
+    return manager.memory_limit * manager.memory_pause_fraction
 
 
 def warn_clients(worker: Worker, message: str) -> None:
@@ -482,7 +491,9 @@ def keep_planned_workers(client: Client) -> Iterator[None]:
     upkeep = PeriodicCallback(lambda: restore_workers(cluster), 1e3 * _CHECK_S)
     cluster.loop.add_callback(upkeep.start)
     try:
-        with vars(cluster).setdefault("_dml_scale_limit", _ScaleLimit(cluster)):
+        # All jobs on the cluster share one limit.
+        scale_limit = vars(cluster).setdefault("_dml_scale_limit", _ScaleLimit(cluster))
+        with scale_limit:
             yield
     finally:
         cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
@@ -513,10 +524,11 @@ class _ScaleLimit:
                 self._undo.close()
 
     def _replace(self, owner: object, name: str, value: object) -> None:
+        """Set an attribute until the last job has left."""
         self._undo.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
-    def _scale(self, scale: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
+    def _scale(self, scale: Callable[..., T], /, *args: object, **kwargs: object) -> T | None:
         """Scale in the cluster's event loop, so that adaptive scaling cannot step in halfway."""
         scale_and_limit = partial(self._scale_and_limit, partial(scale, *args, **kwargs))
         if self._cluster.asynchronous:
@@ -529,6 +541,7 @@ class _ScaleLimit:
         return None
 
     def _scale_and_limit(self, scale: Callable[[], T]) -> T:
+        """Scale the cluster, and keep adaptive scaling from undoing it."""
         n_before = len(self._cluster.plan)
         result = scale()
         n_after = len(self._cluster.plan)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from threading import Thread
-from typing import Any
 
-from joblib.parallel import get_active_backend
+from joblib.parallel import ParallelBackendBase, get_active_backend
 
 
-def active_backend() -> Any:
+def active_backend() -> ParallelBackendBase:
     """Return the backend that a new `joblib.Parallel` would use."""
-    return get_active_backend()[0]
+    backend, _n_jobs = get_active_backend()
+    return backend
 
 
 def get_parent_thread(thread: Thread) -> Thread | None:

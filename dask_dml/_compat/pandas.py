@@ -10,4 +10,4 @@ def column_arrays(frame: Any) -> list[Any]:
 
     The public ways build a Series for each column, which takes longer than predicting a row.
     """
-    return [*frame._iter_column_arrays()]
+    return list(frame._iter_column_arrays())

@@ -14,6 +14,8 @@ from copy import copy
 from typing import Any, TypeVar
 
 import sklearn
+from numpy.typing import ArrayLike
+from sklearn.base import BaseEstimator
 from sklearn.utils import _param_validation, _safe_indexing, _set_output, multiclass, validation
 
 T = TypeVar("T")
@@ -29,12 +31,14 @@ num_samples = validation._num_samples
 safe_indexing = _safe_indexing
 
 
-def validate_params(estimator: Any) -> None:
+def validate_params(estimator: BaseEstimator) -> None:
     """Validate the parameters of a scikit-learn estimator, as its own `fit` would."""
     estimator._validate_params()
 
 
-def validate_params_like(estimator: Any, template: Any, extra: Mapping[str, Any]) -> None:
+def validate_params_like(
+    estimator: BaseEstimator, template: type[BaseEstimator], extra: Mapping[str, Any]
+) -> None:
     """Validate parameters by the constraints of the class ``template``, updated with ``extra``."""
     _param_validation.validate_parameter_constraints(
         template._parameter_constraints | extra,
@@ -46,7 +50,7 @@ def validate_params_like(estimator: Any, template: Any, extra: Mapping[str, Any]
 # -- set_output -----------------------------------------------------------------------------------
 
 
-def enable_set_output(cls: Any) -> None:
+def enable_set_output(cls: type[BaseEstimator]) -> None:
     """Enable `set_output` on a class, but skip scikit-learn's wrapper around `transform`.
 
     That wrapper would compute lazy data.
@@ -54,7 +58,7 @@ def enable_set_output(cls: Any) -> None:
     cls._sklearn_auto_wrap_output_keys = {"transform"}
 
 
-def get_output_library(transformer: Any) -> str:
+def get_output_library(transformer: BaseEstimator) -> str:
     """Return the DataFrame library chosen with `set_output` or `set_config`, or "default"."""
     return str(_set_output._get_output_config("transform", transformer)["dense"])
 
@@ -73,7 +77,7 @@ def with_default_output(transformer: T) -> T:
 
 
 @contextmanager
-def default_output(transformer: Any) -> Iterator[None]:
+def default_output(transformer: BaseEstimator) -> Iterator[None]:
     """Make a transformer ignore `set_output` and `set_config` temporarily."""
     config = vars(transformer).get("_sklearn_output_config")
     transformer._sklearn_output_config = {"transform": "default"}
@@ -88,7 +92,7 @@ def default_output(transformer: Any) -> Iterator[None]:
 # -- text and decomposition -----------------------------------------------------------------------
 
 
-def prepare_vectorizer(vectorizer: Any) -> None:
+def prepare_vectorizer(vectorizer: BaseEstimator) -> None:
     """Run the first steps of `CountVectorizer.fit`: validate, and set `fixed_vocabulary_`."""
     validate_params(vectorizer)
     vectorizer._validate_ngram_range()
@@ -96,23 +100,23 @@ def prepare_vectorizer(vectorizer: Any) -> None:
     vectorizer._warn_for_unused_params()
 
 
-def check_vocabulary(vectorizer: Any) -> None:
+def check_vocabulary(vectorizer: BaseEstimator) -> None:
     """Set `vocabulary_` from the `vocabulary` parameter; raise NotFittedError if both are unset."""
     vectorizer._check_vocabulary()
 
 
-def set_tfidf_transformer(vectorizer: Any, transformer: Any) -> None:
+def set_tfidf_transformer(vectorizer: BaseEstimator, transformer: BaseEstimator) -> None:
     """Validate a `TfidfVectorizer`, and give it the transformer that weights its counts."""
     vectorizer._check_params()
     vectorizer._tfidf = transformer
 
 
-def get_tfidf_transformer(vectorizer: Any) -> Any:
+def get_tfidf_transformer(vectorizer: BaseEstimator) -> BaseEstimator:
     """Return the transformer that weights the counts of a `TfidfVectorizer`."""
     return vectorizer._tfidf
 
 
-def infer_dimension(variances: Any, n_samples: int) -> int:
+def infer_dimension(variances: ArrayLike, n_samples: int) -> int:
     """Return the number of principal components that ``PCA(n_components="mle")`` keeps."""
     from sklearn.decomposition._pca import _infer_dimension
 
@@ -122,7 +126,7 @@ def infer_dimension(variances: Any, n_samples: int) -> int:
 # -- scorers --------------------------------------------------------------------------------------
 
 
-def is_passthrough_scorer(scorer: Any) -> bool:
+def is_passthrough_scorer(scorer: object) -> bool:
     """Return whether a scorer calls the estimator's `score`, as for ``scoring=None``."""
     from sklearn.metrics._scorer import _PassthroughScorer
 
@@ -133,9 +137,11 @@ def get_metric(scorer: Any) -> Callable[..., Any] | None:
     """Return the metric of a scorer from `make_scorer`, or None for any other scorer."""
     from sklearn.metrics._scorer import _Scorer
 
+    if not isinstance(scorer, _Scorer):
+        return None
     # A subclass from another package may compute its score in any way.
-    is_ours = isinstance(scorer, _Scorer) and type(scorer).__module__.startswith("dask_dml.")
-    return scorer._score_func if is_ours or type(scorer) is _Scorer else None
+    is_known_class = type(scorer) is _Scorer or type(scorer).__module__.startswith("dask_dml.")
+    return scorer._score_func if is_known_class else None
 
 
 def get_scorer_base() -> Any:
@@ -200,19 +206,21 @@ def get_search_base() -> Any:
     return BaseSearchCV
 
 
-def has_callbacks(estimator: Any) -> bool:
+def has_callbacks(estimator: BaseEstimator) -> bool:
     """Return whether an estimator was given callbacks with scikit-learn's `set_callbacks`."""
     return bool(getattr(estimator, "_skl_callbacks", None))
 
 
-def is_fit_and_score(task: Any) -> bool:
+def is_fit_and_score(task: object) -> bool:
     """Return whether a function that was submitted to joblib fits and scores one candidate."""
     from sklearn.model_selection._validation import _fit_and_score
 
     return getattr(task, "function", None) is _fit_and_score
 
 
-def fit_and_score(estimator: Any, X: Any, y: Any, **options: Any) -> dict[str, Any]:
+def fit_and_score(
+    estimator: BaseEstimator, X: object, y: object, **options: object
+) -> dict[str, Any]:
     """Fit and score one candidate on one split; ``options`` go to `_fit_and_score`."""
     from sklearn.model_selection._validation import _fit_and_score
 
@@ -220,7 +228,12 @@ def fit_and_score(estimator: Any, X: Any, y: Any, **options: Any) -> dict[str, A
 
 
 def score_fitted(
-    estimator: Any, X: Any, y: Any, scorer: Any, params: Mapping[str, Any], error_score: Any
+    estimator: BaseEstimator,
+    X: object,
+    y: object,
+    scorer: Any,
+    params: Mapping[str, Any],
+    error_score: float | str,
 ) -> Any:
     """Score a fitted estimator as a search does, with ``error_score`` if the scorer fails."""
     from sklearn.model_selection._validation import _score
@@ -228,7 +241,9 @@ def score_fitted(
     return _score(estimator, X, y, scorer, params, error_score)
 
 
-def pad_missing_classes(columns: Any, predictions: Any, n_classes: int, method: str) -> Any:
+def pad_missing_classes(
+    columns: ArrayLike, predictions: ArrayLike, n_classes: int, method: str
+) -> Any:
     """Expand ``predictions`` to ``n_classes`` columns, for a model that saw only some classes.
 
     ``columns`` gives the position of each existing column in the result.
@@ -257,17 +272,17 @@ def calibrates_probabilities() -> bool:
     return (major, minor) >= (1, 10)
 
 
-def build_interpolation(isotonic: Any) -> None:
+def build_interpolation(isotonic: BaseEstimator) -> None:
     """Set `f_` of an `IsotonicRegression` from its thresholds."""
     isotonic._build_f(isotonic.X_thresholds_, isotonic.y_thresholds_)
 
 
-def get_tuned_pos_label(classifier: Any) -> Any:
+def get_tuned_pos_label(classifier: BaseEstimator) -> Any:
     """Return the ``pos_label`` of a fitted `TunedThresholdClassifierCV`'s scorer, or None."""
     return classifier._curve_scorer._get_pos_label()
 
 
-def set_tuned_pos_label(classifier: Any, pos_label: object) -> None:
+def set_tuned_pos_label(classifier: BaseEstimator, pos_label: object) -> None:
     """Give a `TunedThresholdClassifierCV` the scorer that `predict` asks for the positive class."""
     from sklearn.metrics import make_scorer, recall_score
 
