@@ -242,7 +242,7 @@ def score_fitted(
 
 
 def pad_missing_classes(
-    columns: ArrayLike, predictions: ArrayLike, n_classes: int, method: str
+    columns: ArrayLike, predictions: object, n_classes: int, method: str
 ) -> Any:
     """Expand ``predictions`` to ``n_classes`` columns, for a model that saw only some classes.
 

@@ -434,7 +434,7 @@ def _check_structure(X: BlockMatrix, block: int) -> None:
         )
 
 
-def _get_stored_values(X: BlockMatrix) -> NDArray[np.floating]:
+def _get_stored_values(X: BlockMatrix) -> NDArray[np.generic]:
     if isinstance(X, np.ndarray):
         return X
     return X.numbers if isinstance(X, CategoricalBlock) else X.data

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.rollback import Rollback
@@ -66,10 +67,11 @@ class Run:
         self.history.add_faults(result.faults, len(self.history.rows) - 1)
         return result.total
 
-    def summarize(self, query: DataSummaryQuery) -> RoundResult[DataSummary]:
+    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
         """Compute summary statistics of the data, such as the mean and variance of each feature.
 
         If there is a checkpoint, they are used to check that it was written for the same data.
+        The total is a `DataSummary`, or the subclass of it that the query returns.
         """
         try:
             summary = self.executor.run_round(query)
