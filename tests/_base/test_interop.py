@@ -64,7 +64,7 @@ class Strict(RegressorMixin, BaseEstimator):
         ({"alpha": np.ones(3), "solver": ["auto", None]}, True),
     ],
 )
-def test_lazy_data_is_for_estimators_whose_parts_all_take_it(value, expected):
+def test_an_estimator_takes_lazy_data_only_if_all_its_parts_do(value, expected):
     assert takes_lazy_data(value) is expected
 
 

@@ -72,7 +72,7 @@ def has_pickle(content: bytes) -> bool:
 
 @pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", MODELS)
-def test_a_saved_model_comes_back_with_the_same_bits_and_without_pickle(name, tmp_path):
+def test_a_saved_model_is_loaded_identically_and_without_pickle(name, tmp_path):
     model = MODELS[name]()
     model.save(tmp_path / "m.zarr")
     files = [path for path in tmp_path.rglob("*") if path.is_file()]

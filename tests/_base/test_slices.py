@@ -70,7 +70,7 @@ def slices(models, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_model_has_the_columns_of_its_owners(models):
+def test_a_model_has_the_columns_of_its_parties(models):
     model = models["number"]
     assert model.owner_columns_ == OWNERS
     assert not hasattr(clone(model), "owner_columns_")
@@ -81,7 +81,7 @@ def test_a_model_has_the_columns_of_its_owners(models):
         _ = other.owner_columns_
 
 
-def test_a_fit_of_other_data_forgets_the_owners(models, tmp_path):
+def test_a_fit_of_other_data_forgets_the_parties(models, tmp_path):
     models["number"].save(tmp_path / "m.zarr")
     model = dml.load_model(tmp_path / "m.zarr")
     assert model.owner_columns_ == OWNERS
@@ -123,7 +123,9 @@ def named(values):
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_only_the_slice_of_the_targets_owner_has_more_than_its_coefficients(models, slices, name):
+def test_only_the_slice_of_the_party_with_the_target_has_more_than_its_coefficients(
+    models, slices, name
+):
     model = models[name]
     rest = {"intercept", "scale"} if name == "huber" else {"intercept"}
     for owner, store in slices(name).items():
@@ -210,7 +212,7 @@ def test_a_slice_that_was_changed_is_refused(slices, tmp_path):
         dml.load_model(list(stores.values()))
 
 
-def test_slices_of_unknown_owners_are_refused(models, tmp_path):
+def test_slices_of_unknown_parties_are_refused(models, tmp_path):
     with pytest.raises(IncompatibleError, match=r"had columns of 'bank', 'shop', 'clinic'; name o"):
         models["two"].save(tmp_path / "s.zarr", owner="school")
     with pytest.raises(NotFittedError):

@@ -80,6 +80,6 @@ ROUTES = {
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_what_needs_single_rows_is_refused(parties, route):
+def test_methods_that_need_single_rows_refuse_federated_data(parties, route):
     with pytest.raises(IncompatibleError, match="their part"):
         ROUTES[route](parties)

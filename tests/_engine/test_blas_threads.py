@@ -24,7 +24,7 @@ def blas_threads():
 
 
 @pytest.mark.parametrize("solver", ["newton", "lbfgs"])
-def test_the_solver_has_the_same_bits_on_any_number_of_threads(problem, solver):
+def test_the_solver_gives_identical_results_on_any_number_of_threads(problem, solver):
     fits = []
     for n_threads in (1, 2):
         with threadpool_limits(n_threads, user_api="blas"):

@@ -114,7 +114,7 @@ MODELS = {
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", MODELS)
-def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
+def test_a_fit_resumes_after_any_round_with_an_identical_result(name, tmp_path):
     model, target = MODELS[name]
     model = clone(model).set_params(runtime=LOCAL)
     expected = clone(model).fit(X, target, WEIGHT)
@@ -142,7 +142,7 @@ def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_logistic", [False, True])
-def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
+def test_a_fit_with_few_of_many_columns_resumes_too(is_logistic, tmp_path):
     rng = np.random.default_rng(8)
     wide = rng.normal(size=(300, 160))
     target = wide[:, :3].sum(axis=1) + rng.normal(size=300)
@@ -159,7 +159,7 @@ def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", ["lbfgs", "gd"])
-def test_a_gradient_method_without_certificate_goes_on_too(solver, tmp_path, monkeypatch):
+def test_a_gradient_method_without_certificate_resumes_too(solver, tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml.linear_model._solvers.auto._HESSIAN_COORDINATES", 0)
     model = LogisticRegression(solver=solver, tol=1e-6, runtime=LOCAL)
     expected = clone(model).fit(X, TWO)
@@ -169,7 +169,7 @@ def test_a_gradient_method_without_certificate_goes_on_too(solver, tmp_path, mon
 
 
 @pytest.mark.slow
-def test_several_interruptions_of_one_fit(tmp_path):
+def test_a_fit_resumes_after_several_interruptions(tmp_path):
     expected = LogisticRegression(solver="lbfgs", runtime=LOCAL).fit(X, THREE)
     model = LogisticRegression(solver="lbfgs", runtime=LOCAL, checkpoint=tmp_path)
     for number in (1, 4, 5):
@@ -239,7 +239,7 @@ def test_a_fit_that_ran_out_of_iterations_says_so_again(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_warm_start_yields_to_a_checkpoint(tmp_path):
+def test_a_checkpoint_takes_precedence_over_a_warm_start(tmp_path):
     warm = LogisticRegression(solver="lbfgs", warm_start=True, runtime=LOCAL)
     undisturbed = clone(warm).fit(X, TWO, WEIGHT).fit(X, TWO)
     begun = clone(warm).fit(X, TWO, WEIGHT)
@@ -426,7 +426,7 @@ def test_invalid_arguments_are_refused_at_construction(arguments, error, said):
 
 
 @pytest.mark.slow
-def test_the_last_two_are_kept(tmp_path):
+def test_the_last_two_checkpoints_are_kept(tmp_path):
     (tmp_path / "notes.txt").write_text("mine")
     model = LogisticRegression(
         solver="lbfgs", runtime=LOCAL, checkpoint=dml.Checkpoint(tmp_path, every_rounds=1)
@@ -534,7 +534,7 @@ def test_there_is_no_pickle_in_a_checkpoint(tmp_path):
             pickletools.dis(content, out=io.StringIO())
 
 
-def test_arguments_that_have_no_say_in_the_result_may_differ(begun, tmp_path):
+def test_arguments_that_do_not_affect_the_result_may_differ(begun, tmp_path):
     expected = LogisticRegression(solver="lbfgs", runtime=LOCAL).fit(X, TWO, WEIGHT)
     moved = tmp_path / "moved"
     begun["checkpoint"].rename(moved)
@@ -575,7 +575,7 @@ def test_an_error_of_the_fit_says_where_its_checkpoint_is(tmp_path):
 
 
 @pytest.mark.parametrize("kind", [NoWorkersError, StoreError])
-def test_errors_of_the_cluster_and_of_stores_say_it_too(tmp_path, kind):
+def test_errors_of_the_cluster_and_of_stores_name_the_checkpoint_too(tmp_path, kind):
     model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
     raised = interrupt(model, 1, X, TWO, error=kind("all are gone"))
     assert str(raised).startswith("all are gone. Its state after 2 rounds is kept in")
@@ -602,7 +602,9 @@ def test_an_error_without_a_checkpoint_says_nothing_of_one(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_place_that_cannot_be_written_ends_the_fit_after_its_first_round(tmp_path, monkeypatch):
+def test_a_location_that_cannot_be_written_ends_the_fit_after_its_first_round(
+    tmp_path, monkeypatch
+):
     def refuse(*_, **__):
         raise PermissionError("no bucket of yours")
 

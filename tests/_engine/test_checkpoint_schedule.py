@@ -48,20 +48,20 @@ def written(tmp_path, clock, rounds_s, **every):
     return found
 
 
-def test_by_the_number_of_rounds(tmp_path):
+def test_checkpoints_are_due_by_the_number_of_rounds(tmp_path):
     assert written(tmp_path, Clock(), [1.0] * 10, every_rounds=3) == [3, 6, 9]
 
 
-def test_by_seconds(tmp_path):
+def test_checkpoints_are_due_by_seconds(tmp_path):
     assert written(tmp_path, Clock(), [4.0] * 10, every_s=10.0) == [3, 6, 9]
 
 
-def test_by_whichever_comes_first(tmp_path):
+def test_checkpoints_are_due_by_whichever_interval_comes_first(tmp_path):
     seconds = [1.0, 1.0, 1.0, 30.0, 1.0, 1.0, 1.0]
     assert written(tmp_path, Clock(), seconds, every_rounds=3, every_s=20.0) == [3, 4, 7]
 
 
-def test_by_the_cost_of_writing(tmp_path, monkeypatch):
+def test_checkpoints_are_spaced_by_the_cost_of_writing(tmp_path, monkeypatch):
     """With writing at 1 s, not before 20 s have passed; after the first round at once."""
     clock = Clock()
     save = drafts.save_arrays

@@ -209,7 +209,7 @@ def same(a: DataSummary, b: DataSummary, tol: float = 0.0) -> bool:
 
 
 @given(st.permutations(range(6)), st.sampled_from(["strings", "integers"]))
-def test_surveys_can_be_added_in_any_order(order, kind):
+def test_summaries_can_be_added_in_any_order(order, kind):
     rng = np.random.default_rng(4)
     parts = []
     for k in range(6):
@@ -243,7 +243,7 @@ def test_labels_become_class_numbers_and_weights_are_multiplied_by_class_weights
     )
 
 
-def test_numbers_stay_numbers():
+def test_a_regression_target_is_not_encoded_as_classes():
     y = np.array([1, 2, 3], dtype=">i4")
     target, weight, _ = EncodeTarget().encode(y, None)
     np.testing.assert_array_equal(target, [1.0, 2.0, 3.0])

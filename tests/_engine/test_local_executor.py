@@ -69,7 +69,7 @@ def by_hand(given, request=REQUEST):
 )
 @pytest.mark.parametrize("n_threads", [1, 2, 16])
 @pytest.mark.parametrize("sparse", [False, True])
-def test_bits_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse):
+def test_results_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse):
     given = source(sparse=sparse)
     survey, sums = by_hand(given)
     executor = LocalExecutor(given, n_threads, memory_bytes)
@@ -178,7 +178,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
 
 @pytest.mark.parametrize("memory_bytes", [0, 10**9], ids=["streamed", "resident"])
 @pytest.mark.parametrize("n_threads", [1, 3])
-def test_bits_of_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_threads):
+def test_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_threads):
     given = source()
     encoder = FoldEncoder(ENCODER, consecutive_folds(CHUNKS, 3))
     asked = FoldRequest((REQUEST, replace(REQUEST, order=1)), 3)

@@ -12,7 +12,7 @@ from dask_dml._utils.serialization import encode
 from dask_dml.core import Solver, State
 
 
-def test_a_fit_goes_on_while_there_is_more_to_gain_than_the_tolerance():
+def test_a_fit_continues_while_there_is_more_to_gain_than_the_tolerance():
     assert check_convergence(2e-8, 1e-8, 3, 10) == ""
 
 

@@ -35,7 +35,7 @@ def groupings(draw):
 
 
 @given(groupings())
-def test_any_grouping_in_any_order_gives_the_same_bits(case):
+def test_any_grouping_in_any_order_gives_an_identical_result(case):
     values, groups = case
     total = TreeSum(len(values))
     for group in groups:

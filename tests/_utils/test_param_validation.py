@@ -46,7 +46,7 @@ def parameters(cls):
 
 
 @pytest.mark.parametrize("name", ESTIMATORS)
-def test_a_constructor_has_scikit_learns_parameters_in_its_places(name):
+def test_a_constructor_has_scikit_learns_parameters_in_the_same_positions(name):
     theirs = parameters(sklearns(name))
     ours = parameters(ESTIMATORS[name])
     assert set(theirs) <= set(ours)
@@ -127,6 +127,6 @@ def test_stochastic_descent_takes_numbers_of_every_type_and_size(odd):
         (LassoCV(alphas=10**30), "alphas"),
     ],
 )
-def test_an_odd_argument_is_named(model, named):
+def test_an_invalid_argument_is_named(model, named):
     with pytest.raises(ValueError, match=rf"{type(model).__name__}\({named}="):
         model.fit(X, Y)

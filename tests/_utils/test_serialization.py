@@ -60,7 +60,7 @@ def assert_identical(actual, expected):
 
 @pytest.mark.parametrize("inline_below", [0, 100])
 @pytest.mark.parametrize("value", VALUES)
-def test_values_keep_their_types_and_bits_in_strict_json(value, inline_below):
+def test_values_keep_their_types_and_exact_values_in_strict_json(value, inline_below):
     value = Box([value, Span(0, 1)])
     data, arrays = encode(value, inline_below=inline_below)
     assert not (inline_below and arrays)
@@ -69,7 +69,7 @@ def test_values_keep_their_types_and_bits_in_strict_json(value, inline_below):
 
 
 @pytest.mark.parametrize("value", VALUES)
-def test_values_keep_their_types_and_bits_as_bytes(value):
+def test_values_keep_their_types_and_exact_values_as_bytes(value):
     assert_identical(from_bytes(to_bytes(value)), value)
 
 

@@ -64,7 +64,9 @@ def no_computing(dsk, keys, **kwargs):
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("weighted", [False, True])
 @pytest.mark.parametrize("make", [LogisticRegression, Ridge])
-def test_dask_arrays_give_the_bits_of_numpy_in_the_same_blocks(make, rows, in_blocks, weighted):
+def test_dask_arrays_give_the_same_model_as_numpy_in_the_same_blocks(
+    make, rows, in_blocks, weighted
+):
     X, y, weight = rows
     weight = weight if weighted else None
     plain = make(runtime=LOCAL).fit(X, y, weight)
@@ -103,7 +105,7 @@ def test_sparse_input_gives_the_optimum_of_dense_input_whatever_its_form(rows):
         np.testing.assert_array_equal(model.predict(form(X)), dense.predict(X))
 
 
-def test_pandas_in_names_kept(rows):
+def test_the_column_names_of_a_pandas_frame_are_kept(rows):
     X, y, weight = rows
     frame = pd.DataFrame(X, columns=list("abcd"))
     model = classifier().fit(frame, pd.Series(y), pd.Series(weight))
@@ -158,7 +160,7 @@ def test_a_dataset_and_its_path_are_fitted_with_their_weights_and_names(rows, tm
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("solver", ["auto", "newton", "block-newton", "lbfgs"])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
-def test_a_dataset_in_parts_of_columns_has_the_same_optimum(rows, tmp_path, layout, solver):
+def test_a_dataset_chunked_by_columns_has_the_same_optimum(rows, tmp_path, layout, solver):
     X, y, _ = rows
     chunks = (N, 2) if layout == "vertical" else (500, 2)
     dataset = dml.write_dataset(tmp_path / "d.zarr", X, y, layout=layout, chunks=chunks)
@@ -322,7 +324,7 @@ def test_inputs_are_not_changed(rows):
 
 
 @pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
-def test_history_tells_the_rounds(rows, solver):
+def test_the_history_records_each_round(rows, solver):
     X, y, _ = rows
     model = classifier(solver=solver).fit(X, y)
     history = model.history_
@@ -346,7 +348,7 @@ def test_history_tells_the_rounds(rows, solver):
 
 
 @pytest.mark.slow
-def test_a_second_run_gives_the_same_bits(rows):
+def test_a_second_run_gives_an_identical_result(rows):
     X, y, weight = rows
     for solver in ("newton", "lbfgs", "gd"):
         fits = [classifier(solver=solver).fit(X, y, weight) for _ in range(2)]
@@ -354,7 +356,7 @@ def test_a_second_run_gives_the_same_bits(rows):
         np.testing.assert_array_equal(*(f.history_["objective"] for f in fits))
 
 
-def test_callbacks_hear_every_event_in_order(rows):
+def test_callbacks_receive_every_event_in_order(rows):
     X, y, _ = rows
     heard = []
     model = classifier(callbacks=[heard.append]).fit(X, y)
@@ -408,7 +410,7 @@ def test_a_runtime_is_a_client_local_or_none():
         dml.Runtime(client=3)
 
 
-def test_the_text_of_a_runtime_has_what_differs_from_the_default():
+def test_the_repr_of_a_runtime_shows_what_differs_from_the_default():
     assert repr(dml.Runtime()) == "Runtime()"
     given = {"client": "local", "consistency": "async", "faults": dml.FaultPolicy(retries=5)}
     assert repr(dml.Runtime(**given)).startswith("Runtime(client='local', faults=FaultPolicy(")

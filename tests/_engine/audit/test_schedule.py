@@ -31,7 +31,7 @@ def list_audited(fraction, audit_s, copied_bytes=0):
 
 
 @pytest.mark.parametrize("fraction", [0.02, 0.25, 1.0])
-def test_that_fraction_is_spread_over_blocks_and_rounds_up_to_the_last(fraction):
+def test_the_audited_fraction_is_spread_over_blocks_and_rounds_up_to_the_last(fraction):
     audited = list_audited(fraction, audit_s=0.05)
     assert len(audited) == pytest.approx(fraction * 20 * N_ROUNDS, abs=2)
     assert {entry.receipt.block for entry in audited} == set(range(20))
@@ -45,7 +45,9 @@ def test_the_default_audits_less_often_if_reading_is_slow():
 
 
 @pytest.mark.parametrize(("copied_bytes", "n_early_audits"), [(3000, 3), (10**6, 0)])
-def test_the_default_spends_that_fraction_of_the_traffic_on_copies(copied_bytes, n_early_audits):
+def test_the_default_spends_the_audit_fraction_of_the_traffic_on_copies(
+    copied_bytes, n_early_audits
+):
     audited = list_audited(FaultPolicy().audit, audit_s=0.05, copied_bytes=copied_bytes)
     rounds = sorted({entry.round for entry in audited})
     assert len(rounds) - 1 == n_early_audits
@@ -53,7 +55,7 @@ def test_the_default_spends_that_fraction_of_the_traffic_on_copies(copied_bytes,
 
 
 @pytest.mark.parametrize("audit", [-0.1, 1.01, math.nan, True, "all", None])
-def test_other_fractions_are_refused(audit):
+def test_invalid_audit_fractions_are_refused(audit):
     with pytest.raises(
         (TypeError, ValueError), match=r"FaultPolicy\(audit=...\) must be .*0.* to 1"
     ):
