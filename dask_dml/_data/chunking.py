@@ -46,11 +46,13 @@ MIN_PARTS = 12
 # becomes four blocks.
 PART_BYTES = 2**25
 
+# The thresholds of `advise` follow.
 _MANY_BLOCKS = 64
 _MAX_IMBALANCE = 1.2
 # For an out-of-core fit, six blocks per thread must fit within half of a worker's memory.
 _BLOCKS_PER_THREAD = 6
 _MEMORY_FRACTION = 0.5
+# Data is wide above this many columns, and narrow from this many rows per column on.
 _WIDE_COLUMNS = 2_000
 _NARROW_RATIO = 10
 
@@ -116,7 +118,7 @@ def chunk_region(shape: Shape, chunks: Shape, index: tuple[int, ...]) -> Region:
 
 
 def make_grid(
-    n_rows: int, n_columns: int, itemsize: float, chunks: Any, layout: Layout
+    n_rows: int, n_columns: int, itemsize: float, chunks: object, layout: Layout
 ) -> BlockGrid:
     """Return the grid for a user's ``chunks`` argument; "auto" sizes blocks for this machine.
 
@@ -129,11 +131,19 @@ def make_grid(
     is_auto = isinstance(chunks, str) and chunks == "auto"
     if n_columns == 0:
         # The ids and the target are chunked like a single column of numbers.
-        by_rows = chunks if is_auto else (_chunk_sizes(chunks)[0], None)
-        column = make_grid(n_rows, 1, np.dtype(np.float64).itemsize, by_rows, layout)
+        if not is_auto:
+            rows, _ = _chunk_sizes(chunks)
+            chunks = (rows, None)
+        column = make_grid(
+            n_rows,
+            n_columns=1,
+            itemsize=np.dtype(np.float64).itemsize,
+            chunks=chunks,
+            layout=layout,
+        )
         return BlockGrid.without_columns(n_rows, column.row_chunks[0])
     if is_auto:
-        return choose_grid(n_rows, n_columns, itemsize, layout, memory_bytes())
+        return choose_grid(n_rows, n_columns, itemsize, layout=layout, memory_bytes=memory_bytes())
     check_layout(layout)
     rows, columns = _chunk_sizes(chunks)
     grid = BlockGrid.regular(
@@ -197,18 +207,29 @@ def choose_grid(
     if memory_bytes is not None:
         limit_bytes = min(limit_bytes, memory_bytes // _BLOCKS_PER_MEMORY)
     n_parts = 1 if layout == "horizontal" else min(_COLUMN_PARTS, n_columns)
-    columns_per_block = -(-n_columns // n_parts)
+    columns_per_block = ceil_divide(n_columns, n_parts)
     row_bytes = columns_per_block * itemsize
-    n_blocks = -(-n_rows // max(1, int(limit_bytes / row_bytes)))
+    max_rows = max(1, int(limit_bytes / row_bytes))
+    n_blocks = ceil_divide(n_rows, max_rows)
     if layout == "hybrid":
         n_blocks = max(n_blocks, 2)
     if layout != "vertical":
-        n_fair = -(-n_blocks // _FAIR_MULTIPLE) * _FAIR_MULTIPLE
+        n_fair = ceil_divide(n_blocks, _FAIR_MULTIPLE) * _FAIR_MULTIPLE
         if n_rows * row_bytes >= n_fair * SMALL_BLOCK_BYTES:
             n_blocks = n_fair
-    return BlockGrid.regular(
-        n_rows, n_columns, -(-n_rows // min(n_blocks, n_rows)), columns_per_block
-    )
+    rows_per_block = ceil_divide(n_rows, min(n_blocks, n_rows))
+    return BlockGrid.regular(n_rows, n_columns, rows_per_block, columns_per_block)
+
+
+def ceil_divide(dividend: int, divisor: int) -> int:
+    """Divide integers and round up, without going through floats."""
+    return -(-dividend // divisor)
+
+
+def split_evenly(total: int, n_parts: int) -> tuple[int, ...]:
+    """Return sizes that add up to ``total`` and differ by at most one, the larger ones first."""
+    size, n_larger = divmod(total, n_parts)
+    return (size + 1,) * n_larger + (size,) * (n_parts - n_larger)
 
 
 def split_rows(
@@ -228,15 +249,14 @@ def split_rows(
     >>> split_rows([102, 10], [60e6, 3e6], min_parts=4)
     [(26, 26, 25, 25), (10,)]
     """
-    fair = math.ceil(sum(chunk_nbytes) / min_parts)
-    limit = min(max(fair, SMALL_BLOCK_BYTES), PART_BYTES)
+    fair_bytes = math.ceil(sum(chunk_nbytes) / min_parts)
+    limit_bytes = min(max(fair_bytes, SMALL_BLOCK_BYTES), PART_BYTES)
     split = []
     for n_rows, nbytes in zip(row_chunks, chunk_nbytes, strict=True):
         n_parts = 1
-        while nbytes > n_parts * limit and 2 * n_parts <= n_rows:
+        while nbytes > n_parts * limit_bytes and 2 * n_parts <= n_rows:
             n_parts *= 2
-        least, n_more = divmod(n_rows, n_parts)
-        split.append((least + 1,) * n_more + (least,) * (n_parts - n_more))
+        split.append(split_evenly(n_rows, n_parts))
     return split
 
 
@@ -249,8 +269,9 @@ def check_layout(layout: str) -> None:
 def _equal_chunks(n: int, size: int, what: str) -> tuple[int, ...]:
     if n < 1 or size < 1:
         raise DataError(f"{what} and {what} per block must be at least 1, found {n} and {size}")
-    whole, rest = divmod(n, size)
-    return (size,) * whole + ((rest,) if rest else ())
+    n_full, rest = divmod(n, size)
+    full_chunks = (size,) * n_full
+    return (*full_chunks, rest) if rest else full_chunks
 
 
 @dataclass(frozen=True)
@@ -286,12 +307,11 @@ class Overview:
         """Return the sizes as human-readable text, keyed by label."""
         least, most = map(format_bytes, self.worker_bytes)
         per_worker = most if least == most else f"{least} to {most}"
+        where = f"on each of {self.workers} workers" if self.workers else f"in {THIS_PROCESS}"
         return {
             "bytes": format_bytes(self.total_bytes),
             "bytes a block": f"{format_bytes(self.block_bytes)} at most",
-            "bytes a worker": f"{per_worker} on each of {self.workers} workers"
-            if self.workers
-            else f"{per_worker} in {THIS_PROCESS}",
+            "bytes a worker": f"{per_worker} {where}",
         }
 
 
@@ -323,10 +343,20 @@ def advise(
     if grid.n_columns == 0:
         return []
     sizes = block_sizes(grid, row_nbytes)
-    advice = []
-    n_threads = sum(worker.n_threads for worker in workers)
+    advice = [
+        _advise_on_block_size(grid, layout, sizes, workers),
+        _advise_on_unequal_blocks("rows", row_nbytes),
+        _advise_on_unequal_blocks("columns", grid.column_chunks),
+        _advise_on_block_count(grid, sizes, workers),
+        _advise_on_layout(grid, layout),
+    ]
+    return [sentence for sentence in advice if sentence is not None]
+
+
+def _advise_on_block_size(
+    grid: BlockGrid, layout: Layout, sizes: Sequence[float], workers: Sequence[Worker]
+) -> str | None:
     thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
-    problem = ""
     if len(sizes) > _MANY_BLOCKS and sum(sizes) < len(sizes) * SMALL_BLOCK_BYTES:
         mean = format_bytes(int(sum(sizes) / len(sizes)))
         problem = f"{len(sizes):,} blocks of {mean} on average are too many and too small"
@@ -335,40 +365,59 @@ def advise(
             f"blocks of {format_bytes(int(max(sizes)))} are too large for workers with "
             f"{format_bytes(thread_bytes)} per thread"
         )
-    if problem:
-        itemsize = sum(sizes) / (grid.n_rows * grid.n_columns)
-        better = choose_grid(grid.n_rows, grid.n_columns, itemsize, layout, thread_bytes)
-        chunks = better.row_chunks[0], better.column_chunks[0]
-        advice.append(f"{problem}: repartition with chunks={chunks}")
-    for name, side in {"rows": row_nbytes, "columns": grid.column_chunks}.items():
-        if (ratio := _imbalance(side)) > _MAX_IMBALANCE:
-            advice.append(
-                f"the largest of the {name} of blocks has {ratio:.2f} times the mean of their "
-                f"bytes: repartition with chunks that divide the {name} evenly"
-            )
+    else:
+        return None
+    itemsize = sum(sizes) / (grid.n_rows * grid.n_columns)
+    better = choose_grid(grid.n_rows, grid.n_columns, itemsize, layout, memory_bytes=thread_bytes)
+    chunks = (better.row_chunks[0], better.column_chunks[0])
+    return f"{problem}: repartition with chunks={chunks}"
+
+
+def _advise_on_unequal_blocks(axis: str, sizes: Sequence[float]) -> str | None:
+    ratio = _imbalance(sizes)
+    if ratio <= _MAX_IMBALANCE:
+        return None
+    return (
+        f"the largest of the {axis} of blocks has {ratio:.2f} times the mean of their "
+        f"bytes: repartition with chunks that divide the {axis} evenly"
+    )
+
+
+def _advise_on_block_count(
+    grid: BlockGrid, sizes: Sequence[float], workers: Sequence[Worker]
+) -> str | None:
+    n_threads = sum(worker.n_threads for worker in workers)
     if len(sizes) < n_threads:
-        if sum(sizes) >= max(BLOCK_BYTES, n_threads * SMALL_BLOCK_BYTES):
-            rows = -(-grid.n_rows * grid.shape[1] // n_threads)
-            advice.append(
-                f"{len(sizes)} blocks for {n_threads} threads, some of which have nothing to do: "
-                f"repartition with chunks=({rows}, {max(grid.column_chunks)})"
-            )
-    elif (ratio := _imbalance(balanced_loads(sizes, len(workers)))) > _MAX_IMBALANCE:
-        advice.append(
-            f"{len(sizes)} blocks cannot be distributed evenly among {len(workers)} workers, of "
-            f"which one has {ratio:.2f} times the mean: repartition into more blocks, ideally a "
-            f"multiple of {len(workers)}"
+        is_worth_splitting = sum(sizes) >= max(BLOCK_BYTES, n_threads * SMALL_BLOCK_BYTES)
+        if not is_worth_splitting:
+            return None
+        rows = ceil_divide(grid.n_rows * len(grid.column_chunks), n_threads)
+        return (
+            f"{len(sizes)} blocks for {n_threads} threads, some of which have nothing to do: "
+            f"repartition with chunks=({rows}, {max(grid.column_chunks)})"
         )
+    ratio = _imbalance(balanced_loads(sizes, len(workers)))
+    if ratio <= _MAX_IMBALANCE:
+        return None
+    return (
+        f"{len(sizes)} blocks cannot be distributed evenly among {len(workers)} workers, of "
+        f"which one has {ratio:.2f} times the mean: repartition into more blocks, ideally a "
+        f"multiple of {len(workers)}"
+    )
+
+
+def _advise_on_layout(grid: BlockGrid, layout: Layout) -> str | None:
     shape = f"{grid.n_rows:,} rows x {grid.n_columns:,} columns"
-    if layout == "horizontal" and grid.n_columns > max(_WIDE_COLUMNS, grid.n_rows):
-        advice.append(f"{shape} are wide: layout='vertical' distributes the columns")
+    is_wide = grid.n_columns > max(_WIDE_COLUMNS, grid.n_rows)
+    if layout == "horizontal" and is_wide:
+        return f"{shape} are wide: layout='vertical' distributes the columns"
     is_narrow = grid.n_columns <= min(_WIDE_COLUMNS, grid.n_rows / _NARROW_RATIO)
     if layout == "vertical" and is_narrow:
-        advice.append(
+        return (
             f"{shape} are narrow: layout='horizontal' is faster, unless the columns belong to "
             "different parties"
         )
-    return advice
+    return None
 
 
 def _imbalance(values: Sequence[float]) -> float:
