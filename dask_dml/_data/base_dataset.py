@@ -25,10 +25,6 @@ class Parties(NamedTuple):
 class BaseDataset:
     """Base class of `Dataset`, which describes the attributes, and of its subsets and joins."""
 
-    X: da.Array
-    y: da.Array | None
-    sample_weight: da.Array | None
-    ids: da.Array | None
     grid: BlockGrid
     block_nbytes: tuple[int, ...]
     feature_names: list[str]
@@ -37,6 +33,17 @@ class BaseDataset:
     classes: NDArray[Any] | None
     url: str
     owner: str | None = None
+
+    if TYPE_CHECKING:  # These are lazy properties in `Dataset`, and fields in the other classes.
+
+        @property
+        def X(self) -> da.Array: ...  # noqa: N802
+        @property
+        def y(self) -> da.Array | None: ...
+        @property
+        def sample_weight(self) -> da.Array | None: ...
+        @property
+        def ids(self) -> da.Array | None: ...
 
     @property
     def n_rows(self) -> int:

@@ -29,6 +29,7 @@ from dask.core import get_dependencies
 from dask.delayed import Delayed, delayed
 from dask.optimization import cull
 from dask.task_spec import DataNode
+from dask.typing import Key
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
@@ -134,8 +135,7 @@ def shares_chunk(block: object, other: object) -> bool:
 
 def list_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
     """Return the indices of the blocks that lie in the same chunk as the preceding block."""
-    pairs = enumerate(pairwise(loaders), 1)
-    return frozenset(number for number, (other, block) in pairs if shares_chunk(block, other))
+    return frozenset(i for i in range(1, len(loaders)) if shares_chunk(loaders[i], loaders[i - 1]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +226,7 @@ class WholeRows:
     @property
     def columns(self) -> ColumnLayout:
         """A `ColumnLayout` with all columns in a single range."""
-        return ColumnLayout((0, len(self.feature_names)), ("",))
+        return ColumnLayout(edges=(0, len(self.feature_names)), parties=("",))
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
@@ -253,33 +253,36 @@ class ArraySource(WholeRows):
         """Return one loader per block. The loaders return views, not copies."""
         whole = RawBlock(self.X, self.y, self.sample_weight)
         edges = np.cumsum((0, *self.row_chunks)).tolist()
-        return [partial(slice_block, whole, RowRange(*own)) for own in pairwise(edges)]
+        return [
+            partial(slice_block, whole, RowRange(start, stop)) for start, stop in pairwise(edges)
+        ]
 
 
 @dataclass(frozen=True, slots=True)
 class GraphLoader:
     """Computes one block from its subgraph of a task graph, in the calling process."""
 
-    graph: Mapping[Any, Any]
-    keys: tuple[Any, ...]
+    graph: Mapping[Key, Any]
+    keys: tuple[Key, ...]
     # The keys that the graph uses but does not compute, and their values or a future of them.
-    input_keys: tuple[Any, ...] = ()
+    input_keys: tuple[Key, ...] = ()
     inputs: Any = ()
 
     def culled(self) -> GraphLoader:
         """Return a loader with only the tasks that its keys need."""
-        return GraphLoader(dict(cull(self.graph, [*self.keys])[0]), self.keys)
+        needed, _ = cull(self.graph, list(self.keys))
+        return GraphLoader(dict(needed), self.keys)
 
     def without(self, shared: GraphLoader) -> GraphLoader:
         """Return a loader that needs the result of ``shared.run_tasks()`` as its ``inputs``."""
-        own = {key: task for key, task in self.graph.items() if key not in shared.graph}
-        return GraphLoader(own, self.keys, shared.keys)
+        unshared = {key: task for key, task in self.graph.items() if key not in shared.graph}
+        return GraphLoader(unshared, self.keys, input_keys=shared.keys)
 
     def run_tasks(self) -> Sequence[Any]:
         """Return the values of the keys."""
         pairs = zip(self.input_keys, self.inputs, strict=True)
         inputs = {key: DataNode(key, value) for key, value in pairs}
-        return tuple(dask.get({**self.graph, **inputs}, [*self.keys]))
+        return tuple(dask.get({**self.graph, **inputs}, list(self.keys)))
 
     def __call__(self) -> RawBlock:
         return make_raw_block(self.run_tasks())
@@ -293,13 +296,15 @@ def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
 def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawBlock:
     """Load all column chunks of one block of rows, and combine them into a single block."""
     loaded = [load() for load in loaders]
-    return loaded[target_part]._replace(X=ColumnBlocks(tuple(each.X for each in loaded)))
+    return loaded[target_part]._replace(X=ColumnBlocks(tuple(block.X for block in loaded)))
 
 
 def make_raw_block(values: Sequence[Any]) -> RawBlock:
     """Build a block from (X,), (X, y) or (X, y, sample_weight), with NaN for masked values."""
-    filled = map(fill_masked, values, RawBlock._fields)
-    return RawBlock(*filled, *(None for _ in range(3 - len(values))))
+    fields = dict.fromkeys(RawBlock._fields)
+    for name, value in zip(RawBlock._fields, values, strict=False):
+        fields[name] = fill_masked(value, name)
+    return RawBlock(**fields)
 
 
 @dataclass(frozen=True, eq=False)
@@ -340,29 +345,33 @@ class DaskSource:
         """How the columns are split, and which parties own the data."""
         widths = [int(width) for part in self.parts for width in part.chunks[1]]
         parties = self.parties or ("",) * len(widths)
-        pairs = zip(self.chunk_parties, self._split, strict=True) if self.chunk_parties else ()
-        block_parties = tuple(party for party, blocks in pairs for _ in blocks)
-        return ColumnLayout(column_edges(widths), parties, self.target_part, block_parties)
+        block_parties = []
+        if self.chunk_parties:
+            for party, lengths in zip(self.chunk_parties, self._block_lengths, strict=True):
+                block_parties += [party] * len(lengths)
+        return ColumnLayout(column_edges(widths), parties, self.target_part, tuple(block_parties))
 
     @property
     def row_chunks(self) -> tuple[int, ...]:
-        return tuple(chain.from_iterable(self._split))
+        return tuple(chain.from_iterable(self._block_lengths))
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
         if self.columns.n_parts > 1:
             return self._chunk_nbytes
-        return tuple(
-            nbytes * (n / max(sum(parts), 1))
-            for nbytes, parts in zip(self._chunk_nbytes, self._split, strict=True)
-            for n in parts
-        )
+        block_nbytes = []
+        for chunk_nbytes, lengths in zip(self._chunk_nbytes, self._block_lengths, strict=True):
+            chunk_length = max(sum(lengths), 1)
+            block_nbytes += [chunk_nbytes * (length / chunk_length) for length in lengths]
+        return tuple(block_nbytes)
 
     @property
     def block_nbytes(self) -> tuple[float, ...]:
         nbytes = self.column_block_nbytes
         n_parts = self.columns.n_parts
-        return tuple(sum(nbytes[at : at + n_parts]) for at in range(0, len(nbytes), n_parts))
+        return tuple(
+            sum(nbytes[start : start + n_parts]) for start in range(0, len(nbytes), n_parts)
+        )
 
     @property
     def chunk_slices(self) -> list[ChunkSlice]:
@@ -370,25 +379,27 @@ class DaskSource:
         if self.columns.n_parts > 1:
             return [ChunkSlice(chunk, WHOLE) for chunk in range(len(self._chunk_nbytes))]
         chunk_slices = []
-        for chunk, parts in enumerate(self._split):
-            starts = (0, *accumulate(parts[:-1]))
-            ranges = zip(starts, (*starts[1:], None), strict=True)
-            chunk_slices += [ChunkSlice(chunk, RowRange(*rows)) for rows in ranges]
+        for chunk, lengths in enumerate(self._block_lengths):
+            cuts = list(accumulate(lengths[:-1]))
+            for start, stop in zip([0, *cuts], [*cuts, None], strict=True):
+                chunk_slices.append(ChunkSlice(chunk, RowRange(start, stop)))
         return chunk_slices
 
     @property
-    def _rows(self) -> list[int]:
+    def _chunk_lengths(self) -> list[int]:
         return [int(n) for n in self.parts[0].chunks[0]]
 
     @cached_property
-    def _split(self) -> list[tuple[int, ...]]:
+    def _block_lengths(self) -> list[tuple[int, ...]]:
         """For each row chunk, the number of rows in each of the blocks that it is split into."""
-        if not self.min_parts or sum(part.numblocks[1] for part in self.parts) > 1:
-            return [(n,) for n in self._rows]
-        return split_rows(self._rows, self._chunk_nbytes, self.min_parts)
+        has_column_chunks = sum(part.numblocks[1] for part in self.parts) > 1
+        if has_column_chunks or not self.min_parts:
+            return [(n,) for n in self._chunk_lengths]
+        return split_rows(self._chunk_lengths, self._chunk_nbytes, self.min_parts)
 
     @cached_property
     def _chunk_nbytes(self) -> tuple[float, ...]:
+        """The size of each chunk of X, in row-major order."""
         if self.known_nbytes is not None:
             return self.known_nbytes
         by_part = [np.outer(*part.chunks) * _estimate_value_nbytes(part) for part in self.parts]
@@ -401,7 +412,9 @@ class DaskSource:
     @property
     def arrays(self) -> tuple[da.Array, ...]:
         """All dask arrays: those that make up X, then y, then the weights if there are any."""
-        return (*self.parts, *(a for a in (self.y, self.sample_weight) if a is not None))
+        if self.sample_weight is None:
+            return (*self.parts, self.y)
+        return (*self.parts, self.y, self.sample_weight)
 
     def with_arrays(self, arrays: Sequence[da.Array]) -> DaskSource:
         """Return a source with other `arrays`."""
@@ -411,7 +424,7 @@ class DaskSource:
 
     def take_first_chunks(self, n_chunks: int) -> DaskSource:
         """Return a source with the first chunks that have rows. Columns must not be split."""
-        numbers = np.flatnonzero(self._rows)[:n_chunks].tolist()
+        numbers = np.flatnonzero(self._chunk_lengths)[:n_chunks].tolist()
         return replace(
             self.with_arrays([array.blocks[numbers] for array in self.arrays]),
             known_nbytes=tuple(self._chunk_nbytes[number] for number in numbers),
@@ -440,32 +453,28 @@ class DaskSource:
         return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
-        whole = self.chunk_loaders()
-        columns = self.columns
-        if columns.n_parts > 1:
-            return [
-                partial(
-                    load_column_blocks,
-                    [whole[number] for number in columns.in_block(block)],
-                    self.target_part,
-                )
-                for block in range(len(self._rows))
-            ]
-        return [slice_loader(whole[cut.chunk], cut) for cut in self.chunk_slices]
+        chunk_loaders = self.chunk_loaders()
+        if self.columns.n_parts == 1:
+            return [slice_loader(chunk_loaders[cut.chunk], cut) for cut in self.chunk_slices]
+        loaders: list[BlockLoader] = []
+        for block in range(len(self._chunk_lengths)):
+            column_loaders = [chunk_loaders[number] for number in self.columns.in_block(block)]
+            loaders.append(partial(load_column_blocks, column_loaders, self.target_part))
+        return loaders
 
     def chunk_loaders(self) -> list[BlockLoader]:
         """Return one loader for each chunk, with only the tasks that the chunk needs."""
         if self.is_on_cluster:
             return [partial(fetch_block, chunk) for chunk in self.chunks()]
-        return [*make_graph_loaders(self.chunks())]
+        return list(make_graph_loaders(self.chunks()))
 
 
-def needs_scheduler(task: Any) -> bool:
+def needs_scheduler(task: object) -> bool:
     """Whether a task is a future or the barrier of a P2P shuffle, which `dask.get` cannot run."""
     return type(task).__module__.startswith("distributed")
 
 
-def needs_cluster(graph: Mapping[Any, Any]) -> bool:
+def needs_cluster(graph: Mapping[Key, Any]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
     return any(
         needs_scheduler(task)
@@ -481,14 +490,14 @@ def make_graph_loaders(chunks: Sequence[tuple[Delayed, ...]]) -> list[GraphLoade
     return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
 
 
-def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Any, Any]:
+def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Key, Any]:
     """Return a single graph with all tasks that compute the chunks."""
     # All chunks of an array share the array's graph, so merging each graph only once saves time.
     graphs = {id(part.dask): part.dask for chunk in chunks for part in chunk}
     return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
 
 
-def get_task_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Any]:
+def get_task_dependencies(graph: Mapping[Key, Any], key: Key) -> Iterable[Key]:
     """Return the keys that a task depends on, whether it is a task object or a legacy tuple."""
     task = graph.get(key)
     if isinstance(task, tuple):
@@ -502,17 +511,17 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
     With ``is_recut``, the rows are also rechunked to a size that spreads well over several workers.
     """
     X = source.parts[0] if len(source.parts) == 1 else concatenate_columns(source.parts)
-    rows: Any = X.chunks[0]
+    rows = X.chunks[0]
     if is_recut:
         value_nbytes = sum(source.block_nbytes) / max(math.prod(X.shape), 1)
         rows = choose_grid(X.shape[0], X.shape[1], value_nbytes).row_chunks
     X = X.rechunk({0: rows, 1: -1})
     weight = source.sample_weight
     return DaskSource(
-        (X,),
-        source.y.rechunk({0: rows}),
-        None if weight is None else weight.rechunk((rows,)),
-        source.feature_names,
+        parts=(X,),
+        y=source.y.rechunk({0: rows}),
+        sample_weight=None if weight is None else weight.rechunk((rows,)),
+        feature_names=source.feature_names,
         offset=None if source.offset is None else source.offset.rechunk((rows,)),
     )
 
@@ -523,10 +532,11 @@ def _estimate_value_nbytes(part: da.Array) -> float:
         return float(part.dtype.itemsize)
     # The number of stored values is unknown until a chunk is computed, so we extrapolate from the
     # first non-empty chunk.
-    chunk = int(np.argmax(np.array(part.chunks[0]) > 0))
+    heights, widths = part.chunks
+    chunk = int(np.argmax(np.array(heights) > 0))
     first = part.to_delayed(optimize_graph=True)[chunk][0]
     (nbytes,) = compute(delayed(matrix_nbytes)(first))
-    return float(nbytes / (part.chunks[0][chunk] * part.chunks[1][0]))
+    return float(nbytes / (heights[chunk] * widths[0]))
 
 
 def dask_source(
@@ -546,13 +556,17 @@ def dask_source(
     given = {"y": y, "sample_weight": sample_weight, "offset": offset}
     columns = {name: column for name, column in given.items() if column is not None}
     for name, column in columns.items():
-        if column.ndim != 1 and not (name == "y" and column.ndim == 2):
+        is_multi_output = name == "y" and column.ndim == 2
+        if column.ndim != 1 and not is_multi_output:
             raise DataError(f"{name} must have 1 dimension, found {column.ndim}: {column.shape}")
-    known = with_known_chunks(*map(_check_matrix, parts), *columns.values())
-    parts = tuple(known[: len(parts)])
+
+    sized = with_known_chunks(*map(_check_matrix, parts), *columns.values())
+    parts = tuple(sized[: len(parts)])
+    columns = dict(zip(columns, sized[len(parts) :], strict=True))
+    aligned = align_row_chunks(parts[0], **columns)
+
     n_rows = parts[0].shape[0]
     n_columns = sum(part.shape[1] for part in parts)
-    aligned = align_row_chunks(parts[0], **dict(zip(columns, known[len(parts) :], strict=True)))
     names = tuple(default_names(n_columns) if feature_names is None else feature_names)
     if n_rows * n_columns == 0:
         raise DataError(
@@ -584,11 +598,14 @@ def read_ahead(
     ``n_ahead=0``, a chunk is loaded only once the earlier blocks are no longer in use.
     """
     with ThreadPoolExecutor(max(n_ahead, 1), thread_name_prefix="dml-read-ahead") as readers:
+        # Each entry has the blocks of one chunk, and the read of that chunk unless it is loaded.
         pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
+        same_chunk: list[T | BlockLoader] = []  # the blocks of the latest entry
         for block in blocks:
-            if pending and shares_chunk(block, pending[-1][0][-1]):
-                pending[-1][0].append(block)
+            if same_chunk and shares_chunk(block, same_chunk[-1]):
+                same_chunk.append(block)
                 continue
+            same_chunk = [block]
             reading = None
             if not isinstance(block, tuple):
                 while pending and n_ahead == 0:
@@ -598,7 +615,7 @@ def read_ahead(
                 reading = readers.submit(copy_context().run, loader)
             if len(pending) >= max(n_ahead, 1):
                 yield from _take_read(*pending.popleft())
-            pending.append(([block], reading))
+            pending.append((same_chunk, reading))
         while pending:
             yield from _take_read(*pending.popleft())
 

@@ -6,14 +6,14 @@ Workers import this module, so it avoids pandas, which would add 65 MB to each o
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
 import dask.array as da
 import numpy as np
 import scipy.sparse
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
 from dask_dml._data.compute import compute_tasks
@@ -97,18 +97,27 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     sample = draw_sample(row_chunks, n_sampled)
     starts = np.cumsum((0, *row_chunks)).tolist()
     summarize_later = delayed(summarize_block, nout=2, pure=False)
-    parts = [
-        [summarize_later(block, start, len(drawn)) for block in row]
-        for row, start, drawn in zip(values.to_delayed(), starts, sample, strict=False)
-    ]
-    summaries = [[summary for summary, _ in row] for row in parts]
-    samples = [[sample for _, sample in column] for column in zip(*parts, strict=True)]
-    sampled = [delayed(_summarize_sample)(delayed(stack_rows)(column)) for column in samples]
-    by_row, by_column = compute_tasks([summaries, sampled], is_local)
+    # These are grids with an entry for each block: one by row chunk, and one by column chunk.
+    summaries: list[list[Delayed]] = [[] for _ in row_chunks]
+    samples: list[list[Delayed]] = [[] for _ in column_chunks]
+    for (i, j), block in np.ndenumerate(values.to_delayed()):
+        summary, sampled_rows = summarize_later(block, starts[i], len(sample[i]))
+        summaries[i].append(summary)
+        samples[j].append(sampled_rows)
+    stacked = [delayed(stack_rows)(column) for column in samples]
+    sample_quantiles = [delayed(_summarize_sample)(rows) for rows in stacked]
+    by_row, by_column = compute_tasks([summaries, sample_quantiles], is_local)
+
     blocks = tuple(Summary.concatenate(row) for row in by_row)
     first, *others = (block.statistics for block in blocks)
-    quantiles, rare_quantiles = map(Quantiles.concatenate, zip(*by_column, strict=True))
-    return Columns(tuple(names), sum(others, first), quantiles, rare_quantiles, blocks)
+    quantiles, rare_quantiles = zip(*by_column, strict=True)
+    return Columns(
+        names=tuple(names),
+        statistics=sum(others, first),
+        quantiles=Quantiles.concatenate(quantiles),
+        rare_quantiles=Quantiles.concatenate(rare_quantiles),
+        blocks=blocks,
+    )
 
 
 def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
@@ -126,7 +135,7 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
     for position, j in enumerate(columns):
         values = stored.data[stored.indptr[position] : stored.indptr[position + 1]]
         values = values[~np.isnan(values)]
-        if medians[j] != 0.0:
+        if medians[j] != 0.0:  # Then the zeros, which are not stored, are rare values too.
             values = np.append(values, np.zeros(quantiles.n_values[j] - len(values)))
         rare = np.sort(values[values != medians[j]])
         if len(rare):
@@ -145,21 +154,19 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
     if not (is_csr(X) or isinstance(X, CategoricalBlock)):
         X = dense_block(X)
     ranks = rank_rows(np.arange(start, start + X.shape[0]))
-    own = choose_rows(ranks, max(n_sampled, _BLOCK_SAMPLE_ROWS))
-    rows = X[own]
+    block_sample = choose_rows(ranks, max(n_sampled, _BLOCK_SAMPLE_ROWS))
+    rows = X[block_sample]
     quantiles = compute_quantiles(rows, RANKS[SHOWN_RANKS]).values
-    return Summary(column_statistics(X), quantiles), rows[choose_rows(ranks[own], n_sampled)]
+    table_sample = choose_rows(ranks[block_sample], n_sampled)
+    return Summary(column_statistics(X), quantiles), rows[table_sample]
 
 
-def count_classes(y: da.Array, classes: Sequence[Any]) -> list[list[int]]:
+def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:
     """Count the rows of each class in each block."""
     count = delayed(_count_in_block, pure=False)
-    counts: list[list[int]] = compute_tasks(
-        [count(block, classes) for block in y.to_delayed()], False
-    )
-    return counts
+    return compute_tasks([count(block, classes) for block in y.to_delayed()], is_local=False)
 
 
-def _count_in_block(y: NDArray[Any], classes: Sequence[Any]) -> list[int]:
+def _count_in_block(y: NDArray[Any], classes: Sequence[Hashable]) -> list[int]:
     counter = Counter(y.tolist())
     return [counter[label] for label in classes]

@@ -21,7 +21,7 @@ from dask_dml.errors import DataError
 _NEUTRAL = {"scale_factor": 1.0, "add_offset": 0.0, "_FillValue": np.nan, "missing_value": np.nan}
 
 
-def refuse_undecoded(array: Any, argument: str) -> None:
+def refuse_undecoded(array: object, argument: str) -> None:
     """Raise DataError if a Zarr, HDF5 or xarray array has attributes that xarray would decode."""
     attributes = _read_attributes(array)
     encoding = [

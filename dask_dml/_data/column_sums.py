@@ -13,6 +13,7 @@ import dask.array as da
 import numpy as np
 from dask.base import tokenize
 from dask.highlevelgraph import HighLevelGraph
+from dask.typing import Key
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._data.chunking import BLOCK_BYTES, split_rows
@@ -73,19 +74,22 @@ class ColumnSum:
         if lengths is not None:
             # The contribution of a long and narrow chunk can be far larger than the chunk.
             nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
-            pieces = tuple(n for chunk in split_rows(lengths, nbytes, min_parts=1) for n in chunk)
+            split = split_rows(lengths, nbytes, min_parts=1)
+            pieces = tuple(n_rows for chunk in split for n_rows in chunk)
             X = X.rechunk({0: pieces}, method="tasks")
         # All tasks share one name, because Dask queues only large groups of similar tasks. It would
         # otherwise read chunks faster than their contributions are added up.
         name = f"contribution-{tokenize(X.name, self)}"
-        parts = [(j, part) for j, part in enumerate(self.split(X.chunks[1])) if X.chunks[1][j]]
-        tasks: dict[Any, Any] = {
-            (name, i, position): (part, (X.name, i, j))
+        widths = X.chunks[1]
+        functions = self.split(widths)
+        non_empty = [j for j, width in enumerate(widths) if width]
+        tasks: dict[Key, Any] = {
+            (name, i, position): (functions[j], (X.name, i, j))
             for i in range(X.numblocks[0])
-            for position, (j, part) in enumerate(parts)
+            for position, j in enumerate(non_empty)
         }
         graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
-        chunks = X.chunks[0], (self.n_sums,) * len(parts)
+        chunks = (X.chunks[0], (self.n_sums,) * len(non_empty))
         result = self.add([da.Array(graph, name, chunks, dtype=np.float64)], dtype, across)
         return result if lengths is None else result.rechunk({0: lengths}, method="tasks")
 
@@ -96,19 +100,21 @@ class ColumnSum:
         token = tokenize([part.name for part in contributions], self.finish)
         name = f"predicted-{token}"
         row_chunks = contributions[0].chunks[0]
+        column_chunks = [(width,) for width in across]
+        column_index = (0,) * len(across)
         # The tasks are built explicitly because Dask would fuse a blockwise operation with the
         # tasks for all column chunks, which would move their columns to a single worker.
-        tasks: dict[Any, Any] = {}
+        tasks: dict[Key, Any] = {}
         for i, n_rows in enumerate(row_chunks):
             keys = [(part.name, i, j) for part in contributions for j in range(part.numblocks[1])]
             fan_in = self._choose_fan_in(n_rows)
             while len(keys) > fan_in:
-                groups = [keys[at : at + fan_in] for at in range(0, len(keys), fan_in)]
+                groups = [keys[start : start + fan_in] for start in range(0, len(keys), fan_in)]
                 keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
                 tasks |= {key: (_add, group) for key, group in zip(keys, groups, strict=True)}
-            tasks[name, i, *(0 for _ in across)] = (partial(_add_and_finish, self.finish), keys)
+            tasks[name, i, *column_index] = (partial(_add_and_finish, self.finish), keys)
         graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, contributions))
-        return LazyRows(graph, name, (row_chunks, *((m,) for m in across)), dtype=dtype)
+        return LazyRows(graph, name, (row_chunks, *column_chunks), dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:
         if math.isnan(n_rows):

@@ -122,7 +122,8 @@ def add_in_tree(parts: Sequence[Any], additions_per_task: int = _ADDITIONS_PER_T
     while len(parts) > 1:
         starts = range(0, len(parts), REDUCTION_FAN_IN)
         parts = [
-            _add_in_order(parts[at : at + REDUCTION_FAN_IN], additions_per_task) for at in starts
+            _add_in_order(parts[start : start + REDUCTION_FAN_IN], additions_per_task)
+            for start in starts
         ]
     return parts[0]
 
@@ -130,7 +131,7 @@ def add_in_tree(parts: Sequence[Any], additions_per_task: int = _ADDITIONS_PER_T
 def _add_in_order(parts: Sequence[Any], additions_per_task: int) -> Any:
     """Return the delayed sum of delayed values, as a chain of tasks that each add a few."""
     total, *others = parts
-    for at in range(0, len(others), additions_per_task):
-        terms = others[at : at + additions_per_task]
+    for start in range(0, len(others), additions_per_task):
+        terms = others[start : start + additions_per_task]
         total = delayed(reduce, pure=False)(operator.add, terms, total)
     return total

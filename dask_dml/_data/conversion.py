@@ -30,6 +30,7 @@ from dask_dml._data.dask_arrays import (
     ravel_column,
 )
 from dask_dml._data.dask_frames import (
+    DaskFrame,
     EncodedRows,
     FramePartitions,
     arrays_from_partitions,
@@ -73,17 +74,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
         values._refuse_reading()
     module = type(values).__module__.partition(".")[0]
     if module == "xarray":
-        if not hasattr(type(values), "data"):
-            raise DataError(
-                f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
-                f"{argument}.to_dask_dataframe()[[...]]"
-            )
-        refuse_undecoded(values, argument)
-        if is_unread(values):
-            chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
-            # We read from a shallow copy, because xarray caches an array once it is read in full.
-            return as_chunked_array(values.copy(deep=False), chunks)
-        return unwrap_array(values.data, argument)
+        return _unwrap_xarray(values, argument)
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
     if isinstance(values, list | tuple) and np.ma.MaskedArray in map(type, values):
@@ -115,21 +106,38 @@ def unwrap_array(values: Any, argument: str) -> Any:
     return as_pandas(values)
 
 
-def unwrap_if_array(values: Any, argument: str) -> Any:
+def _unwrap_xarray(values: Any, argument: str) -> Any:
+    """Return the array inside a DataArray. One that is still on disk becomes a dask array."""
+    if not hasattr(type(values), "data"):
+        raise DataError(
+            f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
+            f"{argument}.to_dask_dataframe()[[...]]"
+        )
+    refuse_undecoded(values, argument)
+    if is_unread(values):
+        chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
+        # We read from a shallow copy, because xarray caches an array once it is read in full.
+        return as_chunked_array(values.copy(deep=False), chunks)
+    return unwrap_array(values.data, argument)
+
+
+def unwrap_if_array(values: object, argument: str) -> Any:
     """Like `unwrap_array`, but leave tables and all other values as they are."""
     is_array = isinstance(values, np.ndarray) or hasattr(values, "chunks")
     return unwrap_array(values, argument) if is_array else values
 
 
-def warn_of_order(*given: Any) -> None:
+def warn_of_order(*given: object) -> None:
     """Warn if in-memory values are passed together with a shuffled dask frame.
 
     Their rows are matched by position, but the row order of such a frame is not reproducible.
     """
     frames = [
-        v.encoding.frame if isinstance(v, EncodedRows) else v for v in given if has_partitions(v)
+        values.encoding.frame if isinstance(values, EncodedRows) else values
+        for values in given
+        if has_partitions(values)
     ]
-    if not frames or all(is_dask_collection(v) or v is None or isinstance(v, Real) for v in given):
+    if not frames or not any(map(_has_rows_in_memory, given)):
         return
     from dask_dml._compat.dask import has_arbitrary_order
 
@@ -142,14 +150,18 @@ def warn_of_order(*given: Any) -> None:
         )
 
 
-def is_frame(values: Any) -> bool:
+def _has_rows_in_memory(values: object) -> bool:
+    return not (values is None or isinstance(values, Real) or is_dask_collection(values))
+
+
+def is_frame(values: object) -> bool:
     """Whether values are a pandas DataFrame."""
     # No DataFrame can exist unless pandas has been imported, so we can skip the slow import.
     pandas = sys.modules.get("pandas")
     return pandas is not None and isinstance(values, pandas.DataFrame)
 
 
-def column_names(X: Any) -> list[str] | None:
+def column_names(X: object) -> list[str] | None:
     """Return the column names following scikit-learn's rules, or None if absent or not strings.
 
     Raises TypeError if only some names are strings, and DataError if a name is duplicated.
@@ -163,7 +175,7 @@ def column_names(X: Any) -> list[str] | None:
     are_text = {isinstance(name, str) for name in columns}
     if len(are_text) > 1:
         raise TypeError(f"names of columns must all be strings, or none: found {columns.tolist()}")
-    return [*map(str, columns)] if are_text == {True} else None
+    return [str(name) for name in columns] if are_text == {True} else None
 
 
 def read_local_features(X: Any) -> Any:
@@ -200,18 +212,17 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
     non_finite = [
         repr(name) for name, value in zip(names, values[0], strict=True) if not np.isfinite(value)
     ]
-    problem = (
-        f"NaN or infinity in {', '.join(non_finite)}"
-        if non_finite
-        else "values too large to predict from"
-    )
+    if non_finite:
+        problem = f"NaN or infinity in {', '.join(non_finite)}"
+    else:
+        problem = "values too large to predict from"
     raise DataError(
         f"Input X contains {problem}, first at row {row} of its block: fill in or drop such values "
         "before predict"
     )
 
 
-def lazy_arrays(**given: Any) -> dict[str, da.Array]:
+def lazy_arrays(**given: object) -> dict[str, da.Array]:
     """Convert features, targets, weights and ids to dask arrays, without computing anything.
 
     Pass the inputs by keyword, as in ``lazy_arrays(X=X, y=y)``, after calling `unwrap_array` on
@@ -229,17 +240,7 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
             table = values.encoding if isinstance(values, EncodedRows) else values
             frames[name] = partitions_of(table, name)
         elif isinstance(values, da.Array):
-            arrays[name] = values
-            if isinstance(values._meta, CodedMatrix):
-                meta = np.empty((0, 0), values.dtype)
-                arrays[name] = values.map_blocks(unwrap_coded_matrix, dtype=values.dtype, meta=meta)
-            is_plain = values.dtype != object if name == "X" else values.dtype.kind in "biuf"
-            if not is_plain:  # An object array may still hold numbers.
-                converter = object_block if name == "X" else partial(plain_values, argument=name)
-                meta = converter(np.empty((0,) * values.ndim, values.dtype))
-                arrays[name] = values.map_blocks(converter, dtype=meta.dtype, meta=meta)
-                if isinstance(values, PartyArray):
-                    arrays[name] = values.placement.pin(arrays[name])
+            arrays[name] = _with_plain_blocks(values, name)
         elif values is not None:
             arrays[name] = da.from_array(plain_values(values, name), chunks=-1)
     if frames:
@@ -251,7 +252,27 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
     return arrays
 
 
-def call_on_partitions(function: Any, frame: Any, y: Any) -> list[Delayed]:
+def _with_plain_blocks(array: da.Array, argument: str) -> da.Array:
+    """Lazily convert blocks of objects or labels, and unwrap those that hold category codes."""
+    converter: Callable[..., Any]
+    if argument == "X":
+        needs_conversion = array.dtype == object  # An object array may still hold numbers.
+        converter = object_block
+    else:
+        needs_conversion = array.dtype.kind not in "biuf"
+        converter = partial(plain_values, argument=argument)
+
+    if needs_conversion:
+        meta = converter(np.empty((0,) * array.ndim, array.dtype))
+        converted: da.Array = array.map_blocks(converter, dtype=meta.dtype, meta=meta)
+        return array.placement.pin(converted) if isinstance(array, PartyArray) else converted
+    if isinstance(array._meta, CodedMatrix):
+        meta = np.empty((0, 0), array.dtype)
+        array = array.map_blocks(unwrap_coded_matrix, dtype=array.dtype, meta=meta)
+    return array
+
+
+def call_on_partitions(function: Callable[..., object], frame: DaskFrame, y: Any) -> list[Delayed]:
     """Return the delayed ``function(partition, number, y=...)`` for each partition of a frame.
 
     ``function`` may be Delayed, and y may be None. Unless y comes from elsewhere, each call is
@@ -266,14 +287,18 @@ def call_on_partitions(function: Any, frame: Any, y: Any) -> list[Delayed]:
         return map_to_delayed(_call_on_partition, frames, function=function)
     arrays = lazy_arrays(X=open_blocks(frame), y=y)
     arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
-    X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(arrays["X"], arrays["y"]))
+    parts, targets = delayed_chunks(arrays["X"], arrays["y"])
     call = delayed(operator.call, pure=False)
-    pairs = enumerate(zip(X, y, strict=True))
+    pairs = enumerate(zip(parts.ravel(), targets.ravel(), strict=True))
     return [call(function, part, number, y=target) for number, (part, target) in pairs]
 
 
 def _call_on_partition(
-    part: Any, y: Any = None, *, function: Callable[..., object], partition_info: Mapping[str, int]
+    part: object,
+    y: object = None,
+    *,
+    function: Callable[..., object],
+    partition_info: Mapping[str, int],
 ) -> object:
     return function(part, partition_info["number"], y=None if y is None else plain_values(y, "y"))
 
@@ -289,7 +314,7 @@ def open_single_target(y: Any) -> Any:
     try:
         y = unwrap_array(y, "y")
         if is_dask_collection(y):
-            plain_values(y._meta, "y")
+            plain_values(y._meta, "y")  # only to check the dtype
         else:
             y = plain_values(y, "y")
     except ValueError:  # such as dates, or lists of different lengths
@@ -313,40 +338,49 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     is_float = values.dtype.kind == "f"
     is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
     rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
-    if len(rows):
-        of_block = ""
-        first = f"{rows[0]}"
-        if block_info:  # Dask's map_blocks supplies this argument.
-            of_block = f" of block {block_info[0]['chunk-location'][0]}"
-            start = block_info[0]["array-location"][0][0]
-            first = f"{first} of the block" if np.isnan(start) else f"{start + rows[0]}"
-        raise DataError(
-            f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
-            f"{len(rows):,} of {len(values):,} rows{of_block}, first at row {first}: leave out "
-            "these rows"
-        )
-    return values
+    if len(rows) == 0:
+        return values
+
+    of_block = ""
+    first_row = f"{rows[0]}"
+    if block_info:  # Dask's map_blocks supplies this argument, with an entry for each input.
+        info = block_info[0]
+        of_block = f" of block {info['chunk-location'][0]}"
+        start, _ = info["array-location"][0]
+        first_row = f"{rows[0]} of the block" if np.isnan(start) else f"{start + rows[0]}"
+    raise DataError(
+        f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
+        f"{len(rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "
+        "these rows"
+    )
 
 
-def compute_known_columns(**given: Any) -> dict[str, NDArray[Any]]:
+def compute_known_columns(**given: object) -> dict[str, NDArray[Any]]:
     """Like `compute_columns`, but raise DataError if any value is missing."""
-    return {name: refuse_missing(v, name) for name, v in compute_columns(**given).items()}
+    columns = compute_columns(**given)
+    return {name: refuse_missing(values, name) for name, values in columns.items()}
 
 
-def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
+def compute_columns(**given: object) -> dict[str, NDArray[Any]]:
     """Convert targets, predictions or weights to NumPy arrays, and return them by keyword.
 
     Lazy values are computed together. Arguments that are None are omitted from the result.
     """
-    given = {name: unwrap_array(v, name) for name, v in given.items() if v is not None}
-    warn_of_order(*given.values())
-    lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
-    whole = {name: a if a.ndim == 1 else a.rechunk({1: -1}) for name, a in lazy.items()}
-    chunks = [blocks.ravel().tolist() for blocks in delayed_chunks(*whole.values())]
-    computed = dict(
-        zip(whole, compute_tasks(chunks, is_local=False) if chunks else (), strict=True)
-    )
+    columns = {
+        name: unwrap_array(values, name) for name, values in given.items() if values is not None
+    }
+    warn_of_order(*columns.values())
+
+    lazy = {name: values for name, values in columns.items() if is_dask_collection(values)}
+    computed = {}
+    if lazy:
+        arrays = lazy_arrays(**lazy)
+        whole_rows = [
+            array if array.ndim == 1 else array.rechunk({1: -1}) for array in arrays.values()
+        ]
+        chunks = [grid.ravel().tolist() for grid in delayed_chunks(*whole_rows)]
+        computed = dict(zip(arrays, compute_tasks(chunks, is_local=False), strict=True))
     return {
         name: np.concatenate(computed[name]) if name in computed else plain_values(values, name)
-        for name, values in given.items()
+        for name, values in columns.items()
     }

@@ -7,12 +7,13 @@ column names.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from datetime import date
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from dask_dml._data.compute import compute
 from dask_dml.errors import DataError
@@ -34,9 +35,15 @@ def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
     if dimension not in X.indexes:
         # A stacked array can only be stored without its index, which leaves one coordinate per
         # level. If such coordinates repeat, they describe the columns but do not identify them.
-        levels = {name: each.data for name, each in X.coords.items() if each.dims == (dimension,)}
-        labels = _format_levels(dict(zip(levels, compute(*levels.values()), strict=True)))
-        return labels if labels and len(set(labels)) == len(labels) else None
+        levels = {
+            name: coordinate.data
+            for name, coordinate in X.coords.items()
+            if coordinate.dims == (dimension,)
+        }
+        computed = dict(zip(levels, compute(*levels.values()), strict=True))
+        labels = _format_levels(computed)
+        are_unique = len(set(labels)) == len(labels)
+        return labels if labels and are_unique else None
     index = X.indexes[dimension]
     labels = _format_levels({name: index.get_level_values(name) for name in index.names})
     if len(set(labels)) < len(labels):
@@ -49,7 +56,8 @@ def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
     return labels
 
 
-def _format_levels(levels: Mapping[Any, Any]) -> list[str]:
+def _format_levels(levels: Mapping[Hashable, ArrayLike]) -> list[str]:
+    """Label each column with its value in each level of the index, such as "x=1, y=2"."""
     import pandas as pd
 
     parts = []
@@ -59,7 +67,7 @@ def _format_levels(levels: Mapping[Any, Any]) -> list[str]:
         codes, distinct = pd.factorize(np.asarray(levels[name]), use_na_sentinel=False)
         texts = np.array([prefix + format_label(value) for value in distinct], dtype=object)
         parts.append(texts[codes])
-    return [*map(", ".join, zip(*parts, strict=True))]
+    return [", ".join(column_texts) for column_texts in zip(*parts, strict=True)]
 
 
 def format_label(value: object) -> str:
@@ -81,7 +89,8 @@ def format_label(value: object) -> str:
 
 def check_same_coordinates(**arrays: object) -> None:
     """Raise DataError if DataArrays, whose columns will be paired, label them differently."""
-    labeled = [(name, own) for name, X in arrays.items() if (own := read_coordinates(X, name))]
+    coordinates = {name: read_coordinates(X, name) for name, X in arrays.items()}
+    labeled = [(name, labels) for name, labels in coordinates.items() if labels]
     for (reference, expected), (argument, given) in pairwise(labeled):
         compare_labels(given, expected, argument=argument, reference=reference)
 

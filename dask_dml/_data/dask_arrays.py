@@ -19,7 +19,7 @@ from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from dask.utils import funcname
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import hstack, vstack
 
 from dask_dml._data.chunking import BLOCK_BYTES
@@ -45,15 +45,14 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     the height of a single on-disk chunk.
     """
     shape: tuple[int, ...] = values.shape
-    n_rows, *across = chunks or (1, *shape[1:])
+    n_rows, *widths = chunks or (1, *shape[1:])
     row_nbytes = values.dtype.itemsize * math.prod(shape[1:])
     if n_rows * row_nbytes <= BLOCK_BYTES:
-        across = [*shape[1:]]
-    piece_nbytes = n_rows * values.dtype.itemsize * math.prod(across)
-    n_rows *= max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
-    rows = Sliced(values, values.dtype)
-    chunks = (min(n_rows, shape[0]), *across)
-    pieces = da.from_array(rows, chunks=chunks, name=False)
+        widths = list(shape[1:])
+    piece_nbytes = n_rows * values.dtype.itemsize * math.prod(widths)
+    pieces_per_task = max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
+    height = min(n_rows * pieces_per_task, shape[0])
+    pieces = da.from_array(Sliced(values, values.dtype), chunks=(height, *widths), name=False)
     # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
     # We therefore convert every chunk to a NumPy array explicitly.
     array: da.Array = pieces.map_blocks(
@@ -68,17 +67,17 @@ class Sliced:
     Its token is random, which stops Dask from copying or reading the data to hash it.
     """
 
-    def __init__(self, values: Any, dtype: Any) -> None:
+    def __init__(self, values: Any, dtype: DTypeLike) -> None:
         self.values = getattr(values, "iloc", values)
         self.name = uuid.uuid4().hex
         self.shape = values.shape
         self.dtype = dtype
         self.ndim = len(values.shape)
 
-    def __getitem__(self, rows: Any) -> Any:
+    def __getitem__(self, rows: object) -> Any:
         return self.values[rows]
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
         values: NDArray[Any] = np.asanyarray(self.values[...], dtype)
         return values
 
@@ -98,8 +97,16 @@ def with_whole_samples(X: da.Array) -> da.Array:
     """
     if not has_column_chunks(X):
         return X
+    _check_joined_chunks_fit(X)
+    whole: da.Array = X.rechunk(dict.fromkeys(range(1, X.ndim), -1))
+    return whole
+
+
+def _check_joined_chunks_fit(X: da.Array) -> None:
     nbytes = count_joined_bytes(X)
-    for worker in current_workers() if nbytes > BLOCK_BYTES else ():
+    if nbytes <= BLOCK_BYTES:
+        return
+    for worker in current_workers():
         n_at_once = min(worker.n_threads, X.numblocks[0])
         if n_at_once * nbytes > _JOINED_FRACTION * worker.memory_bytes:
             raise IncompatibleError(
@@ -108,8 +115,6 @@ def with_whole_samples(X: da.Array) -> da.Array:
                 f"{worker.memory_bytes / 1e9:.3g} GB of {worker.name}: "
                 f"{advise_rechunking(nbytes / max(X.chunks[0]))}"
             )
-    whole: da.Array = X.rechunk(dict.fromkeys(range(1, X.ndim), -1))
-    return whole
 
 
 def count_joined_bytes(X: da.Array) -> int:
@@ -177,7 +182,8 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
     blocks = [vars(X).get("block") for X in matrices]
     if axis == 0 and None not in blocks:
         return CodedMatrix(stack_rows(blocks))
-    return (hstack if axis else vstack)(matrices, format="csr")
+    stack = vstack if axis == 0 else hstack
+    return stack(matrices, format="csr")
 
 
 WRAPPER_ADVICE = (
@@ -219,31 +225,38 @@ class LazyRows(da.Array):
                 self.compute_chunk_sizes()
         return int(self.shape[0])
 
-    def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
+    def __array_ufunc__(
+        self, numpy_ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any
+    ) -> Any:
         return super().__array_ufunc__(numpy_ufunc, method, *_with_lengths(inputs), **kwargs)
 
 
-def _with_lengths(operands: Sequence[Any]) -> list[Any]:
-    """Return the operands, with unknown chunk sizes filled in for any `LazyRows` array.
+def _with_lengths(operands: Sequence[object]) -> list[object]:
+    """Return the operands, with unknown chunk sizes filled in for any `LazyRows` array."""
+    return [
+        _infer_lengths(operand, operands) if isinstance(operand, LazyRows) else operand
+        for operand in operands
+    ]
 
-    If another operand has a known length and the same number of chunks, its chunk sizes are copied.
-    If that operand is chunked differently, the sizes are computed. If no other operand has a known
-    length, the sizes stay unknown.
+
+def _infer_lengths(rows: LazyRows, operands: Sequence[object]) -> da.Array:
+    """Fill in the chunk sizes of ``rows``, if it is combined with an array of known length.
+
+    The sizes are copied from that array if it has the same number of chunks, and else computed.
     """
-    resolved = []
-    for rows in operands:
-        if isinstance(rows, LazyRows) and known_lengths(rows) is None:
-            arrays = (other for other in operands if isinstance(other, da.Array | np.ndarray))
-            others = [other for other in arrays if other.ndim == rows.ndim and other.shape[0] > 1]
-            lengths = (known_lengths(others[0]) or ()) if others else None
-            if lengths and len(lengths) == rows.numblocks[0]:
-                chunks = (lengths, *rows.chunks[1:])
-                rows = da.Array(rows.dask, rows.name, chunks, meta=rows._meta)
-            elif lengths is not None:
-                with using_cluster():
-                    rows.compute_chunk_sizes()
-        resolved.append(rows)
-    return resolved
+    if known_lengths(rows) is not None:
+        return rows
+    arrays = [operand for operand in operands if isinstance(operand, da.Array | np.ndarray)]
+    # This leaves out arrays that are broadcast, and those whose length is NaN.
+    references = [array for array in arrays if array.ndim == rows.ndim and array.shape[0] > 1]
+    if not references:
+        return rows
+    lengths = known_lengths(references[0])
+    if lengths and len(lengths) == rows.numblocks[0]:
+        return da.Array(rows.dask, rows.name, (lengths, *rows.chunks[1:]), meta=rows._meta)
+    with using_cluster():
+        rows.compute_chunk_sizes()
+    return rows
 
 
 def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
@@ -266,7 +279,7 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
 def map_row_blocks(
     function: Callable[..., Any],
     X: Any,
-    dtype: Any,
+    dtype: DTypeLike,
     width: int | tuple[int, ...] = 0,
     column: Any = None,
 ) -> Any:
@@ -277,19 +290,20 @@ def map_row_blocks(
     holds a large model is sent to each worker only once. If there is a ``column`` with the same row
     chunks as X, the function gets its values as a second argument.
     """
-    others = () if column is None else (column,)
     if not isinstance(X, da.Array):
-        return function(X, *others)
-    widths = width if isinstance(width, tuple) else (width,) * (width > 0)
-    axes = dict(zip("klm", widths, strict=False))
+        return function(X) if column is None else function(X, column)
+    if not isinstance(width, tuple):
+        width = (width,) if width > 0 else ()
+
+    # `blockwise` takes each argument followed by a letter for each of its axes; "i" is the rows.
+    arguments = [sent_once_if_large(function), None, X, "ijabcdefgh"[: X.ndim]]
+    if column is not None:
+        arguments += [column, "i"]
+    axes = dict(zip("klm", width, strict=False))
     mapped: da.Array = da.blockwise(
         _apply_to_single_block,
-        "".join(["i", *axes]),
-        sent_once_if_large(function),
-        None,
-        X,
-        "ijabcdefgh"[: X.ndim],
-        *((column, "i") if others else ()),
+        "i" + "".join(axes),
+        *arguments,
         align_arrays=False,
         new_axes=axes,
         concatenate=False,  # Concatenating would expand category codes to dense one-hot columns.
@@ -300,16 +314,20 @@ def map_row_blocks(
     return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
 
 
-def _apply_to_single_block(function: Callable[..., Any], block: Any, *others: Any) -> Any:
+def _apply_to_single_block(
+    function: Callable[..., object], block: object, *others: object
+) -> object:
     while isinstance(block, list):  # Dask nests the block in one list for each axis but the first.
         (block,) = block
     return function(block, *others)
 
 
-def known_lengths(rows: Any) -> tuple[int, ...] | None:
+def known_lengths(rows: object) -> tuple[int, ...] | None:
     """Return the number of rows in each chunk of a dask array, or None if unknown."""
-    is_known = isinstance(rows, da.Array) and not np.isnan(rows.shape[0])
-    return rows.chunks[0] if is_known else None
+    if not isinstance(rows, da.Array) or np.isnan(rows.shape[0]):
+        return None
+    lengths: tuple[int, ...] = rows.chunks[0]
+    return lengths
 
 
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
@@ -325,7 +343,10 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
 
 
 def join_chunks(
-    parts: Sequence[Any], converter: Callable[[Any], Any], chunks: Any, meta: Any
+    parts: Sequence[Any],
+    converter: Callable[[Any], Any],
+    chunks: Sequence[Sequence[float]],
+    meta: object,
 ) -> da.Array:
     """Build a dask array whose chunks are ``converter(part)`` for each Delayed in ``parts``.
 
@@ -342,16 +363,22 @@ def join_chunks(
 
 
 def select_item(
-    tasks: Mapping[Any, Any], name: str, keys: Sequence[Key], index: int, chunks: Any, meta: Any
+    tasks: Mapping[Any, Any],
+    name: str,
+    keys: Sequence[Key],
+    index: int,
+    chunks: Sequence[Sequence[float]],
+    meta: object,
 ) -> da.Array:
     """Return an array whose chunks are item ``index`` of the tasks ``keys``.
 
     ``name`` is that of the graph layer with the ``tasks``.
     """
     item_name = f"{name}-{index}"
-    items: dict[Any, Any] = {}
+    column_index = (0,) * (len(chunks) - 1)
+    items: dict[Key, Task] = {}
     for number, source_key in enumerate(keys):
-        key = (item_name, number, *(0,) * (len(chunks) - 1))
+        key: Key = (item_name, number, *column_index)
         items[key] = Task(key, getitem, TaskRef(source_key), index)
     graph = HighLevelGraph({name: tasks, item_name: items}, {name: set(), item_name: {name}})
     return da.Array(graph, item_name, chunks, meta=meta)
@@ -365,13 +392,16 @@ def concatenate_columns(parts: Sequence[da.Array]) -> da.Array:
 def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
     """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
     arrays = {"X": X, **columns}
-    if all(np.isnan(a.shape[0]) and a.numblocks[0] == X.numblocks[0] for a in arrays.values()):
+    are_lengths_unknown = all(np.isnan(array.shape[0]) for array in arrays.values())
+    if are_lengths_unknown and all(
+        array.numblocks[0] == X.numblocks[0] for array in columns.values()
+    ):
         # We assume that the chunks match, as they do if all arrays come from the same DataFrame or
         # were filtered with the same mask.
         return arrays
-    X, *known = with_known_chunks(*arrays.values())
+    X, *sized_columns = with_known_chunks(*arrays.values())
     aligned = {"X": X}
-    for name, column in zip(columns, known, strict=True):
+    for name, column in zip(columns, sized_columns, strict=True):
         if column.shape[0] != X.shape[0]:
             raise DataError(
                 f"{name} has {column.shape[0]} rows and X has {X.shape[0]}: inconsistent numbers "
@@ -393,13 +423,25 @@ def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
     shape_of = delayed(np.shape, pure=False)
     tasks = [list(map(shape_of, chunks.ravel())) for chunks in delayed_chunks(*unknown)]
     shapes = compute_tasks(tasks, is_local=False)
-    known = {}
+    sized = {}
     for array, chunk_shapes in zip(unknown, shapes, strict=True):
-        grid = np.array(chunk_shapes, dtype=np.int64).reshape(*array.numblocks, array.ndim)
-        sizes = (grid[..., axis].swapaxes(0, axis) for axis in range(array.ndim))
-        chunks = tuple(tuple(size.reshape(len(size), -1)[:, 0].tolist()) for size in sizes)
-        known[array.name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
-    return [known.get(array.name, array) for array in arrays]
+        chunks = _chunks_from_shapes(chunk_shapes, array.numblocks)
+        sized[array.name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
+    return [sized.get(array.name, array) for array in arrays]
+
+
+def _chunks_from_shapes(
+    shapes: Sequence[tuple[int, ...]], numblocks: tuple[int, ...]
+) -> tuple[tuple[int, ...], ...]:
+    """Return Dask's ``chunks``, given the shape of every chunk in row-major order."""
+    ndim = len(numblocks)
+    grid = np.array(shapes, dtype=np.int64).reshape(*numblocks, ndim)
+    chunks = []
+    for axis in range(ndim):
+        # We walk along this axis, and stay at the first chunk of all others.
+        edge = tuple(slice(None) if other == axis else 0 for other in range(ndim))
+        chunks.append(tuple(grid[edge][:, axis].tolist()))
+    return tuple(chunks)
 
 
 def mean_of_rows(values: da.Array, weight: da.Array | None) -> da.Array:

@@ -8,18 +8,21 @@ rows every time.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import dask.array as da
 import numpy as np
 from dask.base import tokenize
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
+from dask.typing import Graph, Key
+from numpy.typing import DTypeLike, NDArray
 
+from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.compute import compute, compute_tasks, sent_once_if_large
 from dask_dml._data.dask_arrays import LazyRows, known_lengths, with_whole_samples
 from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
@@ -31,17 +34,19 @@ if TYPE_CHECKING:
     import dask.dataframe as dd
     import pandas as pd
 
+DaskFrame: TypeAlias = "dd.DataFrame | dd.Series"
+
 # Estimated bytes per string in a DataFrame, including overhead.
 _TEXT_BYTES = 50
 
 
-def is_dask_frame(values: Any) -> bool:
+def is_dask_frame(values: object) -> bool:
     """Whether values are a dask DataFrame or Series."""
     frames = sys.modules.get("dask.dataframe")
     return frames is not None and isinstance(values, frames.DataFrame | frames.Series)
 
 
-def freeze_frames(*frames: Any) -> list[Any]:
+def freeze_frames(*frames: DaskFrame) -> list[Any]:
     """Return equivalent dask frames whose partitioning Dask's optimizer can no longer change.
 
     Call this before indexing or counting partitions; `dask_dml._compat.dask` explains why.
@@ -54,7 +59,7 @@ def freeze_frames(*frames: Any) -> list[Any]:
     return freeze_partitions(*frames)
 
 
-def check_partition_sizes(*frames: Any) -> None:
+def check_partition_sizes(*frames: DaskFrame) -> None:
     """Raise IngestError if dask frames read a file or row group that no worker can hold.
 
     Call this where all columns of the frames are about to be used.
@@ -64,20 +69,22 @@ def check_partition_sizes(*frames: Any) -> None:
     check_frames_fit(*frames)
 
 
-def delayed_partitions(frame: Any) -> list[Delayed]:
+def delayed_partitions(frame: DaskFrame) -> list[Delayed]:
     """Return a dask frame's partitions as Delayed objects, with the partitioning fixed first."""
     check_partition_sizes(frame)
     partitions: list[Delayed] = freeze_frames(frame)[0].to_delayed()
     return partitions
 
 
-def count_rows(frame: Any) -> tuple[int, ...]:
+def count_rows(frame: DaskFrame) -> tuple[int, ...]:
     """Compute the length of each partition of a dask frame, with the partitioning fixed first."""
     count = delayed(len, pure=False)
     return tuple(compute_tasks([count(part) for part in delayed_partitions(frame)], is_local=False))
 
 
-def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
+def map_partitions(
+    function: Callable[[Any], Any], frame: DaskFrame, lengths: tuple[int, ...] | None = None
+) -> Any:
     """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
 
     The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
@@ -94,7 +101,7 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
         )
     else:
         mapped = frame.map_partitions(function, meta=meta)
-    mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
+    mapped._lengths = (tokenize(mapped), lengths or _known_partitions(frame))
     return mapped
 
 
@@ -112,14 +119,15 @@ def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other
         return None
     from dask_dml._compat.dask import freeze_partitions, share_source
 
-    first, second = frozen = freeze_partitions(frame, other)
-    if not share_source(frozen):
+    first, second = freeze_partitions(frame, other)
+    if not share_source([first, second]):
         return None
     meta = function(first._meta, second._meta)
     return first.map_partitions(function, second, meta=meta, align_dataframes=False)
 
 
-def _known_partitions(frame: Any) -> tuple[int, ...] | None:
+def _known_partitions(frame: DaskFrame) -> tuple[int, ...] | None:
+    """Return the partition lengths that `map_partitions` stored on a frame, if any."""
     token, lengths = vars(frame).get("_lengths", ("", None))
     # The stored lengths are stale if the frame was modified in place, which changes its token.
     return lengths if token == tokenize(frame) else None
@@ -151,7 +159,7 @@ class FrameEncoding:
     row_nbytes: float
     lengths: tuple[int, ...] | None = None
     surrogate: Any = None
-    dataset: Any = None
+    dataset: BaseDataset | None = None
     has_codes: bool = False
     meta: Any = None
     is_of_frame: bool = True
@@ -221,7 +229,8 @@ class EncodedRows(LazyRows):
             meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
             blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
         rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
-        rows.encoding, rows.encoded_name = encoding, rows.name
+        rows.encoding = encoding
+        rows.encoded_name = rows.name
         return rows
 
     @property
@@ -230,7 +239,7 @@ class EncodedRows(LazyRows):
         return self.encoding.columns
 
     @property
-    def dataset(self) -> Any:
+    def dataset(self) -> BaseDataset | None:
         """The dataset that these rows come from, if any."""
         return self.encoding.dataset
 
@@ -239,7 +248,9 @@ class EncodedRows(LazyRows):
         """Whether `of_frame` would give these rows again: they are not persisted or modified."""
         return not self.is_persisted and self.name == self.encoded_name
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None, **options: Any) -> Any:
+    def __array__(
+        self, dtype: DTypeLike | None = None, copy: bool | None = None, **options: object
+    ) -> NDArray[Any]:
         (values,) = compute(self)
         return np.asarray(values.toarray() if is_csr(values) else values, dtype)
 
@@ -253,7 +264,7 @@ class EncodedRows(LazyRows):
             return self
         return self.of_frame(replace(encoding, lengths=count_rows(encoding.frame)))
 
-    def to_frame(self, columns: Any = None) -> Any:
+    def to_frame(self, columns: Iterable[Hashable] | None = None) -> Any:
         """Return the rows as a dask DataFrame that is aligned with the frame they came from.
 
         Parameters
@@ -267,7 +278,7 @@ class EncodedRows(LazyRows):
                 "first, and persist or change the DataFrame"
             )
         frame = self.encoding.frame
-        columns = [*(self.columns if columns is None else columns)]
+        columns = list(self.columns if columns is None else columns)
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         if self.typed_frame is None:
             converter = as_partition_argument(self.encoding.converter)
@@ -277,37 +288,34 @@ class EncodedRows(LazyRows):
             result.columns = columns
         if self.ndim == 2:
             # Remember this array, so that `unwrap_array` can recover it from the DataFrame.
-            result._transformed = (
-                tokenize(result),
-                self,
-            )
+            result._transformed = (tokenize(result), self)
         return result
 
-    def __dask_postpersist__(self) -> Any:
+    def __dask_postpersist__(self) -> tuple[Callable[..., EncodedRows], tuple[object, ...]]:
         """Return a function that rebuilds an `EncodedRows` from the persisted blocks."""
         rebuild, arguments = super().__dask_postpersist__()
 
-        def restore(graph: Any, *others: Any, **options: Any) -> EncodedRows:
+        def restore(graph: Graph, *others: object, **options: object) -> EncodedRows:
             blocks = rebuild(graph, *others, **options)
             rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
             rows.encoding = self.encoding
             rows.is_persisted = True
-            rows.encoded_name = rows.name if self.name == self.encoded_name else ""
+            is_modified = self.name != self.encoded_name
+            rows.encoded_name = "" if is_modified else rows.name
             return rows
 
         return restore, arguments
 
 
-def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
+def as_frame(part: pd.DataFrame, converter: Callable[[Any], Any], columns: Any) -> pd.DataFrame:
     """Convert a partition, and wrap the result in a DataFrame with the partition's index."""
     import pandas as pd
 
-    rows = converter(part)
-    rows = np.asarray(as_dense(rows))
+    rows = np.asarray(as_dense(converter(part)))
     return pd.DataFrame(rows, part.index, columns)
 
 
-def as_predictions(rows: Any, model: Any = None) -> Any:
+def as_predictions(rows: Any, model: object = None) -> Any:
     """Convert 1-D predictions for a dask frame to a Series that is aligned with that frame.
 
     All other predictions are returned unchanged. If the classes of ``model`` are strings, the
@@ -318,9 +326,8 @@ def as_predictions(rows: Any, model: Any = None) -> Any:
     from dask_dml._data.predictions import PredictedSeries
 
     classes = getattr(model, "classes_", ()) if rows.dtype.kind == "O" else ()
-    is_text = rows.dtype.kind == "U" or (
-        len(classes) > 0 and all(isinstance(c, str) for c in classes)
-    )
+    has_text_classes = len(classes) > 0 and all(isinstance(label, str) for label in classes)
+    is_text = rows.dtype.kind == "U" or has_text_classes
     frame = rows.encoding.frame
     dtype = "str" if is_text else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
@@ -329,13 +336,13 @@ def as_predictions(rows: Any, model: Any = None) -> Any:
     return PredictedSeries(series, rows)
 
 
-def _as_series(part: Any, converter: Callable[[Any], Any], dtype: Any) -> Any:
+def _as_series(part: pd.DataFrame, converter: Callable[[Any], Any], dtype: Any) -> Any:
     import pandas as pd
 
     return pd.Series(converter(part), part.index, dtype)
 
 
-def has_partitions(X: Any) -> bool:
+def has_partitions(X: object) -> bool:
     """Whether X is a dask frame, or is computed lazily from the partitions of one."""
     return is_dask_frame(X) or (isinstance(X, EncodedRows) and not X.is_persisted)
 
@@ -345,7 +352,9 @@ def is_of_frame(X: Any) -> bool:
     return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
 
 
-def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) -> EncodedRows:
+def map_frame(
+    function: Callable[[Any], Any], X: Any, dtype: DTypeLike, columns: Any
+) -> EncodedRows:
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
@@ -376,9 +385,9 @@ def compose_converters(first: Any, second: Any) -> Any:
 
 def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
     """Return ``partial(function, converter)``, as a Delayed if ``converter`` is a Delayed."""
-    return (delayed(partial, pure=True) if isinstance(converter, Delayed) else partial)(
-        function, converter
-    )
+    if isinstance(converter, Delayed):
+        return delayed(partial, pure=True)(function, converter)
+    return partial(function, converter)
 
 
 def as_partition_argument(
@@ -444,67 +453,96 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     Frames with the same number of partitions are converted together, in one task per partition. A
     partition that several frames depend on is computed only once.
     """
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import extract_tasks
 
-    from dask_dml._compat.dask import (
-        UNUSED_META,
-        count_partitions,
-        extract_tasks,
-        freeze_partitions,
-        share_source,
-    )
+    groups = _group_by_partitioning(given)
+    layer = "partitions-" + tokenize(groups)
+    tasks: dict[Key, Any] = {}
+    converted_keys = []
+    for group in groups:
+        converted = _convert_together(group)
+        if len(groups) == 1:
+            # If several groups were optimized separately, each would read their common source.
+            converted = converted.optimize()
+        tasks |= extract_tasks(converted)
+        converted_keys.append(converted.__dask_keys__())
 
-    frames: dict[int, dict[str, FramePartitions]] = {}
+    arrays: dict[str, da.Array] = {}
+    for group, keys in zip(groups, converted_keys, strict=True):
+        arrays |= _split_into_arrays(group, keys, layer, tasks)
+    return arrays
+
+
+def _group_by_partitioning(given: dict[str, FramePartitions]) -> list[dict[str, FramePartitions]]:
+    """Freeze the partitions of the frames, and group those that have the same number of them."""
+    from dask_dml._compat.dask import count_partitions, freeze_partitions, share_source
+
     frozen = freeze_partitions(*(parts.frame for parts in given.values()))
     check_partition_sizes(*frozen)
-    is_shared = len(frozen) == 1 or share_source(frozen)
+    have_one_source = len(frozen) == 1 or share_source(frozen)
+    groups: dict[int, dict[str, FramePartitions]] = {}
     for (name, parts), frame in zip(given.items(), frozen, strict=True):
-        group = 0 if is_shared else count_partitions(frame)
-        frames.setdefault(group, {})[name] = parts._replace(frame=frame)
-    tasks: dict[Any, Any] = {}
-    layer = "partitions-" + tokenize(frames)
-    converted = []
-    for alike in frames.values():
-        first, *others = (parts.frame for parts in alike.values())
-        lengths = next((parts.lengths for parts in alike.values() if parts.lengths), None)
-        converters: Any = [parts.converter for parts in alike.values()]
-        if any(isinstance(converter, Delayed) for converter in converters):
-            converters = delayed(converters, pure=True)
-        joined = dd.map_partitions(
-            _apply_converters,
-            first,
-            *others,
-            converters=converters,
-            names=None if lengths is None else [*alike],
-            align_dataframes=False,
-            enforce_metadata=False,
-            meta=UNUSED_META,
-        )
-        if len(frames) == 1:
-            # We optimize the graph only if there is a single group of frames. If several groups
-            # were optimized separately, each of them would read their common source again.
-            joined = joined.optimize()
-        tasks |= extract_tasks(joined)
-        is_known = lengths is not None and len(lengths) == joined.npartitions
-        converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
+        group_key = 0 if have_one_source else count_partitions(frame)
+        groups.setdefault(group_key, {})[name] = parts._replace(frame=frame)
+    return list(groups.values())
+
+
+def _get_lengths(group: dict[str, FramePartitions]) -> tuple[int, ...] | None:
+    """Return the partition lengths of a group of frames, if any of them knows them."""
+    return next((parts.lengths for parts in group.values() if parts.lengths), None)
+
+
+def _convert_together(group: dict[str, FramePartitions]) -> DaskFrame:
+    """Return a dask frame whose "partitions" are lists, with a block for each of the frames."""
+    import dask.dataframe as dd
+
+    from dask_dml._compat.dask import UNUSED_META
+
+    frames = [parts.frame for parts in group.values()]
+    converters = [parts.converter for parts in group.values()]
+    if any(isinstance(converter, Delayed) for converter in converters):
+        converters = delayed(converters, pure=True)
+    converted: DaskFrame = dd.map_partitions(
+        _apply_converters,
+        *frames,
+        converters=converters,
+        names=None if _get_lengths(group) is None else list(group),
+        align_dataframes=False,
+        enforce_metadata=False,
+        meta=UNUSED_META,
+    )
+    return converted
+
+
+def _split_into_arrays(
+    group: dict[str, FramePartitions], keys: Sequence[tuple[str, int]], layer: str, tasks: Graph
+) -> dict[str, da.Array]:
+    """Return an array for each frame, which picks its blocks from the lists of `_convert_together`.
+
+    ``keys`` are the keys of those lists. ``tasks`` compute them, and get the layer name ``layer``.
+    """
+    lengths: tuple[float, ...] | None = _get_lengths(group)
+    if lengths is None or len(lengths) != len(keys):
+        lengths = (np.nan,) * len(keys)
+    prefix, _ = keys[0]
     arrays = {}
-    for alike, joined, lengths in converted:
-        keys = joined.__dask_keys__()
-        for number, (name, parts) in enumerate(alike.items()):
-            key = f"{keys[0][0]}-{name}"
-            across = (0,) * (parts.meta.ndim - 1)
-            own: Any = {
-                (key, i, *across): (itemgetter(number), part) for i, part in enumerate(keys)
-            }
-            graph = HighLevelGraph({layer: tasks, key: own}, {layer: set(), key: {layer}})
-            chunks = (lengths, *((width,) for width in parts.meta.shape[1:]))
-            arrays[name] = da.Array(graph, key, chunks, meta=parts.meta)
+    for position, (argument, parts) in enumerate(group.items()):
+        name = f"{prefix}-{argument}"
+        column_chunks = [(width,) for width in parts.meta.shape[1:]]
+        column_index = (0,) * len(column_chunks)
+        picks: Graph = {
+            (name, i, *column_index): (itemgetter(position), key) for i, key in enumerate(keys)
+        }
+        graph = HighLevelGraph({layer: tasks, name: picks}, {layer: set(), name: {layer}})
+        arrays[argument] = da.Array(graph, name, (lengths, *column_chunks), meta=parts.meta)
     return arrays
 
 
 def _apply_converters(
-    *parts: Any, converters: Sequence[Any], names: Sequence[str] | None
-) -> list[Any]:
+    *parts: pd.DataFrame,
+    converters: Sequence[Callable[[pd.DataFrame], object]],
+    names: Sequence[str] | None,
+) -> list[object]:
     """Apply each converter to the partition at the same position in ``parts``.
 
     If ``names`` is given, raise DataError unless all partitions have the same length.
@@ -530,6 +568,14 @@ def open_blocks(X: Any) -> da.Array:
         X = dd.from_dask_array(X)
     if is_dask_frame(X):
         names = X.columns if X.ndim == 2 else [X.name]
-        encoding = FrameEncoding(X, unchanged, names, np.dtype(np.float64), 8 * len(names), lengths)
+        dtype = np.dtype(np.float64)
+        encoding = FrameEncoding(
+            X,
+            converter=unchanged,
+            columns=names,
+            dtype=dtype,
+            row_nbytes=dtype.itemsize * len(names),
+            lengths=lengths,
+        )
         return EncodedRows.of_frame(encoding)
     return with_whole_samples(X)

@@ -49,7 +49,7 @@ def factorize_values(values: Values) -> tuple[NDArray[np.int32], Values]:
         return encoded.indices.to_numpy(), encoded.dictionary
     seen: dict[Hashable, int] = {}
     positions = [seen.setdefault(value, len(seen)) for value in values]
-    return np.array(positions, np.int32), pack_values([*seen])
+    return np.array(positions, np.int32), pack_values(list(seen))
 
 
 def concatenate_values(parts: Sequence[Values]) -> Values:
@@ -80,18 +80,22 @@ class PartialCounts(SizedByAttributes):
     @classmethod
     def of(cls, values: Values, *counts: NDArray[np.integer[Any]]) -> PartialCounts:
         """Start a sum with distinct values and their counts."""
-        return cls((ValueCounts(values, np.stack([*map(_narrow, counts)])),))
+        stacked = np.stack([_narrow(row) for row in counts])
+        return cls(parts=(ValueCounts(values, stacked),))
 
     def __add__(self, other: PartialCounts) -> PartialCounts:
         total = PartialCounts(self.parts + other.parts)
         lengths = [len(part.values) for part in total.parts]
-        return total if sum(lengths) < 2 * max(lengths) else PartialCounts((total.finish(),))
+        if sum(lengths) < 2 * max(lengths):
+            return total
+        return PartialCounts(parts=(total.finish(),))
 
     def finish(self) -> ValueCounts:
         """Return the total counts, with the values in the order of Python's `sorted`."""
         values, order, starts = _group([part.values for part in self.parts])
         release_arrow_memory()
         totals = [
+            # `reduceat` adds up each run of equal values.
             _narrow(np.add.reduceat(np.concatenate(counts)[order], starts, dtype=np.int64))
             for counts in zip(*(part.counts for part in self.parts), strict=True)
         ]
@@ -99,11 +103,15 @@ class PartialCounts(SizedByAttributes):
 
 
 def _narrow(counts: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:
+    """Convert counts to the smallest dtype that holds them."""
     return counts.astype(np.min_scalar_type(counts.max(initial=0)))
 
 
 def _group(parts: Sequence[Values]) -> tuple[Values, NDArray[np.intp], NDArray[np.intp]]:
-    """Return the sorted distinct values, the order that sorts all, and where each starts in it."""
+    """Concatenate values, and sort them into runs of equal ones.
+
+    Returns the value of each run, the permutation that sorts all values, and the start of each run.
+    """
     values = concatenate_values(parts)
     if isinstance(values, pa.Array):
         # Arrow sorts by UTF-8 bytes and Python by code points, which gives the same order.
@@ -134,7 +142,7 @@ class CodeLookup:
     @classmethod
     def from_mapping(cls, codes: Mapping[Any, int]) -> CodeLookup:
         """Copy a mapping into arrays."""
-        return cls(pack_values([*codes]), np.fromiter(codes.values(), np.int32, len(codes)))
+        return cls(pack_values(list(codes)), np.fromiter(codes.values(), np.int32, len(codes)))
 
     def __reduce__(self) -> tuple[type[CodeLookup], tuple[Values, NDArray[np.int32]]]:
         return CodeLookup, (self.values, self.codes)  # without the caches
@@ -142,31 +150,36 @@ class CodeLookup:
     def get_codes(self, values: Values) -> NDArray[np.int32]:
         """Return the code of each value, or `ABSENT`."""
         if isinstance(values, pa.Array) and isinstance(self.values, pa.Array):
-            at = self._locate_text(values)
+            positions = self._locate_text(values)
         elif are_numbers(values) and are_numbers(self.values):
-            at = self._locate_keys(values)
+            positions = self._locate_keys(values)
         else:
-            return np.array([self._mapping.get(each, ABSENT) for each in values.tolist()], np.int32)
-        is_known = at != ABSENT
-        codes = np.full(len(at), ABSENT, np.int32)
-        codes[is_known] = self.codes[at[is_known]]
+            return np.array(
+                [self._mapping.get(value, ABSENT) for value in values.tolist()], np.int32
+            )
+        is_known = positions != ABSENT
+        codes = np.full(len(positions), ABSENT, np.int32)
+        codes[is_known] = self.codes[positions[is_known]]
         return codes
 
     def _locate_keys(self, keys: NDArray[Any]) -> NDArray[np.intp]:
-        known, order = self._sorted_keys
-        at = locate_keys(known, keys)
-        is_known = at != ABSENT
-        at[is_known] = order[at[is_known]]
-        return at
+        sorted_keys, order = self._sorted_keys
+        positions = locate_keys(sorted_keys, keys)
+        is_known = positions != ABSENT
+        positions[is_known] = order[positions[is_known]]
+        return positions
 
     def _locate_text(self, text: pa.LargeStringArray) -> NDArray[np.intp]:
-        at = self._locate_keys(hash_names(text))
-        hits = np.flatnonzero(at != ABSENT)
-        is_collision = np.asarray(compute.not_equal(self.values.take(at[hits]), text.take(hits)))
+        """Locate text by its hash, and by comparison where different text has the same hash."""
+        positions = self._locate_keys(hash_names(text))
+        hits = np.flatnonzero(positions != ABSENT)
+        is_collision = np.asarray(
+            compute.not_equal(self.values.take(positions[hits]), text.take(hits))
+        )
         if is_collision.any():
             exact = compute.index_in(text.take(hits[is_collision]), self.values)
-            at[hits[is_collision]] = exact.fill_null(ABSENT).to_numpy()
-        return at
+            positions[hits[is_collision]] = exact.fill_null(ABSENT).to_numpy()
+        return positions
 
     @cached_property
     def _sorted_keys(self) -> tuple[NDArray[Any], NDArray[np.int32]]:

@@ -10,7 +10,7 @@ Lists are supported because the overhead of pandas is too high for serving singl
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import numpy as np
 import scipy.sparse
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import parse_text
@@ -29,6 +29,8 @@ from dask_dml._matrix.operations import Csr
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
+    import dask.dataframe as dd
+
     # This module always imports pandas lazily, because workers import it and pandas takes 65 MB.
     import pandas as pd
     import pyarrow as pa
@@ -75,6 +77,8 @@ ANY_FORM = NumberFormat("")
 NEARLY_ALL = 0.95
 # R has no other way to mark a missing integer, and its tables reach Python with this value.
 R_MISSING_INTEGER = -(2**31)
+# From this magnitude on, float64 cannot tell neighboring integers apart.
+_INEXACT_INTEGER = 2**53
 # A longer exponent is the end of a hash, such as "12e45678".
 PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
 # This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
@@ -171,24 +175,30 @@ def kind_of(column: pd.Series[Any]) -> str:
     return CATEGORY if is_category else _KINDS.get(type_of(column), CATEGORY)
 
 
-def float_type(dtypes: Iterable[Any]) -> np.dtype[Any]:
+def float_type(dtypes: Iterable[object]) -> np.dtype[Any]:
     """Return the float dtype to which all columns of a frame are converted.
 
     The result is float32 if the non-boolean columns are all float32 or float16 and there is at
     least one of them. Otherwise it is float64.
     """
-    plain = [value_type(dtype) for dtype in dtypes]
-    kinds = {(getattr(dtype, "kind", "O"), getattr(dtype, "itemsize", 8) <= 4) for dtype in plain}
-    is_single = {kind for kind in kinds if kind[0] != "b"} == {("f", True)}
-    return np.dtype(np.float32 if is_single else np.float64)
+    value_types = [value_type(dtype) for dtype in dtypes]
+    non_boolean = [dtype for dtype in value_types if getattr(dtype, "kind", "O") != "b"]
+    if non_boolean and all(map(_is_short_float, non_boolean)):
+        return np.dtype(np.float32)
+    return np.dtype(np.float64)
 
 
-def is_sparse(dtypes: Iterable[Any]) -> bool:
+def _is_short_float(dtype: object) -> bool:
+    # Not all of pandas' dtypes have these attributes.
+    return getattr(dtype, "kind", "O") == "f" and getattr(dtype, "itemsize", 8) <= 4
+
+
+def is_sparse(dtypes: Iterable[object]) -> bool:
     """Whether to store a frame as CSR: at least half its columns are sparse with fill value 0."""
     import pandas as pd
 
-    kinds = [isinstance(dtype, pd.SparseDtype) and dtype.fill_value == 0 for dtype in dtypes]
-    return bool(kinds) and 2 * sum(kinds) >= len(kinds)
+    are_sparse = [isinstance(dtype, pd.SparseDtype) and dtype.fill_value == 0 for dtype in dtypes]
+    return bool(are_sparse) and 2 * sum(are_sparse) >= len(are_sparse)
 
 
 def default_names(n_columns: int) -> list[str]:
@@ -196,27 +206,17 @@ def default_names(n_columns: int) -> list[str]:
     return [f"x{j}" for j in range(n_columns)]
 
 
-def are_named_rows(values: Any) -> bool:
+def are_named_rows(values: object) -> bool:
     """Whether ``values`` is a dict or a list of dicts, the format in which services send rows."""
-    return type(values) is dict or (
-        isinstance(values, list) and bool(values) and all(type(row) is dict for row in values)
-    )
+    if isinstance(values, list):
+        return bool(values) and all(type(row) is dict for row in values)
+    return type(values) is dict
 
 
 def as_pandas(values: Any) -> Any:
     """Convert polars data, PyArrow data and dicts to pandas; return anything else unchanged."""
     if are_named_rows(values):
-        import pandas as pd
-
-        is_row = type(values) is dict and not any(map(np.ndim, values.values()))
-        rows = [values] if is_row else values
-        frame = pd.DataFrame(rows)
-        # pandas turns integers into floats if one is missing, which would change long ids.
-        for j, array in enumerate(column_arrays(frame) if len(frame) > 1 else ()):
-            is_float = array.dtype == np.float64
-            if is_float and np.isnan(array).any() and (np.abs(array) >= 2**53).any():
-                frame.isetitem(j, pd.DataFrame(rows, dtype=object).iloc[:, j].array)
-        return frame
+        return _frame_from_named_rows(values)
     library = type(values).__module__.partition(".")[0]
     if library == "polars":
         return values.to_pandas(use_pyarrow_extension_array=True)
@@ -227,31 +227,52 @@ def as_pandas(values: Any) -> Any:
     return values
 
 
-def check_numeric(frame: Any) -> None:
+def _frame_from_named_rows(values: dict[str, Any] | list[dict[str, Any]]) -> pd.DataFrame:
+    """Build a DataFrame from a dict of scalars, a dict of columns, or a list of rows."""
+    import pandas as pd
+
+    is_one_row = type(values) is dict and not any(map(np.ndim, values.values()))
+    rows = [values] if is_one_row else values
+    frame = pd.DataFrame(rows)
+    if len(frame) <= 1:
+        return frame
+    # pandas turns integers into floats if one is missing, which would change long ids.
+    for j, array in enumerate(column_arrays(frame)):
+        has_missing = array.dtype == np.float64 and np.isnan(array).any()
+        if has_missing and (np.abs(array) >= _INEXACT_INTEGER).any():
+            frame.isetitem(j, pd.DataFrame(rows, dtype=object).iloc[:, j].array)
+    return frame
+
+
+def check_numeric(frame: pd.DataFrame | dd.DataFrame) -> None:
     """Raise DataError if a pandas or dask DataFrame has columns whose types are not numeric."""
-    _refuse_columns({c: kind for c, d in frame.dtypes.items() if (kind := non_numeric_kind(d))})
+    kinds = ((name, non_numeric_kind(dtype)) for name, dtype in frame.dtypes.items())
+    _refuse_columns({name: kind for name, kind in kinds if kind})
 
 
-def _refuse_columns(non_numeric: dict[Any, str]) -> None:
+def _refuse_columns(non_numeric: dict[Hashable, str]) -> None:
     """Raise a DataError that lists the given non-numeric columns, if there are any."""
     if non_numeric:
-        named = ", ".join(f"{name!r} ({word})" for name, word in non_numeric.items())
+        named = ", ".join(f"{name!r} ({kind})" for name, kind in non_numeric.items())
         remedies = dict.fromkeys(
-            _REMEDIES[word] for word in non_numeric.values() if word in _REMEDIES
+            _REMEDIES[kind] for kind in non_numeric.values() if kind in _REMEDIES
         )
         advice = "; ".join(["encode or drop them", *remedies])
         raise DataError(f"some columns are not numeric: {named}; {advice}")
 
 
-def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDArray[Any] | Csr:
+def frame_block(
+    frame: pd.DataFrame, dtype: DTypeLike, is_sparse: bool = False
+) -> NDArray[Any] | Csr:
     """Convert a DataFrame of shape (n, p) to one dense or CSR block of floats.
 
     Raises a DataError that lists any non-numeric columns.
     """
-    if not is_sparse and all(isinstance(d, np.dtype) and d.kind in "biuf" for d in frame.dtypes):
+    if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
         block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
-        for j in (j for j, each in enumerate(frame.dtypes) if each.kind == "i"):
-            if (block[:, j] == R_MISSING_INTEGER).any():  # In float32, its neighbors match too.
+        for j, column_dtype in enumerate(frame.dtypes):
+            if column_dtype.kind == "i" and (block[:, j] == R_MISSING_INTEGER).any():
+                # In float32, neighboring integers match too, so we go back to the column itself.
                 block = np.require(block, requirements="W")
                 block[:, j] = _mask_missing_integers(frame.iloc[:, j])
         return block
@@ -266,6 +287,10 @@ def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDA
     return block
 
 
+def _is_numpy_number(dtype: object) -> bool:
+    return isinstance(dtype, np.dtype) and dtype.kind in "biuf"
+
+
 def object_block(values: NDArray[Any]) -> NDArray[np.float64]:
     """Convert an array of objects of shape (n, p) to floats by the rules of `frame_block`."""
     import pandas as pd
@@ -274,14 +299,14 @@ def object_block(values: NDArray[Any]) -> NDArray[np.float64]:
     return block
 
 
-def _sparse_column(column: pd.Series[Any], dtype: Any) -> Any:
+def _sparse_column(column: pd.Series[Any], dtype: DTypeLike) -> scipy.sparse.coo_array:
     """Convert a column to a COO array of shape (n, 1)."""
     import pandas as pd
 
     if isinstance(column.dtype, pd.SparseDtype) and column.dtype.fill_value == 0:
-        values: Any = column.array
-        rows = values.sp_index.indices
-        values = values.sp_values.astype(dtype)
+        stored: Any = column.array
+        rows = stored.sp_index.indices
+        values = stored.sp_values.astype(dtype)
         return scipy.sparse.coo_array((values, (rows, np.zeros_like(rows))), (len(column), 1))
     return scipy.sparse.coo_array(plain_values(column, "X").astype(dtype)[:, None])
 
@@ -304,6 +329,7 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
             return column.to_numpy(dtype=cast(Any, dtype).numpy_dtype)
         return column.to_numpy(dtype=np.float64, na_value=np.nan)
     array = np.asarray(values)
+    # This is NumPy's letter for the dtype or, for objects, pandas' name for what they are.
     kind: str = array.dtype.kind
     if kind == "O":
         kind = pd.api.types.infer_dtype(array.ravel(), skipna=True)
@@ -315,7 +341,8 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
             f"{argument} holds bytes, and numbers, booleans or strings are needed: decode them, "
             f"for example with np.char.decode({argument}.astype(bytes))"
         )
-    if kind in "mMV" or (array.dtype == object and kind not in _LABELS):
+    is_time_or_record = kind in ("m", "M", "V")
+    if is_time_or_record or (array.dtype == object and kind not in _LABELS):
         type_name = kind if array.dtype == object else array.dtype
         raise DataError(
             f"{argument} holds {type_name} values: numbers, booleans or strings are needed"
@@ -335,9 +362,9 @@ def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
         return values.astype(bool if kind == "boolean" else np.int64)
     plain = values.copy()
     plain[is_missing] = None
-    if kind not in ("string", "empty") and all(
-        isinstance(value, Real | Decimal | np.bool_) for value in values[~is_missing]
-    ):
+    if kind in ("string", "empty"):
+        return plain
+    if all(isinstance(value, Real | Decimal | np.bool_) for value in values[~is_missing]):
         return plain.astype(np.float64)  # None becomes NaN.
     return plain
 
@@ -378,31 +405,30 @@ def as_list(array: Any) -> list[Any]:
     """Convert a short NumPy or pandas array to a list of Python values."""
     if hasattr(array, "__arrow_array__") and array.dtype.kind in "OU" and array.dtype.type is str:
         return list(array.__arrow_array__().to_pylist())  # five times as fast as pandas
-    return (
-        array.tolist()
-        if isinstance(array, np.ndarray)
-        else [*map(array.__getitem__, range(len(array)))]
-    )
+    if isinstance(array, np.ndarray):
+        values: list[Any] = array.tolist()
+        return values
+    return [array[i] for i in range(len(array))]
 
 
-def as_text(values: Any) -> Any:
+def as_text(values: Any) -> pa.Array:
     """Convert values to an Arrow string array, formatting non-strings with `category_name`."""
     import pyarrow as pa
     from pyarrow import compute
 
     values = getattr(values, "array", values)
     with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
-        text = pa.array(values, from_pandas=True)
-        if isinstance(text, pa.ChunkedArray):
-            text = text.combine_chunks()
-        if pa.types.is_string(text.type) or pa.types.is_large_string(text.type):
-            return text
+        array = pa.array(values, from_pandas=True)
+        if isinstance(array, pa.ChunkedArray):
+            array = array.combine_chunks()
+        if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
+            return array
         if getattr(values, "dtype", np.dtype(object)).kind in "iuf":
-            is_float = pa.types.is_floating(text.type)
-            integers = text.cast(pa.int64()) if is_float else text  # raises on fractions
-            names = integers.cast(pa.large_string())
+            if pa.types.is_floating(array.type):
+                return array.cast(pa.int64()).cast(pa.large_string())  # raises on fractions
+            names = array.cast(pa.large_string())
             is_missing = compute.equal(names, str(R_MISSING_INTEGER))
-            return names if is_float else compute.if_else(is_missing, None, names)
+            return compute.if_else(is_missing, None, names)
     names = [None if is_missing_value(value) else category_name(value) for value in values]
     return pa.array(names, pa.large_string())
 
@@ -422,7 +448,7 @@ def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.flo
     series = plain_column(column)
     if isinstance(series.dtype, pd.CategoricalDtype):
         of_category = read_floats(series.cat.categories.to_series(), form)
-        floats = np.append(of_category, np.nan)[series.cat.codes]
+        floats = np.append(of_category, np.nan)[series.cat.codes]  # A missing value has code -1.
     elif series.dtype.kind == "M":
         floats = np.full(len(series), np.nan)
     elif series.dtype.kind == "m":
@@ -442,10 +468,12 @@ def _is_text(series: pd.Series[Any]) -> bool:
     return pd.api.types.infer_dtype(series, skipna=True) == "string"
 
 
-def _read_text(text: Any, form: NumberFormat) -> NDArray[np.float64]:
+def _read_text(text: pa.Array, form: NumberFormat) -> NDArray[np.float64]:
+    """Parse text as numbers in bulk, and then try each distinct value that failed by itself."""
     if form == ANY_FORM:
         detected = parse_text.infer_number_format(parse_text.summarize_text(text), NEARLY_ALL)
-        form = detected if detected and not detected.unit else form
+        if detected and not detected.unit:
+            form = detected
     floats = parse_text.parse_numbers(text, form)
     is_unparsed = np.isnan(floats) & text.is_valid().to_numpy(zero_copy_only=False)
     if is_unparsed.any():
@@ -474,7 +502,7 @@ def _read_float(value: Any, form: NumberFormat) -> float:
         return np.nan
 
 
-def category_name(value: Any) -> str:
+def category_name(value: object) -> str:
     """Return the canonical name of a category, which is the same for 3, 3.0 and "3".
 
     The float32 value 0.1 is named "0.1" even after a cast to float64, which turns it into
@@ -498,11 +526,13 @@ def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
     return rounded | codes
 
 
-def cast_categories(names: Sequence[str] | pa.Array, dtype: Any) -> NDArray[Any]:
+def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[Any]:
     """Convert category names back to values of a column's dtype; unconvertible names stay text."""
     values = np.array(names, dtype=object)
-    dtype = value_type(dtype)
-    plain = np.dtype(getattr(dtype, "numpy_dtype", dtype) if dtype.kind in "biuf" else object)
+    scalar_type = value_type(dtype)
+    if scalar_type.kind not in "biuf":
+        return values
+    plain = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))
     if plain.kind == "b":
         return np.isin(values, ["1", "True"])
     with suppress(ValueError):
@@ -527,9 +557,12 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
 
     plain = compute.utf8_trim_whitespace(names)
     is_integer = compute.ascii_is_decimal(plain)
-    integers = compute.ascii_lpad(compute.ascii_ltrim(plain.filter(is_integer), "0"), 1, "0")
+    without_zeros = compute.ascii_ltrim(plain.filter(is_integer), "0")
+    integers = compute.ascii_lpad(without_zeros, width=1, padding="0")  # Zero keeps one digit.
+    # Other numbers and booleans are rare, so they are left to Python.
     is_unusual = compute.and_not(compute.match_substring_regex(plain, _RESPELLED), is_integer)
-    unusual = pa.array([*map(plain_name, names.filter(is_unusual).to_pylist())], names.type)
+    respelled = [plain_name(name) for name in names.filter(is_unusual).to_pylist()]
+    unusual = pa.array(respelled, names.type)
     for mask, replacements in ((is_integer, integers), (is_unusual, unusual)):
         if len(replacements):
             plain = compute.replace_with_mask(plain, mask, replacements)
@@ -544,13 +577,15 @@ def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     if isinstance(column.dtype, pd.CategoricalDtype):
         codes = column.cat.codes.to_numpy(np.intp)
         return codes, column.cat.categories
-    factorize: Any = pd.factorize
+    pandas_factorize: Any = pd.factorize
     kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""
     if not kind.startswith("mixed"):  # pandas would merge 0 and False in a mixed column.
         with suppress(TypeError, NotImplementedError):  # Lists, for example, are unhashable.
-            codes, categories = factorize(column)
+            codes, categories = pandas_factorize(column)
             return codes, categories
-    codes, categories = factorize(column.astype(object).map(category_name, na_action="ignore"))
+    codes, categories = pandas_factorize(
+        column.astype(object).map(category_name, na_action="ignore")
+    )
     return codes, categories
 
 
@@ -563,14 +598,16 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
         return _encode_names(column.array.__arrow_array__())
     codes, categories = factorize(column)
     if isinstance(column.dtype, pd.CategoricalDtype):  # It may list those of all partitions.
-        used = np.flatnonzero(np.bincount(codes + 1)[1:])
+        counts = np.bincount(codes + 1)[1:]  # The shift makes room for the code -1.
+        used = np.flatnonzero(counts)
     else:
         used = np.arange(len(categories))
     # Several categories can have the same name, such as 1 and "1".
     names = as_text(categories.take(used)).cast(pa.large_string())
-    recoding = np.full(len(categories) + 1, -1, np.int32)
-    recoding[used], names = _encode_names(pa.chunked_array([names]))
-    return recoding.take(codes), names
+    name_codes, distinct_names = _encode_names(pa.chunked_array([names]))
+    recoding = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
+    recoding[used] = name_codes
+    return recoding.take(codes), distinct_names
 
 
 def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
@@ -610,18 +647,18 @@ def look_up_names(
     from pyarrow import compute
 
     if len(names) <= _FEW_NAMES:
-        return read_codes(names.to_pylist(), codes, other, other)
-    known = pa.array([*codes], pa.large_string())
-    at = compute.index_in(names, known)
-    if at.null_count:
-        is_unknown = at.is_null()
-        respelled = compute.index_in(plain_names(names.filter(is_unknown)), known)
-        at = compute.replace_with_mask(at, is_unknown, respelled)
-    positions: NDArray[np.int32] = at.fill_null(-1).to_numpy()
+        return read_codes(names.to_pylist(), codes, other=other, missing=other)
+    categories = pa.array(list(codes), pa.large_string())
+    indices = compute.index_in(names, categories)
+    if indices.null_count:
+        is_unknown = indices.is_null()
+        respelled = compute.index_in(plain_names(names.filter(is_unknown)), categories)
+        indices = compute.replace_with_mask(indices, is_unknown, respelled)
+    positions: NDArray[np.int32] = indices.fill_null(-1).to_numpy()  # -1 selects `other`.
     return np.array([*codes.values(), other], np.int32)[positions]
 
 
-def is_missing_value(value: Any) -> bool:
+def is_missing_value(value: object) -> bool:
     """Whether a value is None, NaN, pandas' NA or NaT, or the missing integer of R."""
     import pandas as pd
 
@@ -647,29 +684,35 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
     if series.dtype.kind == "M":
         if getattr(series.dtype, "tz", None) is not None:
             series = series.dt.tz_convert(zone or "UTC").dt.tz_localize(None)
-        times = series.to_numpy("M8[us]")
-    if series.dtype.kind in "iufbmM":
+        return cast(Times, series.to_numpy("M8[us]"))
+    if series.dtype.kind in "iufbm":  # Numbers and durations are no times.
         return times
-    is_read = np.zeros(len(series), bool)
+
     if series.dtype != np.dtype(object) or _is_text(series):
-        text = as_text(series)
-        times = parse_text.parse_times(text, form, zone)
-        if np.isnat(times).sum() > text.null_count:
-            second = ISO
-            if form == ISO:  # Other values in the column may disambiguate day and month.
-                form = second = (
-                    parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
-                )
-            times = np.where(np.isnat(times), parse_text.parse_times(text, second, zone), times)
-        is_read = ~np.isnat(times)
-    if not is_read.all():
-        codes, values = factorize(series[~is_read])
-        by_value: Times = np.array([*(_read_time(v, zone, form) for v in values), "NaT"], "M8[us]")
-        times[~is_read] = by_value[codes]
+        times, form = _read_times_in_bulk(as_text(series), zone, form)
+    is_unread = np.isnat(times)
+    if is_unread.any():
+        codes, values = factorize(series[is_unread])
+        parsed = [_read_time(value, zone, form) for value in values]
+        by_code: Times = np.array([*parsed, "NaT"], "M8[us]")  # A missing value has code -1.
+        times[is_unread] = by_code[codes]
     return times
 
 
-def _read_time(value: Any, zone: str | None, form: str) -> Any:
+def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Times, str]:
+    """Parse text in ISO 8601 and in the column's own format; return the times and that format."""
+    times = parse_text.parse_times(text, form, zone)
+    if np.isnat(times).sum() <= text.null_count:
+        return times, form
+    if form == ISO:  # Other values in the column may disambiguate day and month.
+        form = parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
+        second_try = parse_text.parse_times(text, form, zone)
+    else:
+        second_try = parse_text.parse_times(text, ISO, zone)
+    return np.where(np.isnat(times), second_try, times), form
+
+
+def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:
     import pandas as pd
 
     if isinstance(value, str):
@@ -700,19 +743,28 @@ def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
         return read_floats
     if kind == TIME:
         return partial(read_times, zone=None)
-    names = as_text(factorize(column)[1])
+    _, categories = factorize(column)
+    return _infer_text_sort_key(as_text(categories))
+
+
+def _infer_text_sort_key(names: pa.Array) -> SortKey | None:
+    """Like `infer_sort_key`, given the distinct values of a text column."""
     summary = parse_text.summarize_text(names)
     time_form = parse_text.infer_time_format(summary, 0.5)
-    if time_form is not None:
-        return partial(read_times, zone=None, form=time_form) if time_form else None
-    known = names.to_pylist()
-    if all(map(_YEAR_LAST.fullmatch, known)) and not all(map(_YEAR_FIRST.fullmatch, known)):
+    if time_form == "":  # These are dates, but day and month cannot be told apart.
         return None
+    if time_form is not None:
+        return partial(read_times, zone=None, form=time_form)
+    labels = names.to_pylist()
+    if all(map(_YEAR_LAST.fullmatch, labels)) and not all(map(_YEAR_FIRST.fullmatch, labels)):
+        return None  # As numbers, dates such as 31122024 would be in the wrong order.
     number_form = parse_text.guess_number_format(summary)
     if number_form is not None:
         return partial(read_floats, form=number_form)
-    are_alike = len({re.sub("[0-9]+", "0", name) for name in known}) == 1
-    return _read_period if are_alike and all(map(_PERIOD.fullmatch, known)) else None
+    differ_only_in_digits = len({re.sub("[0-9]+", "0", label) for label in labels}) == 1
+    if differ_only_in_digits and all(map(_PERIOD.fullmatch, labels)):
+        return _read_period
+    return None
 
 
 def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
@@ -722,7 +774,9 @@ def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
     """
     numbers = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
     first, second = numbers.to_numpy(np.float64, na_value=np.nan).T
-    return np.asarray(np.fmax(first, second) * 1e3 + np.fmin(first, second))
+    year = np.fmax(first, second)
+    period = np.fmin(first, second)  # has at most three digits if there is a year
+    return np.asarray(year * 1e3 + period)
 
 
 def _read_ranks(column: pd.Series[Any]) -> NDArray[Any]:

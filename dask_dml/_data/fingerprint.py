@@ -23,7 +23,7 @@ from dask_dml._data.inputs import open_rows
 
 def hash_data(X: object, *others: object) -> str:
     """Read X and other arguments of a fit once, and return a hash that any process would get."""
-    data = [*_open_features(X), *_flatten(others)]
+    data: list[Any] = [*_open_features(X), *_flatten(others)]
     check_partition_sizes(*filter(is_dask_frame, data))
     parts = [part for values in filter(is_dask_collection, data) for part in _list_parts(values)]
     tasks = [delayed(_hash_values, pure=False)(part) for part in parts]
@@ -36,15 +36,16 @@ def _open_features(X: object) -> list[object]:
     if is_dask_collection(X) and hasattr(X, "to_delayed"):  # This includes a Bag of documents.
         return [X]
     rows = open_rows(X, reads_files=True)
-    if (dataset := rows.dataset) is None:
+    dataset = rows.dataset
+    if dataset is None:
         return [rows.X]
-    return [dataset.X, dataset.y, dataset.sample_weight, [*dataset.feature_names]]
+    return [dataset.X, dataset.y, dataset.sample_weight, list(dataset.feature_names)]
 
 
 def _flatten(value: object) -> Iterator[object]:
     """Yield the data in an argument such as ``[(X_val, y_val)]``."""
     if isinstance(value, Mapping):
-        yield from _flatten([*value.items()])
+        yield from _flatten(list(value.items()))
     elif isinstance(value, list | tuple) and not all(map(np.isscalar, value)):
         for item in value:
             yield from _flatten(item)
@@ -56,7 +57,7 @@ def _list_parts(values: Any) -> list[Delayed]:
     if isinstance(values, Delayed):
         return [values]
     # The graphs are left unoptimized, so that a task shared by X and y runs only once.
-    return [*np.array(values.to_delayed(optimize_graph=False)).ravel()]
+    return list(np.array(values.to_delayed(optimize_graph=False)).ravel())
 
 
 def _hash_values(values: object) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import dask.array as da
 import numpy as np
@@ -13,13 +13,17 @@ from dask.base import tokenize
 from dask.core import flatten
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
-from numpy.typing import NDArray
+from dask.typing import Key
+from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._data.base_dataset import BaseDataset
-from dask_dml._data.chunking import BlockGrid
+from dask_dml._data.chunking import BlockGrid, split_evenly
 from dask_dml._data.dask_arrays import with_whole_samples
-from dask_dml._data.dask_frames import count_rows, freeze_frames
+from dask_dml._data.dask_frames import DaskFrame, count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -62,8 +66,8 @@ def select_rows(
     boundaries follow the dataset's own.
     """
     if row_chunks is None:
-        usual = dataset.grid.row_chunks
-        row_chunks = choose_row_chunks(np.sort(rows), usual, max(usual))
+        stored_chunks = dataset.grid.row_chunks
+        row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
     row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
     take = partial(_take, rows, row_chunks)
     return DatasetRows(
@@ -97,11 +101,12 @@ def _take(
         return array
     name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
     keys = list(flatten(array.__dask_keys__()))
-    across = (0,) * (array.ndim - 1)
-    tasks: dict[Any, Any] = {}
-    for i, wanted in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
-        numbers, parts, order = locate_rows(wanted, array.chunks[0])
-        tasks[(name, i, *across)] = _gather_rows, [keys[b] for b in numbers], parts, order
+    column_index = (0,) * (array.ndim - 1)
+    tasks: dict[Key, Any] = {}
+    for i, chunk_rows in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
+        blocks, selections, order = locate_rows(chunk_rows, array.chunks[0])
+        block_keys = [keys[block] for block in blocks]
+        tasks[name, i, *column_index] = (_gather_rows, block_keys, selections, order)
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
     return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
 
@@ -111,7 +116,8 @@ def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
 
     If ``key`` is a tuple, as in ``X[rows, ...]``, only its first element is used.
     """
-    selected: NDArray[np.int64] = np.atleast_1d(rows[key[0] if isinstance(key, tuple) else key])
+    row_key = key[0] if isinstance(key, tuple) else key
+    selected: NDArray[np.int64] = np.atleast_1d(rows[row_key])
     return selected
 
 
@@ -140,43 +146,47 @@ def choose_row_chunks(
     (4, 1)
     """
     ends = np.searchsorted(rows, np.cumsum(row_chunks))
-    joined: list[int] = []
+    sizes: list[int] = []
     for n_rows in np.diff(ends, prepend=0).tolist():
         n_parts = max(1, round(n_rows / target_size))
-        least, n_more = divmod(n_rows, n_parts)
-        for part in (least + 1,) * n_more + (least,) * (n_parts - n_more):
-            if joined and joined[-1] + part <= target_size:
-                joined[-1] += part
-            elif part:
-                joined.append(part)
-    return tuple(joined)
+        for size in split_evenly(n_rows, n_parts):
+            if sizes and sizes[-1] + size <= target_size:
+                sizes[-1] += size
+            elif size:
+                sizes.append(size)
+    return tuple(sizes)
 
 
-def locate_rows(
-    rows: NDArray[np.int64], row_chunks: Sequence[int]
-) -> tuple[list[int], list[slice | NDArray[np.int32]], NDArray[np.int32] | None]:
-    """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be in any order.
+class RowLocations(NamedTuple):
+    """Where some rows are in a chunked array. Indices are int32, to keep tasks small."""
 
-    Returns three values:
+    blocks: list[int]  # the indices of the blocks that contain any of the rows
+    # For each of these blocks, the rows to take, counted from the block's first row.
+    selections: list[slice | NDArray[np.int32]]
+    # The permutation that puts the stacked rows in the requested order, or None if not needed.
+    order: NDArray[np.int32] | None
 
-    - the indices of the blocks that contain any of the rows;
-    - for each of these blocks, the rows to take, counted from the block's first row;
-    - the permutation that puts the stacked rows in the requested order, or None if not needed.
 
-    The index arrays are int32, because they are embedded in tasks and should be small.
-    """
+def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocations:
+    """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be unsorted."""
     edges = np.cumsum((0, *row_chunks))
-    block = np.searchsorted(edges, rows, side="right") - 1
-    by_block = np.argsort(block, kind="stable")
-    blocks, starts = np.unique(block[by_block], return_index=True)
+    block_of_row = np.searchsorted(edges, rows, side="right") - 1
+    by_block = np.argsort(block_of_row, kind="stable")
+    blocks, group_starts = np.unique(block_of_row[by_block], return_index=True)
+    groups = np.split(rows[by_block], group_starts[1:])
+
     selections: list[slice | NDArray[np.int32]] = []
-    for first, part in zip(edges[blocks], np.split(rows[by_block], starts[1:]), strict=True):
-        is_consecutive = np.all(np.diff(part) == 1)
-        start = int(part[0] - first)
-        stop = int(part[-1] - first) + 1
-        selections.append(slice(start, stop) if is_consecutive else (part - first).astype(np.int32))
-    order = np.argsort(by_block).astype(np.int32) if np.any(np.diff(block) < 0) else None
-    return blocks.tolist(), selections, order
+    for block, group in zip(blocks, groups, strict=True):
+        positions = group - edges[block]
+        is_consecutive = np.all(np.diff(positions) == 1)
+        if is_consecutive:
+            selections.append(slice(int(positions[0]), int(positions[-1]) + 1))
+        else:
+            selections.append(positions.astype(np.int32))
+
+    is_in_block_order = np.all(np.diff(block_of_row) >= 0)
+    order = None if is_in_block_order else np.argsort(by_block).astype(np.int32)
+    return RowLocations(blocks.tolist(), selections, order)
 
 
 # -- dask DataFrames ------------------------------------------------------------------------------
@@ -185,12 +195,12 @@ def locate_rows(
 class PositionalIndexer:
     """Implements `take` and `iloc` for dask frames, so that scikit-learn can select their rows."""
 
-    def __init__(self, frame: Any) -> None:
+    def __init__(self, frame: DaskFrame) -> None:
         # Dask caches this accessor on the frame. We keep a copy to avoid a reference cycle, which
         # would keep the frame's data alive.
         self._frame = frame.copy()
 
-    def __call__(self, indices: Any, axis: int = 0) -> Any:
+    def __call__(self, indices: ArrayLike, axis: int = 0) -> Any:
         """Select rows by position, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
@@ -210,7 +220,7 @@ class PositionalIndexer:
 
 
 def take_partitions(
-    frame: Any, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
+    frame: DaskFrame, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
 ) -> Any:
     """Select rows of a dask frame by position, in any order.
 
@@ -222,29 +232,33 @@ def take_partitions(
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
-    wanted = np.split(rows, np.cumsum(row_chunks)[:-1])
-    starts = np.cumsum((0, *lengths))
-    if len(wanted) == len(lengths):
-        positions = [own - start for own, start in zip(wanted, starts, strict=False)]
-        if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
+    groups = np.split(rows, np.cumsum(row_chunks)[:-1])  # the rows of each new partition
+    if len(groups) == len(lengths):
+        starts = np.cumsum((0, *lengths[:-1]))
+        positions = [group - start for group, start in zip(groups, starts, strict=True)]
+        if all(map(_are_in_bounds, positions, lengths)):
             # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+
     parts = frame.to_delayed()
     take = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)
+    no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
     gathered = []
-    for own in wanted:
-        numbers, selections, order = (
-            locate_rows(own, lengths) if len(own) else ([0], [slice(0)], None)
-        )
-        taken = [
-            take(parts[i], selection) for i, selection in zip(numbers, selections, strict=True)
-        ]
+    for group in groups:
+        blocks, selections, order = locate_rows(group, lengths) if len(group) else no_rows
+        taken = [take(parts[i], selection) for i, selection in zip(blocks, selections, strict=True)]
         gathered.append(gather(taken, order))
     return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
 
 
-def _take_positions(part: Any, positions: Any) -> Any:
+def _are_in_bounds(positions: NDArray[np.int64], length: int) -> bool:
+    return bool(np.all((positions >= 0) & (positions < length)))
+
+
+def _take_positions(
+    part: pd.DataFrame, positions: slice | NDArray[np.integer[Any]]
+) -> pd.DataFrame:
     return part.iloc[positions]
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, Protocol
 
 import dask.array as da
 import numpy as np
@@ -14,7 +15,7 @@ from numpy.typing import NDArray
 from sklearn.utils.validation import check_array, check_X_y
 
 from dask_dml._data.base_dataset import BaseDataset, Parties
-from dask_dml._data.block_source import ArraySource, Source, dask_source
+from dask_dml._data.block_source import ArraySource, DaskSource, Source, dask_source
 from dask_dml._data.chunking import choose_grid
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.conversion import (
@@ -47,7 +48,7 @@ from dask_dml._data.parties.federated_dataset import (
 )
 from dask_dml._data.parties.results import refuse_party_results
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
-from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
+from dask_dml._matrix.operations import BlockMatrix, as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError
 
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
@@ -64,10 +65,19 @@ _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all
 register_accessors()
 
 
+class TargetConsumer(Protocol):
+    """An estimator, as far as it says which targets it accepts."""
+
+    @property
+    def _target_kind(self) -> TargetKind: ...
+    @property
+    def _is_multi_output(self) -> bool: ...
+
+
 def open_rows(
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
+    X: object,
+    y: object = None,
+    sample_weight: object = None,
     *,
     argument: str = "X",
     reads_files: bool = False,
@@ -95,7 +105,8 @@ def open_rows(
     if reads_files:
         from dask_dml._data.io.read_frame import are_table_files, read_frame
 
-        X = read_frame(X) if are_table_files(X) else X
+        if are_table_files(X):
+            X = read_frame(X)
     # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
     # object with a shape is an array of features rather than a store.
     is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
@@ -122,18 +133,18 @@ def open_rows(
     )
 
 
-def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
+def open_with_target(X: object, y: object) -> tuple[Any, Any]:
     """Open a table or table files, and split off the target if y is a column name."""
-    X = open_rows(X, reads_files=True).X
-    if not (isinstance(y, str) and hasattr(X, "columns")):
-        return X, y
-    if y not in X.columns:
+    table = open_rows(X, reads_files=True).X
+    if not (isinstance(y, str) and hasattr(table, "columns")):
+        return table, y
+    if y not in table.columns:
         raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
-    return X.drop(columns=y), X[y]
+    return table.drop(columns=y), table[y]
 
 
 def get_parties(value: object) -> Parties | None:
-    """Return the parties on whose workers any argument must stay, or None; nothing is opened."""
+    """Return the parties on whose workers a value must stay, or None. Nothing is opened."""
     dataset = value.joined if isinstance(value, TransformedRows) else value
     return dataset.parties if isinstance(dataset, BaseDataset) else None
 
@@ -142,7 +153,8 @@ def get_parties(value: object) -> Parties | None:
 class Rows:
     """Features, together with their target and weights if these are known.
 
-    X is a dataset, a dask array or DataFrame, or in-memory data.
+    X is a dataset, a dask array or DataFrame, or in-memory data. The fields are not validated yet,
+    so they can hold whatever a user passed; `source`, `features` and `to_score` validate them.
     """
 
     X: Any
@@ -152,7 +164,7 @@ class Rows:
     coordinates: list[str] | None = None  # the labels of a DataArray's columns
 
     @cached_property
-    def dataset(self) -> Any:
+    def dataset(self) -> BaseDataset | None:
         """X if it is a `Dataset` or a subset or join of datasets, and otherwise None."""
         return self.X if isinstance(self.X, BaseDataset) else None
 
@@ -200,9 +212,9 @@ class Rows:
         return replace(self, X=X, y=y, sample_weight=weight)
 
     @property
-    def dtype(self) -> np.dtype[Any]:
+    def dtype(self) -> np.dtype[np.floating[Any]]:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
-        X = self.X if self.dataset is None else self.dataset.X
+        X: Any = self.X if self.dataset is None else self.dataset.X
         if isinstance(X, list | tuple):
             return np.dtype(np.float64)
         if is_frame(X) or is_dask_frame(X):
@@ -220,20 +232,24 @@ class Rows:
 
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
-        X = self.dataset.X if self.is_pinned else self.features()
+        if self.dataset is not None and self.is_pinned:
+            X = self.dataset.X  # `features` would refuse, but only the row chunks are needed.
+        else:
+            X = self.features()
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
         else:
-            y = map_row_blocks(_make_zeros, X.blocks[:, :1] if self.is_lazy else X, np.int8)
+            first_columns = X.blocks[:, :1] if self.is_lazy else X
+            y = map_row_blocks(_make_zeros, first_columns, np.int8)
         return replace(self, y=y)
 
-    def target_and_weight(self, estimator: Any) -> tuple[Any, Any]:
+    def target_and_weight(self, estimator: object) -> tuple[Any, Any]:
         """Return the target and weights, falling back to those stored in the underlying dataset."""
         y = self.y
         weight = self.sample_weight
         dataset = self.dataset
         if dataset is None and y is None:
-            dataset = getattr(self.X, "dataset", None)
+            dataset = getattr(self.X, "dataset", None)  # the origin of transformed rows
         if dataset is not None:
             y = require_target(dataset) if y is None else y
             weight = dataset.sample_weight if weight is None else weight
@@ -245,14 +261,17 @@ class Rows:
 
     def _split_by_party(self, values: Any, argument: str) -> Any:
         """Chunk in-memory values like federated rows, so that a party is sent only its own."""
-        if not self.is_pinned or is_dask_collection(values) or np.ndim(values) == 0:
+        dataset = self.dataset
+        if dataset is None or not self.is_pinned:
+            return values
+        if is_dask_collection(values) or np.ndim(values) == 0:
             return values
         plain = plain_values(values, argument)
-        if len(plain) != self.dataset.n_rows:
+        if len(plain) != dataset.n_rows:
             return plain  # `align_row_chunks` reports this
-        return da.from_array(plain, chunks=(self.dataset.grid.row_chunks, *plain.shape[1:]))
+        return da.from_array(plain, chunks=(dataset.grid.row_chunks, *plain.shape[1:]))
 
-    def features(self, estimator: Any = None) -> Any:
+    def features(self, estimator: object = None) -> Any:
         """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
 
         Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
@@ -266,11 +285,12 @@ class Rows:
         if isinstance(self.X, NamedBlock):
             return self.X.plain
         X = read_local_features(self.X)
-        if type(X) is np.ndarray and X.ndim == 2 and X.size and X.dtype in _FLOATS:
+        is_float_matrix = type(X) is np.ndarray and X.ndim == 2 and X.dtype in _FLOATS
+        if is_float_matrix and X.size:
             return X  # `check_array` would do the same, but takes longer than predicting a row.
         return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
 
-    def to_score(self, estimator: Any) -> tuple[Any, Any, Any]:
+    def to_score(self, estimator: object) -> tuple[Any, Any, Any]:
         """Return (X, y, sample_weight) for computing a score.
 
         Either all three are in memory, or all are lazy and have the same row chunks. If X is a
@@ -278,21 +298,22 @@ class Rows:
         """
         y, weight = self.target_and_weight(estimator)
         X = self.X
-        dataset = self.dataset
-        given = {"y": y, "sample_weight": weight}
         if self.is_lazy:
             if isinstance(X, EncodedRows) and not is_dask_frame(y):
                 X = X.with_lengths()
-            rows = lazy_arrays(X=X if dataset is None else dataset.X, **given)
-            given = align_row_chunks(**rows)
-            features = given.pop("X")
-            X = features if dataset is None else X
+            features = X if self.dataset is None else self.dataset.X
+            aligned = align_row_chunks(**lazy_arrays(X=features, y=y, sample_weight=weight))
+            y = aligned["y"]
+            weight = aligned.get("sample_weight")
+            if self.dataset is None:
+                X = aligned["X"]
         else:
-            given = {name: v if v is None else plain_values(v, name) for name, v in given.items()}
-        y, weight = (refuse_missing(given.get(name), name) for name in ("y", "sample_weight"))
-        return X, y, weight
+            y = plain_values(y, "y")
+            if weight is not None:
+                weight = plain_values(weight, "sample_weight")
+        return X, refuse_missing(y, "y"), refuse_missing(weight, "sample_weight")
 
-    def source(self, estimator: Any) -> Source:
+    def source(self, estimator: TargetConsumer) -> Source:
         """Return a `Source`, which supplies the data in blocks for fitting.
 
         ``estimator`` determines which kinds of target are accepted.
@@ -303,97 +324,128 @@ class Rows:
         y, weight = self.target_and_weight(estimator)
         if not self.is_lazy:
             return self._local_source(y, weight, estimator)
-        X = self.X
-        dataset = self.dataset
-        if isinstance(X, EncodedRows):
-            X = X.with_lengths()
-        if dataset is None:
-            rows = lazy_arrays(X=X, y=y, sample_weight=weight, offset=self.offset)
-            parts: Any = rows["X"]
+
+        X = self.X.with_lengths() if isinstance(self.X, EncodedRows) else self.X
+        features: da.Array | Sequence[da.Array]
+        if isinstance(X, BaseDataset):
+            arrays = lazy_arrays(y=y, sample_weight=weight, offset=self.offset)
+            features = X.parts if isinstance(X, OwnedDataset) else X.X
         else:
-            rows = lazy_arrays(y=y, sample_weight=weight, offset=self.offset)
-            parts = dataset.parts if isinstance(dataset, OwnedDataset) else dataset.X
-        target = rows["y"] if _takes_target_columns(estimator) else ravel_column(rows["y"], "y")
+            arrays = lazy_arrays(X=X, y=y, sample_weight=weight, offset=self.offset)
+            features = arrays["X"]
+        target = arrays["y"]
+        if not _takes_target_columns(estimator):
+            target = ravel_column(target, "y")
         source = dask_source(
-            parts, target, rows.get("sample_weight"), self.names, rows.get("offset")
+            features,
+            target,
+            sample_weight=arrays.get("sample_weight"),
+            feature_names=self.names,
+            offset=arrays.get("offset"),
         )
-        if isinstance(X, EncodedRows):
-            # The array's shape does not reveal how many bytes a row takes before or after encoding,
-            # so we take both sizes from `X.encoding`.
-            row_chunks = source.parts[0].chunks[0]
-            encoding = X.encoding
-            raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
-            nbytes = tuple(n * encoding.row_nbytes for n in row_chunks)
-            return replace(
-                source,
-                known_nbytes=nbytes if encoding.meta is None else None,
-                read_nbytes=raw_row_nbytes * max(row_chunks),
-            )
-        if is_dask_frame(X):
-            return replace(
-                source, read_nbytes=estimate_read_bytes(X, max(source.parts[0].chunks[0]))
-            )
-        if isinstance(dataset, OwnedDataset):
-            return replace(
-                source,
-                parties=tuple(party.name if party.is_pinned else "" for party in dataset.owners),
-                target_part=dataset.owners.index(dataset.target_party),
-                # An estimate would have any worker read a chunk of a sparse part.
-                known_nbytes=dataset.column_block_nbytes,
-            )
-        if dataset is None:
-            return source
-        return replace(
-            source,
-            known_nbytes=dataset.block_nbytes if dataset.grid.shape[1] == 1 else None,
-            chunk_parties=() if self.parties is None else self.parties.by_chunk,
-        )
+        return _with_sizes_and_parties(source, X)
 
-    def _local_source(self, y: Any, weight: Any, estimator: Any) -> Source:
+    def _local_source(self, y: object, weight: object, estimator: TargetConsumer) -> ArraySource:
+        """Validate in-memory data, and split it into blocks."""
         is_numeric = estimator._target_kind is TargetKind.NUMBERS
-        y = plain_values(y, "y")
-        if y.dtype.kind == "f":  # Other dtypes are checked in the first pass over the data.
-            refuse_missing(y, "y")
-        if is_numeric and y.dtype == object:
-            try:
-                y = y.astype(np.float64)
-            except (TypeError, ValueError) as error:
-                raise DataError(
-                    f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
-                ) from error
-        is_encoded = isinstance(self.X, NamedBlock)
-        # The output of our encoders needs no validation. We pass `check_X_y` a placeholder of the
-        # same length, so that it still compares the numbers of rows in X and y.
+        target = _read_local_target(y, is_numeric)
+        check = partial(
+            check_X_y,
+            multi_output=_takes_target_columns(estimator),
+            y_numeric=is_numeric,
+            estimator=estimator,
+            **_CHECKS,
+        )
+        if isinstance(self.X, NamedBlock):
+            # The output of our encoders needs no validation. We pass a placeholder of the same
+            # length, so that the numbers of rows in X and y are still compared.
+            _, target = check(np.empty((len(self.X), 1)), target)
+            X = self.X.plain
+        else:
+            X, target = check(read_local_features(self.X), target)
+        if is_csr(X):
+            X = as_csr(X, X.dtype)
 
-        X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
-        checks = {"multi_output": _takes_target_columns(estimator), "y_numeric": is_numeric}
-        X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)
-        X = self.X.plain if is_encoded else X
-        names = self.names
-        X = as_csr(X, X.dtype) if is_csr(X) else X
         n_rows, n_columns = X.shape
-        if weight is not None:
-            weight = np.asarray(plain_values(weight, "sample_weight"))
-            if weight.ndim == 0:
-                weight = np.full(n_rows, float(weight))
-            if weight.ndim != 1:
-                shape = weight.shape
-                raise DataError(f"sample_weight must be 1D array or scalar, got shape {shape}")
-            if len(weight) != n_rows:
-                raise DataError(f"sample_weight.shape == {weight.shape}, expected ({n_rows},)!")
         value_nbytes = matrix_nbytes(X) / (n_rows * n_columns)
         grid = choose_grid(n_rows, n_columns, value_nbytes, memory_bytes=_GRID_BYTES)
-        offset = None if self.offset is None else check_offset(self.offset, n_rows)
-        feature_names = tuple(names or default_names(n_columns))
-        return ArraySource(X, y, weight, feature_names, grid.row_chunks, offset)
+        return ArraySource(
+            X,
+            target,
+            feature_names=tuple(self.names or default_names(n_columns)),
+            sample_weight=None if weight is None else _read_local_weight(weight, n_rows),
+            row_chunks=grid.row_chunks,
+            offset=None if self.offset is None else check_offset(self.offset, n_rows),
+        )
 
 
-def _takes_target_columns(estimator: Any) -> bool:
+def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
+    """Add to a source what its input X knows about the sizes and the owners of its chunks."""
+    row_chunks = source.parts[0].chunks[0]
+    if isinstance(X, EncodedRows):
+        # The array's shape does not reveal how many bytes a row takes before or after encoding,
+        # so we take both sizes from `X.encoding`.
+        encoding = X.encoding
+        raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
+        nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
+        return replace(
+            source,
+            known_nbytes=nbytes if encoding.meta is None else None,
+            read_nbytes=raw_row_nbytes * max(row_chunks),
+        )
+    if is_dask_frame(X):
+        return replace(source, read_nbytes=estimate_read_bytes(X, max(row_chunks)))
+    if isinstance(X, OwnedDataset):
+        return replace(
+            source,
+            parties=tuple(party.name if party.is_pinned else "" for party in X.owners),
+            target_part=X.owners.index(X.target_party),
+            # To estimate the size of a sparse part, an arbitrary worker would have to read it.
+            known_nbytes=X.column_block_nbytes,
+        )
+    if isinstance(X, BaseDataset):
+        has_whole_rows = len(X.grid.column_chunks) == 1
+        return replace(
+            source,
+            known_nbytes=X.block_nbytes if has_whole_rows else None,
+            chunk_parties=() if X.parties is None else X.parties.by_chunk,
+        )
+    return source
+
+
+def _read_local_target(y: object, is_numeric: bool) -> NDArray[Any]:
+    """Return an in-memory target as an array. If it must be numeric, objects become floats."""
+    target = plain_values(y, "y")
+    if target.dtype.kind == "f":  # Other dtypes are checked in the first pass over the data.
+        refuse_missing(target, "y")
+    if is_numeric and target.dtype == object:
+        try:
+            return target.astype(np.float64)
+        except (TypeError, ValueError) as error:
+            raise DataError(
+                f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
+            ) from error
+    return target
+
+
+def _read_local_weight(sample_weight: object, n_rows: int) -> NDArray[Any]:
+    """Return in-memory weights, or a single weight for all rows, with shape (n_rows,)."""
+    weight = np.asarray(plain_values(sample_weight, "sample_weight"))
+    if weight.ndim == 0:
+        return np.full(n_rows, float(weight))
+    if weight.ndim != 1:
+        raise DataError(f"sample_weight must be 1D array or scalar, got shape {weight.shape}")
+    if len(weight) != n_rows:
+        raise DataError(f"sample_weight.shape == {weight.shape}, expected ({n_rows},)!")
+    return weight
+
+
+def _takes_target_columns(estimator: TargetConsumer) -> bool:
     # A custom model that declares no kind of target gets y as it is.
-    return bool(estimator._is_multi_output or estimator._target_kind is TargetKind.NONE)
+    return estimator._is_multi_output or estimator._target_kind is TargetKind.NONE
 
 
-def check_offset(offset: Any, n_rows: int) -> NDArray[np.float64]:
+def check_offset(offset: object, n_rows: int) -> NDArray[np.float64]:
     """Return an offset in memory as floats, or raise DataError unless it has one for each row."""
     values = plain_values(offset, "offset")
     if values.shape != (n_rows,) or values.dtype.kind not in "biuf":
@@ -401,7 +453,8 @@ def check_offset(offset: Any, n_rows: int) -> NDArray[np.float64]:
             f"offset has shape {values.shape} and dtype {values.dtype}, expected {n_rows} numbers: "
             "give one for each row of X"
         )
-    if len(bad := np.flatnonzero(~np.isfinite(values))):
+    bad = np.flatnonzero(~np.isfinite(values))
+    if len(bad):
         raise DataError(
             f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
             "leave out these rows, such as those with an exposure of 0"
@@ -409,5 +462,5 @@ def check_offset(offset: Any, n_rows: int) -> NDArray[np.float64]:
     return np.require(values, np.float64, ["C", "A"])
 
 
-def _make_zeros(X: Any) -> NDArray[np.int8]:
+def _make_zeros(X: BlockMatrix) -> NDArray[np.int8]:
     return np.zeros(X.shape[0], np.int8)

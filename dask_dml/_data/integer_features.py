@@ -30,21 +30,26 @@ def choose_integer_type(X: Any) -> IntegerType | None:
     """
     if is_frame(X) or is_dask_frame(X):
         return _choose_for_frame(X) if X.ndim == 2 else None
-    is_dense = not issparse(getattr(X, "_meta", X))
-    if not (is_dense and X.dtype.kind in "iu" and X.ndim == 2 and X.shape[1]):
+    if issparse(getattr(X, "_meta", X)):
+        return None
+    is_integer_matrix = X.dtype.kind in "iu" and X.ndim == 2 and X.shape[1] != 0
+    if not is_integer_matrix:
         return None
     native: IntegerType = X.dtype.newbyteorder("=")
     return native
 
 
 def _choose_for_frame(frame: Any) -> IntegerType | None:
+    """Return the integer dtype that holds all values of a pandas or dask DataFrame, or None."""
     import pandas as pd
 
     dtypes = list(frame.dtypes)
-    are_integers = [each.kind in "iu" and not isinstance(each, pd.SparseDtype) for each in dtypes]
+    are_integers = [
+        dtype.kind in "iu" and not isinstance(dtype, pd.SparseDtype) for dtype in dtypes
+    ]
     if not (dtypes and all(are_integers)):
         return None
-    common = np.result_type(*{getattr(each, "numpy_dtype", each) for each in dtypes})
+    common = np.result_type(*{getattr(dtype, "numpy_dtype", dtype) for dtype in dtypes})
     # NumPy combines uint64 and signed integers into floats.
     dtype: IntegerType = common if common.kind in "iu" else np.dtype(np.int64)
     if is_frame(frame):

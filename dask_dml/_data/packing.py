@@ -44,6 +44,7 @@ def packed_function(function: Callable[..., Any]) -> bytes:
     The fixed import order makes it safe for several threads to unpickle at the same time.
     """
     modules = [CallOnLoad(import_module, name) for name in FIRST_IMPORTED]
+    # Unpickling evaluates `[*modules, function][-1]`.
     return pickle.dumps(CallOnLoad(operator.getitem, [*modules, function], -1))
 
 
@@ -61,21 +62,22 @@ class _Packer(cloudpickle.Pickler):
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, self._reference_type):
             return None
-        return self.references.setdefault(value.key, (len(self.references), value))[0]
+        index, _ = self.references.setdefault(value.key, (len(self.references), value))
+        return index
 
 
 class _Unpacker(pickle.Unpickler):
     """An unpickler that replaces the indices written by `_Packer` with the tasks' results."""
 
-    def __init__(self, packed: bytes, values: Sequence[Any]) -> None:
+    def __init__(self, packed: bytes, values: Sequence[object]) -> None:
         super().__init__(io.BytesIO(packed))
         self._values = values
 
-    def persistent_load(self, index: int) -> Any:
+    def persistent_load(self, index: int) -> object:
         return self._values[index]
 
 
-def call_packed(packed: bytes, values: Sequence[Any]) -> Any:
+def call_packed(packed: bytes, values: Sequence[object]) -> Any:
     """Unpickle and call a function on a worker, given the results of the tasks it refers to."""
     function, arguments = _Unpacker(packed, values).load()
     return function(*arguments)
@@ -86,7 +88,7 @@ CALL_PACKED = packed_function(call_packed)
 
 def pack_call(
     function: Callable[..., Any],
-    arguments: Sequence[Any],
+    arguments: Sequence[object],
     reference_type: type[Any],
     caller: bytes = CALL_PACKED,
 ) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
@@ -112,15 +114,16 @@ def packed_tasks(collections: Sequence[C]) -> list[C]:
     The keys do not change.
     """
     lazy: Sequence[Any] = collections
-    graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
-    tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
-    keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
+    graphs = [collection.__dask_graph__() for collection in lazy]
+    distinct_graphs = {id(graph): graph for graph in graphs}.values()
+    tasks = {key: task for graph in distinct_graphs for key, task in dict(graph).items()}
+    keys = (key for collection in lazy for key in flatten(collection.__dask_keys__()))
     # An optimized graph omits the keys of persisted data, since the scheduler already has them.
     needed, _ = cull(tasks, [key for key in keys if key in tasks])
     packed = {key: _pack_task(key, task) for key, task in needed.items()}
     rebuilt = []
-    for each in lazy:
-        rebuild, arguments = each.__dask_postpersist__()
+    for collection in lazy:
+        rebuild, arguments = collection.__dask_postpersist__()
         rebuilt.append(rebuild(packed, *arguments))
     return rebuilt
 
@@ -132,13 +135,14 @@ class _Dependency:
     `TaskRef` cannot serve here, because the task being pickled contains `TaskRef` objects itself.
     """
 
-    key: Any
+    key: Key
 
 
-def _pack_task(key: Hashable, task: Any) -> Any:
+def _pack_task(key: Hashable, task: object) -> object:
+    """Pack a task if its pickle mentions this package."""
     if type(task) is not Task:
         return task
-    buffers: list[Any] = []
+    buffers: list[pickle.PickleBuffer] = []  # Arrays go here, and are neither copied nor searched.
     if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
         return task
     return pack_node(task, key, renamed={})
@@ -153,4 +157,5 @@ def pack_node(
     """
     values = {name: _Dependency(renamed.get(name, name)) for name in node.dependencies}
     call, unpack, packed, dependencies = pack_call(node, [values], _Dependency, caller)
-    return Task(key, call, unpack, packed, List(*(TaskRef(each.key) for each in dependencies)))
+    references = [TaskRef(dependency.key) for dependency in dependencies]
+    return Task(key, call, unpack, packed, List(*references))

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any, TypeAlias
 from uuid import uuid4
 
-from distributed import default_client, get_worker
+from distributed import Client, Worker, default_client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
 
@@ -63,12 +63,12 @@ def warn_of_columns(problems: Mapping[str, str], title: str = "") -> None:
 def describe_columns(problems: Mapping[str, str], title: str) -> str:
     """Format per-column messages below a title, one line per column."""
     lines = [f"column {name!r}: {problem}" for name, problem in problems.items()]
-    more = (
-        [f"and {len(lines) - _MAX_LISTED_COLUMNS:,} more columns"]
-        if len(lines) > _MAX_LISTED_COLUMNS
-        else []
-    )
-    return "\n".join([*filter(None, [title]), *lines[:_MAX_LISTED_COLUMNS], *more])
+    n_unlisted = len(lines) - _MAX_LISTED_COLUMNS
+    if n_unlisted > 0:
+        lines[_MAX_LISTED_COLUMNS:] = [f"and {n_unlisted:,} more columns"]
+    if title:
+        lines.insert(0, title)
+    return "\n".join(lines)
 
 
 def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
@@ -76,11 +76,13 @@ def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -
 
     ``n_values`` is the number of distinct unparsable values, or 0 if that is unknown.
     """
-    values = f"{n_values or ''} values such as {example} cannot be read or have two meanings"
     if n_values == 1:
-        values = f"{example} cannot be read or has two meanings"
-    rows = f"{n_unread:,} of {n_rows:,} rows {'counts' if n_unread == 1 else 'count'} as missing"
-    return f"{values.strip()}, so {rows}"
+        problem = f"{example} cannot be read or has two meanings"
+    else:
+        values = f"{n_values} values" if n_values else "values"
+        problem = f"{values} such as {example} cannot be read or have two meanings"
+    verb = "counts" if n_unread == 1 else "count"
+    return f"{problem.strip()}, so {n_unread:,} of {n_rows:,} rows {verb} as missing"
 
 
 class PartitionFindings:
@@ -103,7 +105,7 @@ class PartitionFindings:
         """Record the problems found in one partition. A recomputed partition counts only once."""
         self._findings.add(partition, n_partitions, n_rows, findings)
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[str, DescribeFindings]]:
         _subscribe()
         return _reopen, (self._call_id, self._findings.describe)
 
@@ -116,7 +118,7 @@ class PartitionFindings:
 # The live `PartitionFindings` objects of this process, by call ID.
 _collectors: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
 # The clients that have already subscribed to the workers' events about data problems.
-_subscribed_clients: weakref.WeakSet[Any] = weakref.WeakSet()
+_subscribed_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 class _Findings:
@@ -148,7 +150,8 @@ class _Findings:
         with self._lock:
             if not (self._is_open and self._parts):
                 return
-            problems = self.describe([*self._parts.popitem()[1].values()])
+            _, latest_parts = self._parts.popitem()
+            problems = self.describe(list(latest_parts.values()))
             # If there are no problems so far, we keep collecting. A call such as `head` may have
             # read only one partition, and a later computation may find problems in the others.
             self._is_open = not problems
@@ -187,12 +190,13 @@ def _subscribe() -> None:
 
 
 def _handle_event(event: tuple[float, Any]) -> None:
-    call_id, *part = event[1]
-    if (collected := _collectors.get(call_id)) is not None:
-        collected.add(*part)
+    _, (call_id, partition, n_partitions, n_rows, findings) = event
+    collector = _collectors.get(call_id)
+    if collector is not None:
+        collector.add(partition, n_partitions, n_rows, findings)
 
 
-def _current_worker() -> Any | None:
+def _current_worker() -> Worker | None:
     """Return the worker that is running the current task, or None outside a task."""
     try:
         return get_worker()

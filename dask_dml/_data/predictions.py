@@ -22,7 +22,7 @@ class PredictedSeries(dd.Series):
     array, so such operations use ``rows``, a dask array that holds the same predictions.
     """
 
-    def __init__(self, series: Any, rows: da.Array) -> None:
+    def __init__(self, series: dd.Series, rows: da.Array) -> None:
         super().__init__(series.expr)
         self._rows = rows
 
@@ -31,19 +31,21 @@ class PredictedSeries(dd.Series):
             raise AttributeError(f"a lazy Series of predictions has no reshape. {WRAPPER_ADVICE}")
         return super().__getattr__(name)
 
-    def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
+    def __array_ufunc__(
+        self, numpy_ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any
+    ) -> Any:
         if not any(map(_is_array, inputs)):
             return super().__array_ufunc__(numpy_ufunc, method, *inputs, **kwargs)
-        arrays = [each._rows if isinstance(each, PredictedSeries) else each for each in inputs]
+        arrays = [value._rows if isinstance(value, PredictedSeries) else value for value in inputs]
         return getattr(numpy_ufunc, method)(*arrays, **kwargs)
 
 
-def _is_array(values: Any) -> bool:
+def _is_array(values: object) -> bool:
     return isinstance(values, np.ndarray | da.Array) and values.ndim > 0
 
 
-def _make_operator(name: str) -> Callable[[Any, Any], Any]:
-    def apply(self: PredictedSeries, other: Any) -> Any:
+def _make_operator(name: str) -> Callable[[PredictedSeries, object], Any]:
+    def apply(self: PredictedSeries, other: object) -> Any:
         if _is_array(other):
             return getattr(self._rows, name)(other)
         return getattr(dd.Series, name)(self, other)

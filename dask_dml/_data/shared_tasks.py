@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pickle import PickleBuffer
 
 import cloudpickle
+from dask.typing import Key
 
 from dask_dml._data.block_source import GraphLoader, get_task_dependencies
 
@@ -19,16 +20,16 @@ def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
     """Return the part of the graph that all loaders have in common; see `GraphLoader.without`."""
     first, *others = loaders
     common = set(first.graph).intersection(*(loader.graph for loader in others))
-    results = {
-        dependency: None
-        for loader in loaders
-        for key in loader.graph.keys() - common
-        for dependency in get_task_dependencies(loader.graph, key)
-        if dependency in common
-    }
-    is_whole_chunk = any(not common.isdisjoint(loader.keys) for loader in loaders)
-    if is_whole_chunk or len(results) > _MAX_RESULTS:
-        return GraphLoader({}, ())
+    # The shared tasks that the other tasks use directly. The dict serves as an ordered set.
+    results: dict[Key, None] = {}
+    for loader in loaders:
+        for key in loader.graph.keys() - common:
+            for dependency in get_task_dependencies(loader.graph, key):
+                if dependency in common:
+                    results[dependency] = None
+    is_any_chunk_shared = any(not common.isdisjoint(loader.keys) for loader in loaders)
+    if is_any_chunk_shared or len(results) > _MAX_RESULTS:
+        return GraphLoader(graph={}, keys=())
     return GraphLoader({key: first.graph[key] for key in common}, tuple(results))
 
 
