@@ -47,7 +47,8 @@ class JoinedDataset(DatasetView):
             "have each party do this on its own store"
         )
 
-    __array__ = __getitem__ = _refuse_values
+    __array__ = _refuse_values
+    __getitem__ = _refuse_values
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -133,7 +134,7 @@ class OwnedDataset(JoinedDataset):
         return f"<OwnedDataset of {owners}: {shape}, {blocks}, target {target}>"
 
     def _facts(self) -> dict[str, str]:
-        widths = " + ".join(f"{stop - start:,}" for start, stop in (o.columns for o in self.owners))
+        widths = " + ".join(f"{width:,}" for width in self.grid.column_chunks)
         down, across = self.grid.shape
         target = f"{self.target_party.dataset.described_target} of {self.target_party.name!r}"
         return {
@@ -223,14 +224,18 @@ class JoinedRows(JoinedDataset):
         return marked
 
     def __repr__(self) -> str:
-        rows = " + ".join(f"{o.dataset.n_rows:,} of {o.name!r}" for o in self.owners)
+        rows = " + ".join(f"{party.dataset.n_rows:,} of {party.name!r}" for party in self.owners)
         return (
             f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
             f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"
         )
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:
-        return "dask_dml.JoinedRows", self.X.name, [(o.name, o.dataset) for o in self.owners]
+        return (
+            "dask_dml.JoinedRows",
+            self.X.name,
+            [(party.name, party.dataset) for party in self.owners],
+        )
 
 
 class TransformedRows(PartyArray):

@@ -10,7 +10,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, count, pairwise
+from itertools import chain, pairwise
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -47,6 +47,7 @@ Result = TypeVar("Result")
 
 # Length of a hashed row id. With 16 bytes, the probability of a collision among 10^9 ids is 1e-21.
 HASH_BYTES = 16
+_MAX_KEY_BYTES = hashlib.blake2b.MAX_KEY_SIZE
 
 
 @dataclass(eq=False)
@@ -59,11 +60,11 @@ class PartyReader:
 
     is_pinned: bool
 
-    def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
+    def open(self, party: str, store: object, storage_options: Mapping[str, Any] | None) -> Dataset:
         """Open a party's store, and check that all of the party's processes can read it."""
         return open_single_dataset(store, storage_options)
 
-    def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function in one of the party's processes."""
         return function(*arguments)
 
@@ -82,16 +83,19 @@ class PartyReader:
 
 
 def default_party_names(
-    stores: Sequence[Any], storage_options: Mapping[str, Any] | None = None
+    stores: Sequence[object], storage_options: Mapping[str, Any] | None = None
 ) -> list[str]:
     """Name each party after the last path component of its store, numbering any duplicates."""
     names: list[str] = []
     for store in stores:
-        name = resolve_location(store, options_of(store, storage_options)).name.removesuffix(
-            ".zarr"
-        )
-        numbered = (f"{name}-{number}" for number in count(2))
-        names.append(name if name not in names else next(n for n in numbered if n not in names))
+        location = resolve_location(store, options_of(store, storage_options))
+        stem = location.name.removesuffix(".zarr")
+        name = stem
+        number = 1
+        while name in names:
+            number += 1
+            name = f"{stem}-{number}"
+        names.append(name)
     return names
 
 
@@ -112,11 +116,8 @@ def check_party_names(names: Sequence[str], n_stores: int) -> None:
             raise IncompatibleError(f"owners must be names, found {name!r}")
         if list(names).count(name) > 1:
             raise IncompatibleError(f"owners must have different names, found {name!r} twice")
-        longer = [
-            n
-            for n in names
-            if str(n).startswith(tuple(name + separator for separator in NAME_SEPARATORS))
-        ]
+        prefixes = tuple(name + separator for separator in NAME_SEPARATORS)
+        longer = [other for other in names if str(other).startswith(prefixes)]
         if longer:
             raise IncompatibleError(
                 f"owners {name!r} and {longer[0]!r} cannot be told apart by the names of their "
@@ -125,7 +126,7 @@ def check_party_names(names: Sequence[str], n_stores: int) -> None:
 
 
 def join_stores(
-    stores: Mapping[str, Any],
+    stores: Mapping[str, object],
     key: bytes | str | None,
     target: str | None,
     reader: PartyReader,
@@ -139,12 +140,7 @@ def join_stores(
       agree on its values, and the first such party provides it. That party sets the order of the
       rows; if no party has a y, the first one does.
     """
-    secret = key.encode() if isinstance(key, str) else key
-    if secret is not None and not (isinstance(secret, bytes) and 1 <= len(secret) <= 64):
-        raise DataError(
-            "key must be text or bytes, from 1 to 64 of them: choose a secret that all "
-            "parties share"
-        )
+    secret = None if key is None else _check_key(key)
     if target is not None and target not in stores:
         raise IncompatibleError(
             f"target={target!r} is not one of the parties: use one of "
@@ -164,10 +160,12 @@ def join_stores(
     with_target = _select_target_parties(datasets, target)
     target_holder = with_target[0] if with_target else None
     first = next(iter(datasets)) if target_holder is None else target_holder
-    read = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
-    rows = align(read, first)
-    target_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
-    row_chunks = choose_row_chunks(rows[first], datasets[first].grid.row_chunks, target_size)
+
+    # Match the rows, in the order of the party `first`.
+    id_values = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
+    rows = align(id_values, first)
+    chunk_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
+    row_chunks = choose_row_chunks(rows[first], datasets[first].grid.row_chunks, chunk_size)
     if len(with_target) > 1:
         digests = {
             name: reader.run(name, target_digests, datasets[name].y, rows[name], row_chunks)
@@ -178,22 +176,26 @@ def join_stores(
         if name != first and dataset.sample_weight is not None:
             logger.warning("sample weights of %r are ignored: those of %r are used", name, first)
 
-    selected = [select_rows(dataset, rows[n], row_chunks) for n, dataset in datasets.items()]
-    target_rows = selected[[*datasets].index(first)]
+    # Put the matched rows of all parties side by side.
+    matched = {name: select_rows(datasets[name], rows[name], row_chunks) for name in datasets}
+    target_rows = matched[first]
     widths = [dataset.n_columns for dataset in datasets.values()]
-    edges = np.cumsum([0, *widths]).tolist()
-    parts = tuple(widen_integers(each.X) for each in selected)
-    row_nbytes = sum(sum(each.block_nbytes) / each.n_rows for each in datasets.values())
+    column_ranges = pairwise(np.cumsum([0, *widths]).tolist())
+    owners = tuple(
+        Party(
+            name, dataset, columns, holds_target=name == target_holder, is_pinned=reader.is_pinned
+        )
+        for (name, dataset), columns in zip(datasets.items(), column_ranges, strict=True)
+    )
+    parts = tuple(widen_integers(subset.X) for subset in matched.values())
+    row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
     matched_ids = target_rows.ids if secret is None else None
     if matched_ids is not None and reader.is_pinned:
         # The client has seen these ids, and needs them to tell whose predictions it gets.
         matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (first,) * len(row_chunks)))
     return OwnedDataset(
         X=concatenate_columns(parts),
-        owners=tuple(
-            Party(name, dataset, columns, name == target_holder, reader.is_pinned)
-            for (name, dataset), columns in zip(datasets.items(), pairwise(edges), strict=True)
-        ),
+        owners=owners,
         parts=parts,
         y=target_rows.y,
         sample_weight=target_rows.sample_weight,
@@ -207,6 +209,23 @@ def join_stores(
         url=url,
         alignment=_count_matches(datasets, rows),
     )
+
+
+def _check_key(key: object) -> bytes:
+    """Return the secret for hashing ids as bytes, or raise DataError if it is unsuitable."""
+    secret = key.encode() if isinstance(key, str) else key
+    if not (isinstance(secret, bytes) and 1 <= len(secret) <= _MAX_KEY_BYTES):
+        raise DataError(
+            f"key must be text or bytes, from 1 to {_MAX_KEY_BYTES} of them: choose a secret that "
+            "all parties share"
+        )
+    return secret
+
+
+def _list_first(values: Sequence[object], limit: int = 5) -> str:
+    """Format the first few values for a message."""
+    shown = ", ".join(map(repr, values[:limit]))
+    return f"{shown}, ..." if len(values) > limit else shown
 
 
 def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
@@ -254,18 +273,18 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
     joined: list[str] = []
     party_of: dict[str, str] = {}
     for name, dataset in datasets.items():
-        own = dataset.feature_names
-        if own == default_names(dataset.n_columns):
-            own = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
-        twice = [column for column in own if column in party_of]
+        columns = dataset.feature_names
+        if columns == default_names(dataset.n_columns):
+            columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
+        twice = [column for column in columns if column in party_of]
         if twice:
-            shown = ", ".join(map(repr, twice[:5])) + (", ..." if len(twice) > 5 else "")
+            shown = _list_first(twice)
             raise DataError(
                 f"parties {party_of[twice[0]]!r} and {name!r} both have a column {shown}: write "
                 "one of their stores with other feature_names, or without these columns"
             )
-        party_of.update(dict.fromkeys(own, name))
-        joined += own
+        party_of.update(dict.fromkeys(columns, name))
+        joined += columns
     return joined
 
 
@@ -288,6 +307,7 @@ def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | Non
 
 
 def _check_agreement(digests: Mapping[str, Sequence[str]], datasets: Mapping[str, Dataset]) -> None:
+    """Raise DataError unless all parties have the same `target_digests`."""
     first, *others = digests
     for other in others:
         pairs = zip(digests[first], digests[other], strict=True)
@@ -316,8 +336,8 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
     >>> {name: at.tolist() for name, at in rows.items()}
     {'bank': [0, 2], 'shop': [2, 1]}
     """
-    known = {name: _index_ids(name, values) for name, values in ids.items()}
-    rows = {name: index.get_indexer(known[first]) for name, index in known.items()}
+    id_indexes = {name: _index_ids(name, values) for name, values in ids.items()}
+    rows = {name: index.get_indexer(id_indexes[first]) for name, index in id_indexes.items()}
     is_common = np.all([indices >= 0 for indices in rows.values()], axis=0)
     if not is_common.any():
         details = ", ".join(
@@ -345,7 +365,7 @@ def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
     shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
     raise DataError(
         f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
-        f"times, in rows {', '.join(map(str, rows[:3]))}{', ...' if len(rows) > 3 else ''}. An id "
+        f"times, in rows {_list_first(rows, limit=3)}. An id "
         "identifies one row: drop the duplicates, or merge them"
     )
 
@@ -393,17 +413,20 @@ def join_rows(
         dataset = reader.open(name, store, options_of(store, storage_options))
         require_features(dataset)
         columns = (0, dataset.n_columns)
-        parties.append(Party(name, dataset, columns, dataset.y is not None, reader.is_pinned))
+        parties.append(
+            Party(
+                name,
+                dataset,
+                columns,
+                holds_target=dataset.y is not None,
+                is_pinned=reader.is_pinned,
+            )
+        )
     first, *others = parties
     for other in others:
         _check_columns(first, other)
-        theirs = _describe(other.dataset)
-        for what, expected in _describe(first.dataset).items():
-            if theirs[what] != expected:
-                raise DataError(
-                    f"{what} of {first.name!r} and {other.name!r} are incompatible, {expected} "
-                    f"and {theirs[what]}: write both stores alike, with or without sample_weight"
-                )
+        _check_formats(first, other)
+
     datasets = [party.dataset for party in parties]
     names = datasets[0].feature_names
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
@@ -439,23 +462,34 @@ def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
 
 
 def _check_columns(first: Party, other: Party) -> None:
-    names = first.dataset.feature_names
-    others = other.dataset.feature_names
+    """Raise DataError unless the columns of ``other`` can be arranged like those of ``first``."""
     for has, lacks in ((first, other), (other, first)):
         available = set(lacks.dataset.feature_names)
         missing = [name for name in has.dataset.feature_names if name not in available]
         if missing:
-            shown = ", ".join(map(repr, missing[:5])) + (", ..." if len(missing) > 5 else "")
+            shown = _list_first(missing)
             raise DataError(
                 f"{lacks.name!r} lacks {len(missing):,} of the columns of {has.name!r}: {shown}. "
                 "Rows are joined by the names of their columns: write both stores with the same "
                 "feature_names, and the same categories"
             )
-    if names != others and first.dataset.storage == "categorical":
+    is_reordered = first.dataset.feature_names != other.dataset.feature_names
+    if is_reordered and first.dataset.storage == "categorical":
         raise DataError(
             f"{other.name!r} has the columns of {first.name!r} in another order, and columns with "
             "categories cannot be put in order here: write both stores with the same order"
         )
+
+
+def _check_formats(first: Party, other: Party) -> None:
+    """Raise DataError unless two parties store their features, targets and weights alike."""
+    actual = _describe(other.dataset)
+    for aspect, expected in _describe(first.dataset).items():
+        if actual[aspect] != expected:
+            raise DataError(
+                f"{aspect} of {first.name!r} and {other.name!r} are incompatible, {expected} "
+                f"and {actual[aspect]}: write both stores alike, with or without sample_weight"
+            )
 
 
 def _describe(dataset: Dataset) -> dict[str, str]:

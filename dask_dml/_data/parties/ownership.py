@@ -85,7 +85,8 @@ def join_slices(
     slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
 ) -> dict[str, Any]:
     """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
-    by_party: dict[str, tuple[str, dict[str, Any]]] = {}
+    by_party: dict[str, dict[str, Any]] = {}
+    urls: dict[str, str] = {}
     ownership: Ownership | None = None
     for url, encoded in slices:
         if encoded.data["kind"] != SLICE:
@@ -94,17 +95,18 @@ def join_slices(
                 f"load_model({url!r})"
             )
         part = decode(encoded, get_class)
-        own = part["ownership"]
         owner = part["owner"]
-        ownership = ownership or own
-        if own != ownership:
+        if ownership is None:
+            ownership = part["ownership"]
+        elif part["ownership"] != ownership:
+            first_url, _ = slices[0]
             raise IncompatibleError(
-                f"{slices[0][0]} and {url} hold slices of different fits, {ownership.fit} and "
-                f"{own.fit}: give slices that were saved after the same fit"
+                f"{first_url} and {url} hold slices of different fits, {ownership.fit} and "
+                f"{part['ownership'].fit}: give slices that were saved after the same fit"
             )
         if owner in by_party:
             raise IncompatibleError(
-                f"{by_party[owner][0]} and {url} both hold the slice of "
+                f"{urls[owner]} and {url} both hold the slice of "
                 f"{ownership.describe(owner)}: give each slice once"
             )
         start, stop = ownership.columns[owner]
@@ -114,7 +116,9 @@ def join_slices(
                 f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
                 f"needs {stop - start}: the store was changed; save the model again"
             )
-        by_party[owner] = url, part
+        by_party[owner] = part
+        urls[owner] = url
+
     if ownership is None:
         raise IncompatibleError(
             "load_model([]) has nothing to load: give the slices of all parties"
@@ -125,8 +129,8 @@ def join_slices(
             f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
             f"slices of {', '.join(map(repr, ownership.columns))}"
         )
-    in_order = [by_party[owner][1] for owner in ownership.columns]
-    whole = by_party[ownership.target][1] | {"owner": None}
+    in_order = [by_party[owner] for owner in ownership.columns]
+    whole = by_party[ownership.target] | {"owner": None}
     if whole["feature_names"] is not None:
         whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
     return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}

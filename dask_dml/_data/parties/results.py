@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, TypeVar
 
 import dask
 import dask.array as da
@@ -19,12 +19,17 @@ from dask_dml._data.dask_arrays import with_whole_samples
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import IncompatibleError
 
+Result = TypeVar("Result")
+
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 _MARK = "dml-federated"
 
 
-class ArrayReader(Protocol):
-    """Computes dask arrays where their parties' data may be read, as a `PartyReader` does."""
+class PartyAccess(Protocol):
+    """Computes things where a party's data may be read, as a `PartyReader` does."""
+
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
+        """Call a function in one of the party's processes."""
 
     def read(self, party: str, array: da.Array) -> NDArray[Any]:
         """Compute an array at one party, and fetch its values."""
@@ -37,7 +42,7 @@ class ArrayReader(Protocol):
 class Placement:
     """Computes arrays with one row per sample on the workers of the parties that own the rows."""
 
-    reader: ArrayReader
+    reader: PartyAccess
     chunk_parties: tuple[str, ...]  # the party of each row chunk
 
     def pin(self, array: da.Array) -> PartyArray:
@@ -94,8 +99,11 @@ class PartyArray(da.Array):
     def __getitem__(self, index: Any) -> Any:
         """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties."""
         selected = super().__getitem__(index)
-        rows, *_ = replace_ellipsis(self.ndim, np.index_exp[index]) or (None,)
-        if selected is self or not isinstance(rows, slice) or 0 in selected.chunks[0]:
+        index_by_axis = replace_ellipsis(self.ndim, np.index_exp[index])
+        rows = index_by_axis[0] if index_by_axis else None
+        if selected is self or not isinstance(rows, slice):
+            return selected
+        if 0 in selected.chunks[0]:  # An empty chunk has no row that would tell us its party.
             return selected
         # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
         positions = range(len(self))[rows]

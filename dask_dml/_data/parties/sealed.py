@@ -73,6 +73,7 @@ def _call_and_reveal(packed: bytes, values: Sequence[object]) -> object:
 
 
 def _call_and_seal(packed: bytes, values: Sequence[object]) -> Sealed:
+    """Make a packed call, and seal its result with a recipe that includes those of its inputs."""
     recipe: dict[str, Task] = {}
     inputs: list[TaskRef | DataNode] = []
     for value in values:
