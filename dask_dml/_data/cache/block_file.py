@@ -76,13 +76,14 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
     if isinstance(value, ColumnBlocks):
         return ["columns", describe_all(*value.blocks)]
     if isinstance(value, CategoricalBlock):
-        return ["categorical", *describe_all(value.numbers, value.codes), [*map(int, value.sizes)]]
+        sizes = [int(size) for size in value.sizes]
+        return ["categorical", *describe_all(value.numbers, value.codes), sizes]
     if isinstance(value, CodedMatrix) and "block" in vars(value):
         return ["coded", _describe(value.block, arrays)]
     if is_csr(value):
         kind = "csr_array" if isinstance(value, scipy.sparse.csr_array) else "csr_matrix"
         parts = describe_all(value.data, value.indices, value.indptr)
-        return ["csr", kind, [*map(int, value.shape)], parts]
+        return ["csr", kind, [int(size) for size in value.shape], parts]
     if type(value) not in (np.ndarray, np.memmap):
         raise TypeError(f"a block of type {type(value).__name__} cannot be stored without pickle")
     if value.dtype.kind not in _PLAIN_KINDS:
@@ -97,9 +98,9 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
 
 def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
     """Return the distinct labels and their codes. Unlike pandas, this tells 1 from True and 1.0."""
-    known: dict[tuple[type, object], int] = {}
-    codes = [known.setdefault((type(label), label), len(known)) for label in values.flat]
-    labels = np.fromiter((label for _, label in known), object).astype(values.dtype)
+    code_of: dict[tuple[type, object], int] = {}
+    codes = [code_of.setdefault((type(label), label), len(code_of)) for label in values.flat]
+    labels = np.fromiter((label for _, label in code_of), object).astype(values.dtype)
     return labels, np.array(codes, np.int32).reshape(values.shape)
 
 

@@ -65,6 +65,7 @@ def cache_loaders(loaders: Sequence[BlockLoader], get_store: GetStore) -> list[B
             cached.append(CachedLoader(loader, get_store, number))
             continue
         if loader.chunk_slice.rows.start == 0:
+            # The first block of a chunk makes the loader, and the following blocks reuse it.
             whole = CachedLoader(loader.whole, get_store, number)
         cached.append(replace(loader, whole=whole))
     return cached
@@ -80,20 +81,22 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         return source, source
     if source.columns.n_parts > 1 or source.columns.is_owned:
         return source, source
-    given = (source.parts[0], source.y, source.sample_weight, source.offset)
-    arrays = [array for array in given if array is not None]
+    arrays = list(source.arrays)
+    if source.offset is not None:
+        arrays.append(source.offset)
     chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays)), strict=True))
     loaders = make_graph_loaders(chunks)
     shared = select_shared_tasks(loaders)
     loaders = [loader.without(shared) for loader in loaders]
-    keys = [key for loader in loaders for key in loader.graph]
-    # As after a shuffle, the chunks have so many tasks in common that two passes are cheaper.
-    if len(keys) > 2 * len(set(keys)):
+    all_keys = [key for loader in loaders for key in loader.graph]
+    # If the chunks have many tasks in common, as after a shuffle, two passes are cheaper.
+    if len(all_keys) > 2 * len(set(all_keys)):
         return source, source
     get_store = cache.open()
     annotations = {} if cache.client is None else annotations_of(arrays)
 
     def build(read: Callable[..., Sequence[Any]]) -> DaskSource:
+        """Return a copy of the source whose chunks come from a method of `_TeedChunk`."""
         name = f"read-chunk-{uuid4().hex}"
         tasks = dict(shared.graph)
         for number, loader in enumerate(loaders):
@@ -105,20 +108,16 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
                 select_item(tasks, name, keys, index, array.chunks, array._meta)
                 for index, array in enumerate(arrays)
             ]
-        built = iter(selected)
-        return replace(
-            source.with_known_nbytes(),
-            parts=(next(built),),
-            y=next(built),
-            sample_weight=None if source.sample_weight is None else next(built),
-            offset=None if source.offset is None else next(built),
-        )
+        offset = None if source.offset is None else selected.pop()
+        return replace(source.with_known_nbytes().with_arrays(selected), offset=offset)
 
     return build(_TeedChunk.read_first), build(_TeedChunk.read_last)
 
 
 @dataclass(frozen=True, slots=True)
 class _TeedChunk:
+    """A chunk that the first pass leaves in the cache, and the last pass takes out."""
+
     loader: GraphLoader
     get_store: GetStore
     name: str
@@ -127,14 +126,16 @@ class _TeedChunk:
         if _is_bypassed.get():
             return self._read_source(inputs)
         store = self.get_store()
-        if (values := store.read(self.name)) is None:
+        values = store.read(self.name)
+        if values is None:
             values = self._read_source(inputs)
             store.hold(self.name, values)
         return values
 
     def read_last(self, *inputs: object) -> Sequence[Any]:
-        values = None if _is_bypassed.get() else self.get_store().take(self.name)
-        return values or self._read_source(inputs)
+        if _is_bypassed.get():
+            return self._read_source(inputs)
+        return self.get_store().take(self.name) or self._read_source(inputs)
 
     def _read_source(self, inputs: Sequence[object]) -> Sequence[Any]:
         return replace(self.loader, inputs=inputs).run_tasks()

@@ -66,7 +66,8 @@ def _parse_directory(value: str) -> str | None:
 def _parse_limit(value: str) -> int | None:
     if value == _AUTO:
         return None
-    if (limit_bytes := parse_bytes(value)) < 0:
+    limit_bytes = parse_bytes(value)
+    if limit_bytes < 0:
         raise ValueError("expected a size that is not negative")
     return limit_bytes
 
@@ -95,7 +96,9 @@ class BlockStore:
         prefix = f"dml-blocks-{zlib.crc32(socket.gethostname().encode()):x}"
         self._pattern = f"{neighbors}/{prefix}"
         self._folder = parent / f"{prefix}-{settings.token}-{uuid4().hex[:8]}-{os.getpid()}"
-        self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, True)
+        self._remove_folder = weakref.finalize(
+            self, shutil.rmtree, self._folder, ignore_errors=True
+        )
         self._file_bytes: dict[str, int] = {}
         self._held: dict[str, Sequence[Any]] = {}
         self._spare_memory_bytes = memory_bytes
@@ -110,8 +113,11 @@ class BlockStore:
         if (values := self._read_file(self._folder / name)) is not None:
             return values
         self._discard(name)
-        others = self._list_folders(self._settings.token) if self._settings.is_shared else []
-        return next(filter(None, (self._read_file(folder / name) for folder in others)), None)
+        if self._settings.is_shared:
+            for folder in self._list_folders(self._settings.token):
+                if values := self._read_file(folder / name):
+                    return values
+        return None
 
     def write(self, name: str, values: Sequence[object]) -> None:
         """Store a chunk on disk, or set ``problem``."""
@@ -193,10 +199,12 @@ class BlockStore:
             if not self._folder.is_dir():
                 self._create_folder()
             limit_bytes = self._settings.limit_bytes
-            reason = f"the cache has reached its limit of {limit_bytes or 0:,} bytes"
             if limit_bytes is None:
+                # The cache may take as much space as it leaves free.
                 limit_bytes = shutil.disk_usage(self._folder).free - nbytes
                 reason = f"the disk of {self._parent} is too full"
+            else:
+                reason = f"the cache has reached its limit of {limit_bytes:,} bytes"
             if sum(self._file_bytes.values()) + nbytes > limit_bytes:
                 self._report(reason)
                 return False
@@ -234,7 +242,8 @@ class BlockStore:
     def _list_folders(self, token: str) -> list[Path]:
         """Return the folders of this user's stores on this machine, for a fit or for "*"."""
         with suppress(OSError):
-            return [*filter(_is_of_this_user, self._parent.glob(f"{self._pattern}-{token}-*"))]
+            folders = self._parent.glob(f"{self._pattern}-{token}-*")
+            return [folder for folder in folders if _is_of_this_user(folder)]
         return []
 
     def _remove_abandoned(self) -> None:

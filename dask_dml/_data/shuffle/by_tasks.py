@@ -32,15 +32,21 @@ def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
     """Return a source whose chunks must be computed together, since each depends on all rows."""
     chunks = source.chunks()
     graph = _ShuffleGraph(plan, merge_graphs(chunks))
-    dealt: dict[Key, float] = {}
+    dealt: dict[Key, float] = {}  # the number of rows in the result of each task
     for group in plan.group_chunks(source.parts[0].chunks[0]):
-        inputs = [List(*(TaskRef(part.key) for part in chunks[n])) for n in group.numbers]
-        dealt[graph.add("deal", plan.deal, group, *inputs)] = sum(group.lengths)
+        inputs = []
+        for number in group.numbers:
+            references = [TaskRef(part.key) for part in chunks[number]]
+            inputs.append(List(*references))
+        key = graph.add("deal", plan.deal, group, *inputs)
+        dealt[key] = sum(group.lengths)
     keys = list(graph.route(dealt, range(plan.n_blocks)))
     return make_shuffled_source(source, plan, graph.tasks, keys)
 
 
 class _ShuffleGraph:
+    """Adds the tasks of a shuffle to the graph that computes the chunks."""
+
     def __init__(self, plan: ShufflePlan, tasks: dict[Key, Any]) -> None:
         self.tasks = tasks
         self._plan = plan
@@ -53,29 +59,37 @@ class _ShuffleGraph:
         return key
 
     def route(self, inputs: Mapping[Key, float], blocks: range) -> Iterator[Key]:
-        """Yield the key of each block. ``inputs`` maps the `DealtRows` to their lengths."""
+        """Add the tasks that take rows to ``blocks``, and yield the key of each block.
+
+        ``inputs`` maps the keys of `DealtRows` to their expected lengths. Each stage of this
+        recursion divides the blocks into ranges, and selects the rows of each range.
+        """
         if len(blocks) == 1:
             yield self.add("assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs))
             return
         n_stages = math.ceil(math.log(len(blocks), _MAX_PIECES))
+        # Every stage gets the same number of ranges, the `n_stages`-th root of that of the blocks.
         width = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
         for first in range(0, len(blocks), width):
-            some = blocks[first : first + width]
-            share = len(some) / len(blocks)
-            pieces = {
-                self.add("select", DealtRows.select, TaskRef(key), some): share * n_rows
-                for key, n_rows in inputs.items()
-            }
-            yield from self.route(pieces if len(some) == 1 else self._merge(pieces), some)
+            targets = blocks[first : first + width]
+            fraction = len(targets) / len(blocks)
+            pieces = {}
+            for key, n_rows in inputs.items():
+                piece_key = self.add("select", DealtRows.select, TaskRef(key), targets)
+                pieces[piece_key] = fraction * n_rows
+            if len(targets) > 1:
+                pieces = self._merge(pieces)
+            yield from self.route(pieces, targets)
 
     def _merge(self, pieces: Mapping[Key, float]) -> dict[Key, float]:
         """Join neighboring pieces up to the length of a block."""
         keys = list(pieces)
         lengths = list(pieces.values())
-        return {
-            self.add("merge", _merge, *map(TaskRef, keys[span])): sum(lengths[span])
-            for span in group_neighbors(lengths, self._plan.row_chunks[0])
-        }
+        merged = {}
+        for span in group_neighbors(lengths, max_size=self._plan.row_chunks[0]):
+            key = self.add("merge", _merge, *map(TaskRef, keys[span]))
+            merged[key] = sum(lengths[span])
+        return merged
 
 
 def _merge(*pieces: DealtRows) -> DealtRows:
@@ -93,7 +107,9 @@ def make_shuffled_source(
     """Return a source like ``source``, whose blocks are the results of the tasks ``keys``."""
     name = f"shuffled-{uuid4().hex}"
     arrays = [
-        select_item(tasks, name, keys, index, (plan.row_chunks, *array.chunks[1:]), array._meta)
+        select_item(
+            tasks, name, keys, index, chunks=(plan.row_chunks, *array.chunks[1:]), meta=array._meta
+        )
         for index, array in enumerate(source.arrays)
     ]
     row_nbytes = sum(source.block_nbytes) / plan.n_rows

@@ -13,14 +13,22 @@ from dask_dml._matrix.operations import matrix_nbytes
 def shuffle_in_memory(source: Source, plan: ShufflePlan) -> ArraySource:
     """Return a source whose blocks are copied from this one's when they are loaded."""
     if isinstance(source, ArraySource):
-        whole = check_chunk(RawBlock(source.X, source.y, source.sample_weight), 0, plan.n_rows)
+        rows = RawBlock(source.X, source.y, source.sample_weight)
+        whole = check_chunk(rows, number=0, n_rows=plan.n_rows)
     else:
         blocks = [
             check_chunk(load(), number, source.row_chunks[number])
             for number, load in enumerate(source.loaders())
         ]
         whole = stack_blocks([block for block in blocks if len(block.y)])
-    return _ShuffledArrays(*whole, source.feature_names, plan.row_chunks, plan=plan)
+    return _ShuffledArrays(
+        whole.X,
+        whole.y,
+        whole.sample_weight,
+        feature_names=source.feature_names,
+        row_chunks=plan.row_chunks,
+        plan=plan,
+    )
 
 
 @dataclass(frozen=True, eq=False)

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 
 from dask_dml._data.block_source import RawBlock, Source, make_raw_block
-from dask_dml._data.chunking import BLOCK_BYTES
+from dask_dml._data.chunking import BLOCK_BYTES, ceil_divide, split_evenly
 from dask_dml._matrix.operations import as_csr, describe_defect, is_csr, stack_rows, take_rows
 from dask_dml.errors import DataError
 
@@ -27,6 +27,9 @@ USUAL_BLOCKS = 8
 _SPARE_BLOCK = 0.1  # Rows that would fill less of a block than this do not get one of their own.
 # The random starts are drawn for this many runs of rows at a time.
 _RUNS_PER_DRAW = 4096
+# These keep the two uses of the seed apart.
+_SHIFT_STREAM = 0
+_PERMUTATION_STREAM = 1
 
 
 def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
@@ -36,7 +39,8 @@ def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
     """
     n_for_memory = max(math.ceil(sum(source.block_nbytes) / BLOCK_BYTES), 1)
     n_at_largest_length = math.ceil(sum(source.row_chunks) / max(source.row_chunks) - _SPARE_BLOCK)
-    return min(math.ceil(n_for_memory / n_usual) * n_usual, n_at_largest_length)
+    n_rounded_up = math.ceil(n_for_memory / n_usual) * n_usual
+    return min(n_rounded_up, n_at_largest_length)
 
 
 class DealtRows(NamedTuple):
@@ -70,25 +74,26 @@ class ShufflePlan:
     @property
     def row_chunks(self) -> tuple[int, ...]:
         """The number of rows in each block."""
-        n_runs, n_extra = divmod(self.n_rows, self.n_blocks)
-        return (n_runs + 1,) * n_extra + (n_runs,) * (self.n_blocks - n_extra)
+        return split_evenly(self.n_rows, self.n_blocks)
 
     def assign(self, start: int, stop: int) -> NDArray[np.int32]:
         """Return the block that each of the rows from ``start`` up to ``stop`` goes to."""
-        runs, seats = np.divmod(np.arange(start, stop), self.n_blocks)
-        shifts = self._draw_shifts(runs[0], runs[-1] + 1)[runs - runs[0]]
-        return np.asarray((seats + shifts) % self.n_blocks, np.int32)
+        runs, positions = np.divmod(np.arange(start, stop), self.n_blocks)
+        shift_of_run = self._draw_shifts(runs[0], runs[-1] + 1)
+        shifts = shift_of_run[runs - runs[0]]
+        return np.asarray((positions + shifts) % self.n_blocks, np.int32)
 
     def list_rows(self, block: int) -> NDArray[np.intp]:
         """Return the rows that `assign` gives to a block, in their stored order."""
         n_runs = self.row_chunks[block]
-        seats = (block - self._draw_shifts(0, n_runs)) % self.n_blocks
-        return np.asarray(np.arange(n_runs) * self.n_blocks + seats, np.intp)
+        positions = (block - self._draw_shifts(0, n_runs)) % self.n_blocks
+        return np.asarray(np.arange(n_runs) * self.n_blocks + positions, np.intp)
 
     def _draw_shifts(self, first_run: int, stop_run: int) -> NDArray[np.int64]:
         """Return the block that gets the first row of each of some runs, modulo `n_blocks`."""
-        draws = range(first_run // _RUNS_PER_DRAW, (stop_run - 1) // _RUNS_PER_DRAW + 1)
-        generators = [np.random.default_rng([self.seed, 0, draw]) for draw in draws]
+        # Each batch of runs has its own generator, so that any range can be drawn by itself.
+        draws = range(first_run // _RUNS_PER_DRAW, ceil_divide(stop_run, _RUNS_PER_DRAW))
+        generators = [np.random.default_rng([self.seed, _SHIFT_STREAM, draw]) for draw in draws]
         drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
         runs = np.arange(first_run, stop_run)
         # The last run may be incomplete, and then goes to the first blocks.
@@ -97,7 +102,8 @@ class ShufflePlan:
 
     def permute(self, block: int) -> NDArray[np.intp]:
         """Return the order in which a block holds the rows that it is dealt."""
-        return np.random.default_rng([self.seed, 1, block]).permutation(self.row_chunks[block])
+        rng = np.random.default_rng([self.seed, _PERMUTATION_STREAM, block])
+        return rng.permutation(self.row_chunks[block])
 
     def group_chunks(self, chunk_lengths: Sequence[int]) -> list[ChunkGroup]:
         """Group the chunks that have rows, so that many small ones are not cut into tiny pieces."""
@@ -111,7 +117,10 @@ class ShufflePlan:
 
     def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
         """Deal a group of chunks, each of which is given as for `make_raw_block`."""
-        loaded = [*map(check_chunk, map(make_raw_block, chunks), group.numbers, group.lengths)]
+        loaded = [
+            check_chunk(make_raw_block(chunk), number, n_rows)
+            for chunk, number, n_rows in zip(chunks, group.numbers, group.lengths, strict=True)
+        ]
         stop = group.first_row + sum(group.lengths)
         return DealtRows(stack_blocks(loaded), self.assign(group.first_row, stop))
 
@@ -139,7 +148,8 @@ def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> RawBlock:
                 f"{name} has {values.shape[0]} rows in chunk {number}, but its array declares "
                 f"{n_rows}: call compute_chunk_sizes() on the array"
             )
-    if not isinstance(chunk.X, np.ndarray) and (defect := describe_defect(chunk.X)):
+    defect = None if isinstance(chunk.X, np.ndarray) else describe_defect(chunk.X)
+    if defect:
         raise DataError(f"X has {defect} in chunk {number}: rebuild it from its source")
     return chunk
 
@@ -153,11 +163,15 @@ def stack_blocks(blocks: Sequence[RawBlock]) -> RawBlock:
     """Join blocks one below the other."""
     if len(blocks) == 1:
         return blocks[0]
-    fields = zip(*blocks, strict=True)
+    X, y, weights = zip(*blocks, strict=True)
     try:
-        return RawBlock(*(None if each[0] is None else stack_rows(each) for each in fields))
+        return RawBlock(_stack_unless_none(X), _stack_unless_none(y), _stack_unless_none(weights))
     except (TypeError, ValueError, AttributeError) as error:
         raise DataError(
             f"the chunks of X or y cannot be joined to shuffle their rows ({error}): give all "
             "chunks the same columns and format"
         ) from error
+
+
+def _stack_unless_none(parts: Sequence[Any]) -> Any:
+    return None if parts[0] is None else stack_rows(parts)

@@ -74,7 +74,8 @@ class _Reader:
         pieces: dict[int, RawBlock] = {}
         for number in (*range(first, n_groups), *range(first)):
             with store.get_lock(f"group-{number}"):
-                if (values := store.peek(_name_piece(number, block))) is not None:
+                values = store.peek(_name_piece(number, block))
+                if values is not None:
                     # The values would otherwise tie up one of the store's large buffers each.
                     pieces[number] = RawBlock(*deepcopy(values))
                 else:
@@ -94,7 +95,8 @@ class _Reader:
         loaders = [replace(self.loaders[chunk], inputs=inputs) for chunk in group.numbers]
         dealt = self.plan.deal(group, *(loader.run_tasks() for loader in loaders))
         first = block - block % self.blocks_per_machine
-        for other in range(self.plan.n_blocks)[first : first + self.blocks_per_machine]:
+        stop = min(first + self.blocks_per_machine, self.plan.n_blocks)
+        for other in range(first, stop):
             if other != block:
                 store.hold(_name_piece(number, other), dealt.select(range(other, other + 1)).rows)
         return dealt.select(range(block, block + 1)).rows
