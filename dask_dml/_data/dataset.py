@@ -128,6 +128,7 @@ class Dataset(BaseDataset):
         self.classes: NDArray[Any] | None = None
         if manifest["classes"] is not None:
             dtypes = {"O": object, "U": str, "b": bool}
+            # "labels" is the dtype kind of a target that is stored as codes, and else None.
             self.classes = np.array(manifest["classes"], dtype=dtypes.get(manifest["labels"]))
         self._labels = None if manifest["labels"] is None else self.classes
 
@@ -241,8 +242,8 @@ class Dataset(BaseDataset):
 
         if self.owner is not None:
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
-        is_own = storage_options is None and self._location.is_url(store)
-        location = self._location if is_own else resolve_location(store, storage_options)
+        is_same_store = storage_options is None and self._location.is_url(store)
+        location = self._location if is_same_store else resolve_location(store, storage_options)
         itemsize = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
         grid = make_grid(self.n_rows, self.n_columns, itemsize, chunks, layout)
         if self.storage != "dense" and layout != "horizontal":
@@ -253,7 +254,14 @@ class Dataset(BaseDataset):
             )
         source = Stored(self._features, self.grid, self._arrays)
         repartition(
-            source, self._manifest, location, layout, grid, overwrite, memory_bytes, callbacks
+            source,
+            self._manifest,
+            location,
+            layout=layout,
+            grid=grid,
+            overwrite=overwrite,
+            memory_bytes=memory_bytes,
+            callbacks=callbacks,
         )
         return open_single_dataset(location)
 
@@ -371,16 +379,17 @@ def _open_arrays(
     columns = {"y", "sample_weight", "ids"} & arrays.keys()
     expected: dict[str, tuple[int, ...]] = dict.fromkeys(columns, (n_rows,))
     expected["sample/index"] = (manifest["sample"]["rows"],)
-    expected |= zip(
-        features.names, (shape for shape, _, _ in features.array_specs(grid)), strict=True
-    )
-    actual = {name: arrays[name].shape for name in expected}
+    for name, spec in zip(features.names, features.array_specs(grid), strict=True):
+        expected[name] = spec.shape
+
     mismatches = [
-        f"{k} is {actual[k]}, not {expected[k]}" for k in expected if actual[k] != expected[k]
+        f"{name} is {arrays[name].shape}, not {shape}"
+        for name, shape in expected.items()
+        if arrays[name].shape != shape
     ]
     if len(manifest["feature_names"]) != n_columns:
         mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
-    if {arrays[name].chunks[0] for name in columns} - {grid.row_chunks[0]}:
+    if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in columns):
         mismatches.append("row chunks are unequal")
     if mismatches:
         raise StoreFormatError(

@@ -18,7 +18,7 @@ from zarr.storage import MemoryStore, ZipStore
 
 from dask_dml._data.zarr.job_folder import MODEL_FOLDER, STATUS_FILE
 from dask_dml._data.zarr.locations import (
-    METADATA_FILES,
+    METADATA_FILE,
     RemoteStore,
     RetryingAccess,
     StoreLocation,
@@ -46,7 +46,7 @@ _DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, 
 _ARRAY_MEMBER = re.compile(r"(.+)/(?:zarr\.json|c(?:/\d+)*)")
 
 
-def is_archive(store: Any) -> bool:
+def is_archive(store: object) -> bool:
     """Whether a store is a path or URL that ends in .zip."""
     return isinstance(store, str | os.PathLike) and os.fspath(store).lower().endswith(".zip")
 
@@ -58,7 +58,8 @@ def open_model(store: Any, storage_options: Options = None) -> StoreLocation:
     if not is_archive(store):
         return resolve_location(store, storage_options)
     url = os.fspath(store)
-    if (content := _read_file(url, storage_options)) is None:
+    content = _read_file(url, storage_options)
+    if content is None:
         raise StoreFormatError(f"there is no file {without_secrets(url)}: check the path")
     try:
         files = _unpack_model(content, url)
@@ -83,11 +84,11 @@ def _as_location(files: Mapping[str, bytes], url: str) -> StoreLocation:
 def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
     """Unpack the manifest of a model or of a job's model, and the arrays that it lists."""
     unpacker = Unpacker(content)
-    unpacker.unpack(lambda name: name == METADATA_FILES[0])
+    unpacker.unpack(lambda name: name == METADATA_FILE)
     root = ""
-    if METADATA_FILES[0] not in unpacker.files:
+    if METADATA_FILE not in unpacker.files:  # This may be the folder of a job.
         root = f"{MODEL_FOLDER}/"
-        unpacker.unpack(lambda name: name in (STATUS_FILE, root + METADATA_FILES[0]))
+        unpacker.unpack(lambda name: name in (STATUS_FILE, root + METADATA_FILE))
     manifest = read_manifest(_as_location(unpacker.files, url).at(root))
     version = manifest.get("version")
     prefix = root if version is None else f"{root}{version}/"
@@ -158,5 +159,6 @@ def new_archive(store: Any, overwrite: bool, storage_options: Options) -> Iterat
     """Yield the path for a store, which is packed into an archive if no exception is raised."""
     check_model_free(store, overwrite, storage_options)
     with atomic_path(store, storage_options) as temporary, TemporaryDirectory() as scratch:
-        yield (folder := Path(scratch, "model"))
+        folder = Path(scratch, "model")
+        yield folder
         pack(folder, temporary)

@@ -39,7 +39,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.zarr.archive import is_archive, new_archive, open_model
 from dask_dml._data.zarr.locations import (
-    METADATA_FILES,
+    METADATA_FILE,
     StoreLocation,
     is_version,
     list_names,
@@ -85,7 +85,7 @@ _WRITING: set[str] = set()
 
 
 def save_arrays(
-    store: Any,
+    store: object,
     arrays: dict[str, NDArray[Any]],
     attributes: dict[str, Any],
     overwrite: bool = False,
@@ -114,7 +114,7 @@ def save_arrays(
 
 
 def load_arrays(
-    store: Any, storage_options: Mapping[str, Any] | None = None
+    store: object, storage_options: Mapping[str, Any] | None = None
 ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
     """Read the arrays and attributes that `save_arrays` wrote, with identical dtypes and values.
 
@@ -127,7 +127,7 @@ def load_arrays(
     ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
         loaded = {}
         for name, dtype in manifest["dtypes"].items():
-            if len(arrays[name].compressors) > 1:
+            if len(arrays[name].compressors) > 1:  # Zarr counts the checksum as a compressor.
                 raise StoreFormatError(
                     f"array {name!r} of {location.url} is compressed, unlike those that dask_dml "
                     "writes, and is not read: save the model again"
@@ -147,7 +147,8 @@ def load_arrays(
 
 def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
     kind = values.dtype.kind
-    if kind in "UT" or (kind == "O" and all(isinstance(v, str) for v in values.ravel())):
+    is_text = kind in "UT" or (kind == "O" and all(isinstance(item, str) for item in values.flat))
+    if is_text:
         return values.astype(object)
     if kind in "biufc":
         return values.astype(values.dtype.newbyteorder("="), copy=False)
@@ -188,22 +189,7 @@ def staged_write(
 
     Raises StoreExistsError if `check_free` refuses the destination.
     """
-    staging = None
-    if job is not None:
-        # This comes first, so that no error advises overwriting what cannot be overwritten.
-        check_free(location, overwrite=True, kind=kind)
-        staging = _get_resumable_copy(location, job, overwrite)
-    check_free(location, overwrite, kind, () if staging is None else (staging.location.name,))
-    if staging is None:
-        uid = uuid.uuid4().hex
-        staging_location = location.at(f"version-{uid}")
-        if location.folder is not None:
-            folder = location.folder.resolve()
-            staging_location = resolve_location(folder.with_name(f".{folder.name}.{uid}.partial"))
-        manifest = {"format": FORMAT, "kind": kind, "state": "writing", "uid": uid}
-        staging = StagingCopy(staging_location, manifest)
-        if job is not None:
-            staging.manifest["job"] = job
+    staging = _prepare_staging_copy(location, overwrite, kind, job)
     uid = staging.manifest["uid"]
     _WRITING.add(uid)
     try:
@@ -221,17 +207,44 @@ def staged_write(
                 else:
                     _mark_abandoned(staging.location)
             raise
-        replaced = None if written == location else _commit_version(location, written)
+        is_subgroup = written != location  # Otherwise the renaming has committed the store.
+        replaced = _commit_version(location, written) if is_subgroup else None
     finally:
         _WRITING.discard(uid)
+
     try:
-        if written != location:
+        if is_subgroup:
             _drop_writer(written)
         _clean_up(location, written, replaced)
     except Exception as error:  # noqa: BLE001 - the store is complete in any case
         logger.warning(
             "%s is complete, but what it replaces could not be removed: %s", location.url, error
         )
+
+
+def _prepare_staging_copy(
+    location: StoreLocation, overwrite: bool, kind: str, job: dict[str, Any] | None
+) -> StagingCopy:
+    """Check the destination of `staged_write`, and return the copy to resume or a new one."""
+    if job is not None:
+        # This comes first, so that no error advises overwriting what cannot be overwritten.
+        check_free(location, overwrite=True, kind=kind)
+        resumable = _get_resumable_copy(location, job, overwrite)
+        if resumable is not None:
+            check_free(location, overwrite, kind, ignored=[resumable.location.name])
+            return resumable
+    check_free(location, overwrite, kind)
+
+    uid = uuid.uuid4().hex
+    if location.folder is None:
+        staging_location = location.at(f"version-{uid}")
+    else:
+        folder = location.folder.resolve()
+        staging_location = resolve_location(folder.with_name(f".{folder.name}.{uid}.partial"))
+    manifest = {"format": FORMAT, "kind": kind, "state": "writing", "uid": uid}
+    if job is not None:
+        manifest["job"] = job
+    return StagingCopy(staging_location, manifest)
 
 
 def remove_abandoned(location: StoreLocation) -> None:
@@ -269,6 +282,7 @@ class StagingCopy:
 
     @property
     def _is_being_renamed(self) -> bool:
+        """Whether this is a local copy that was completed just now; see `_RENAMING_S`."""
         folder = self.location.folder
         if folder is None or is_version(folder.name) or self.manifest.get("state") != "complete":
             return False
@@ -287,11 +301,11 @@ def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
             match = _STAGING_NAME.fullmatch(path.name)
             if match is not None and match[1] == folder.name:
                 candidates.append(resolve_location(path))
-    copies = [StagingCopy(each, read_manifest(each)) for each in candidates]
+    copies = [StagingCopy(candidate, read_manifest(candidate)) for candidate in candidates]
     # We look up the current version last, because another process may have made one of these
     # copies the current version while we were listing them.
     current = read_manifest(location).get("version") if copies else None
-    return [each for each in copies if each.location.name != current]
+    return [staging for staging in copies if staging.location.name != current]
 
 
 def _get_resumable_copy(
@@ -323,22 +337,27 @@ def _move_into_place(
     a ``version-...`` subgroup of that store instead. If ``written`` is already such a subgroup, it
     is not moved.
     """
-    sibling = None if is_version(written.name) else written.folder
-    if sibling is not None:
-        assert location.folder is not None
-        folder = location.folder.resolve()
-        if _rename_to_free_folder(written, folder):
-            return location
-    if not overwrite and (sibling is not None or read_manifest(location)):
-        raise StoreExistsError(
-            f"{location.url} was written by someone else meanwhile: pass overwrite=True or choose "
-            "another name"
-        )
-    if sibling is None:
+    if written.folder is None or is_version(written.name):
+        if not overwrite and read_manifest(location):
+            raise _overtaken_error(location)
         return written
+
+    assert location.folder is not None
+    folder = location.folder.resolve()
+    if _rename_to_free_folder(written, folder):
+        return location
+    if not overwrite:
+        raise _overtaken_error(location)
     version = f"version-{read_manifest(written)['uid']}"
-    retry_if_locked(sibling.rename, folder / version)
+    retry_if_locked(written.folder.rename, folder / version)
     return location.at(version)
+
+
+def _overtaken_error(location: StoreLocation) -> StoreExistsError:
+    return StoreExistsError(
+        f"{location.url} was written by someone else meanwhile: pass overwrite=True or choose "
+        "another name"
+    )
 
 
 def _rename_to_free_folder(written: StoreLocation, folder: Path) -> bool:
@@ -346,7 +365,7 @@ def _rename_to_free_folder(written: StoreLocation, folder: Path) -> bool:
     assert written.folder is not None
     with suppress(OSError):
         folder.rmdir()  # Windows does not rename onto an empty folder.
-    if (folder / METADATA_FILES[0]).exists():
+    if (folder / METADATA_FILE).exists():
         return False
     # After the renaming, a change of the manifest could undo the commit of another writer.
     _drop_writer(written)
@@ -386,9 +405,9 @@ def _commit_version(location: StoreLocation, written: StoreLocation) -> str | No
     return replaced
 
 
-def _mark_abandoned(staged_write: StoreLocation) -> None:
+def _mark_abandoned(staging: StoreLocation) -> None:
     """Record that no process is writing this unfinished store, so a later call can resume it."""
-    write_manifest(staged_write.store, read_manifest(staged_write) | {"writer": None})
+    write_manifest(staging.store, read_manifest(staging) | {"writer": None})
 
 
 def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
@@ -396,14 +415,18 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
     for staging in _list_staging_copies(location):
         if staging.location.name == replaced or not staging.is_being_written:
             remove(staging.location)
-    if written != location:
-        unrelated = list_unrelated_names(location)
-        for name in list_names(location):
-            child = location.at(name)
-            is_link = child.folder is not None and child.folder.is_symlink()
-            is_users = name in unrelated and not is_link
-            if name != METADATA_FILES[0] and not is_version(name) and not is_users:
-                remove(child)
+    if written == location:
+        return
+    # The new arrays are in a subgroup, so any arrays in the root group are outdated.
+    unrelated = list_unrelated_names(location)
+    for name in list_names(location):
+        if name == METADATA_FILE or is_version(name):
+            continue
+        child = location.at(name)
+        is_link = child.folder is not None and child.folder.is_symlink()
+        belongs_to_user = name in unrelated and not is_link
+        if not belongs_to_user:
+            remove(child)
 
 
 def describe_this_process() -> dict[str, Any]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 import dask.array as da
 import numpy as np
@@ -42,10 +42,17 @@ from dask_dml.errors import DataError
 
 Arrays = dict[str, ZarrArray]
 BlockId = tuple[int, int]
-ArraySpec = tuple[tuple[int, int], np.dtype[Any], tuple[int, int]]
 
 _INDEX = np.dtype(np.int32)
 _REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "std", "sum", "var")
+
+
+class ArraySpec(NamedTuple):
+    """The layout of one Zarr array."""
+
+    shape: tuple[int, int]
+    dtype: np.dtype[Any]
+    chunks: tuple[int, int]
 
 
 @dataclass(frozen=True)
@@ -66,19 +73,23 @@ class Features:
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
         """Return the block grid that matches the chunks of the arrays."""
-        return BlockGrid.regular(n_rows, n_columns, *arrays["X"].chunks)
+        height, width = arrays["X"].chunks
+        return BlockGrid.regular(n_rows, n_columns, height, width)
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         """Return the shape, dtype and chunk shape of each array."""
         chunks = grid.row_chunks[0], grid.column_chunks[0]
-        return (((grid.n_rows, grid.n_columns), self.dtype, chunks),)
+        return (ArraySpec((grid.n_rows, grid.n_columns), self.dtype, chunks),)
 
     def create(self, group: Group, grid: BlockGrid) -> Arrays:
         """Create the arrays."""
         pairs = zip(self.names, self.array_specs(grid), strict=True)
-        return {name: create_array(group, name, *spec) for name, spec in pairs}
+        return {
+            name: create_array(group, name, shape=spec.shape, dtype=spec.dtype, chunks=spec.chunks)
+            for name, spec in pairs
+        }
 
-    def divide(self, block: Any) -> tuple[Any, ...]:
+    def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
         """Split a block of features into one part for each Zarr array in ``names``."""
         return (block,)
 
@@ -87,7 +98,12 @@ class Features:
         return parts[0]
 
     def write(
-        self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
+        self,
+        arrays: Arrays,
+        grid: BlockGrid,
+        block_id: BlockId,
+        block: Any,
+        rows: slice | NDArray[np.int64] = slice(0),
     ) -> Any:
         """Write a block, and return ``block[rows]``.
 
@@ -117,9 +133,9 @@ class Features:
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
         """Return a dask array called ``name`` that reads the blocks lazily."""
-        own = {name: arrays[name] for name in self.names}
+        feature_arrays = {path: arrays[path] for path in self.names}
         array: da.Array = da.map_blocks(
-            partial(self.read, own, (grid.n_rows, grid.n_columns)),
+            partial(self.read, feature_arrays, (grid.n_rows, grid.n_columns)),
             chunks=(grid.row_chunks, grid.column_chunks),
             dtype=self.dtype,
             meta=np.empty((0, 0), dtype=self.dtype),
@@ -166,28 +182,39 @@ class SparseFeatures(Features):
         return "X/data", "X/indices", "X/indptr"
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
-        return BlockGrid.regular(n_rows, n_columns, arrays["X/indptr"].shape[1] - 1, n_columns)
+        rows_per_block = arrays["X/indptr"].shape[1] - 1
+        return BlockGrid.regular(n_rows, n_columns, rows_per_block, n_columns)
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
-        capacity = max(1, *self.values)
-        widths = (capacity, self.dtype), (capacity, _INDEX), (grid.row_chunks[0] + 1, _INDEX)
-        return tuple(((grid.shape[0], width), dtype, (1, width)) for width, dtype in widths)
+        def one_row_per_block(width: int, dtype: np.dtype[Any]) -> ArraySpec:
+            return ArraySpec(shape=(len(grid.row_chunks), width), dtype=dtype, chunks=(1, width))
 
-    def divide(self, block: Any) -> tuple[Any, ...]:
+        capacity = max(1, *self.values)
+        data = one_row_per_block(capacity, self.dtype)
+        indices = one_row_per_block(capacity, _INDEX)
+        indptr = one_row_per_block(grid.row_chunks[0] + 1, _INDEX)
+        return data, indices, indptr
+
+    def divide(self, block: Csr) -> tuple[NDArray[Any], ...]:
         return block.data, block.indices, block.indptr
 
     def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> Csr:
-        rows = scipy.sparse.csr_array(tuple(parts), shape=(len(parts[2]) - 1, n_columns))
+        data, indices, indptr = parts
+        rows = scipy.sparse.csr_array((data, indices, indptr), shape=(len(indptr) - 1, n_columns))
         rows.has_canonical_format = True
         return rows
 
     def write(
-        self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
+        self,
+        arrays: Arrays,
+        grid: BlockGrid,
+        block_id: BlockId,
+        block: Csr,
+        rows: slice | NDArray[np.int64] = slice(0),
     ) -> Csr:
         i = block_id[0]
-        actual = (*block.shape, block.nnz)
         expected = (grid.row_chunks[i], grid.n_columns)
-        if actual != (*expected, self.values[i]):
+        if block.shape != expected or block.nnz != self.values[i]:
             raise DataError(
                 f"block {i} of X has shape {block.shape} and {block.nnz} values, expected "
                 f"{expected} and {self.values[i]}: its task graph produced different blocks "
@@ -201,15 +228,18 @@ class SparseFeatures(Features):
         return block[rows]
 
     def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Csr:
-        data, indices, indptr = (read_chunk(arrays[n], block_id)[0] for n in self.names)
-        max_rows = len(indptr) - 1
-        indptr = indptr[: min(max_rows, shape[0] - block_id[0] * max_rows) + 1]
+        n_rows, n_columns = shape
+        data, indices, indptr = (read_chunk(arrays[name], block_id)[0] for name in self.names)
+        rows_per_block = len(indptr) - 1
+        first_row = block_id[0] * rows_per_block
+        height = min(rows_per_block, n_rows - first_row)  # The last block may be shorter.
+        indptr = indptr[: height + 1]
         n_values = int(indptr[-1])
         if n_values < len(data):
             # We copy because a view would keep the padding alive in memory.
             data = data[:n_values].copy()
             indices = indices[:n_values].copy()
-        return self.join([data, indices, indptr], shape[1])
+        return self.join([data, indices, indptr], n_columns)
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
         X = super().blocks(arrays, grid, name)
@@ -248,12 +278,15 @@ class CategoricalFeatures(Features):
         return BlockGrid.regular(n_rows, n_columns, arrays["X/codes"].chunks[0], n_columns)
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
-        codes = len(self.sizes), np.min_scalar_type(-max(self.sizes))
-        widths = (codes, (self.n_numbers, self.dtype))[: len(self.names)]
-        rows = grid.row_chunks[0]
-        return tuple(((grid.n_rows, width), dtype, (rows, width)) for width, dtype in widths)
+        def chunked_by_rows(width: int, dtype: np.dtype[Any]) -> ArraySpec:
+            return ArraySpec((grid.n_rows, width), dtype, chunks=(grid.row_chunks[0], width))
 
-    def divide(self, block: Any) -> tuple[Any, ...]:
+        code_type = np.min_scalar_type(-max(self.sizes))  # the smallest signed dtype
+        codes = chunked_by_rows(len(self.sizes), code_type)
+        numbers = chunked_by_rows(self.n_numbers, self.dtype)
+        return (codes, numbers) if self.n_numbers else (codes,)
+
+    def divide(self, block: CategoricalBlock) -> tuple[NDArray[Any], ...]:
         return (block.codes, block.numbers) if self.n_numbers else (block.codes,)
 
     def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> CategoricalBlock:
@@ -286,7 +319,7 @@ class NoFeatures(Features):
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         return ()
 
-    def divide(self, block: Any) -> tuple[Any, ...]:
+    def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
         return ()
 
     def read_sample(self, arrays: Arrays, n_columns: int) -> NDArray[Any]:

@@ -53,7 +53,10 @@ def has_model(location: StoreLocation) -> bool:
 
 def locate_model(location: StoreLocation) -> StoreLocation:
     """Return the model's store if a location is a job's folder, and otherwise the location."""
-    if read_manifest(location) or (job := read_stored_job(location)) is None:
+    if read_manifest(location):
+        return location
+    job = read_stored_job(location)
+    if job is None:
         return location
     if job.status != FINISHED and not has_model(location):
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(job.updated_s))

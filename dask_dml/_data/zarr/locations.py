@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
 from shutil import rmtree
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from urllib.parse import parse_qsl, quote, urlsplit
 
 from dask.utils import parse_timedelta
@@ -42,11 +42,15 @@ from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import LOCK_PAUSES_S, as_local_path, is_locked, without_secrets
 from dask_dml.errors import IncompatibleError, StoreError
 
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # Names of the metadata files of a group or an array, in Zarr formats 3 and 2.
-METADATA_FILES = ("zarr.json", ".zgroup", ".zarray", ".zmetadata")
+METADATA_FILE = "zarr.json"  # the only one that we write
+METADATA_FILES = (METADATA_FILE, ".zgroup", ".zarray", ".zmetadata")
 # Names of the subgroups that each hold one version of a store's arrays; see `atomic_write`.
 _VERSION = re.compile(r"version-[0-9a-f]{32}")
 
@@ -63,6 +67,8 @@ _TRANSIENT_NAMES = re.compile(
 _REFUSED_NAMES = re.compile("PermissionError|Credentials|Authentication|TokenRetrieval")
 # Storage options that are not secret. The values of all others are redacted from error messages.
 _PUBLIC_OPTIONS = {"endpoint_url", "region_name"}
+# Shorter strings are not redacted, since they would match parts of ordinary words.
+_MIN_SECRET_LENGTH = 4
 
 
 class RetryingAccess:
@@ -77,14 +83,15 @@ class RetryingAccess:
         self, url: str, options: Mapping[str, Any] | None = None, wait_s: float | None = None
     ) -> None:
         self.url = without_secrets(url)
-        self._given = url, dict(options or {})
+        self._full_url = url
+        self._options = dict(options or {})
         default_s = read_setting("dml.store-wait", "40 seconds", parse_timedelta)
         self._wait_s = default_s if wait_s is None else wait_s
         self._outage_start_s: float | None = None
 
-    def __reduce__(self) -> tuple[type[RetryingAccess], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[type[RetryingAccess], tuple[object, ...]]:
         # A pickled copy, as sent to workers, keeps the retry timeout but forgets any outage.
-        return RetryingAccess, (*self._given, self._wait_s)
+        return RetryingAccess, (self._full_url, self._options, self._wait_s)
 
     async def request(self, call: Callable[[], Awaitable[T]]) -> T:
         """Await ``call()``, retrying with exponential backoff while the store is unresponsive.
@@ -106,15 +113,8 @@ class RetryingAccess:
                 return result
             if not is_transient(failure):
                 raise self.explain(failure)
-            # A request that started long after the previous outage began counts as a new outage.
-            if (
-                self._outage_start_s is None
-                or started_s > self._outage_start_s + 2.0 * self._wait_s
-            ):
-                self._outage_start_s = time.monotonic()
-                problem = f"{self.url} is not responding ({self._describe(failure)})"
-                logger.warning("%s: waiting for it, up to %g s", problem, self._wait_s)
-            remaining_s = self._outage_start_s + self._wait_s - time.monotonic()
+            deadline_s = self._note_outage(failure, started_s) + self._wait_s
+            remaining_s = deadline_s - time.monotonic()
             if remaining_s <= 0.0:
                 raise StoreError(
                     f"{self.url} has not responded for {self._wait_s:g} s "
@@ -123,6 +123,17 @@ class RetryingAccess:
                 )
             await asyncio.sleep(min(pause_s, remaining_s))
             pause_s = min(2.0 * pause_s, _LONGEST_PAUSE_S)
+
+    def _note_outage(self, failure: Exception, request_start_s: float) -> float:
+        """Return when the current outage began, and log it if it is new."""
+        start_s = self._outage_start_s
+        # A request that started long after the previous outage began counts as a new outage.
+        if start_s is not None and request_start_s <= start_s + 2.0 * self._wait_s:
+            return start_s
+        self._outage_start_s = time.monotonic()
+        problem = f"{self.url} is not responding ({self._describe(failure)})"
+        logger.warning("%s: waiting for it, up to %g s", problem, self._wait_s)
+        return self._outage_start_s
 
     def explain(self, error: Exception) -> StoreError:
         """Convert an error to a StoreError. If access was denied, say how to pass credentials."""
@@ -138,7 +149,7 @@ class RetryingAccess:
     def _describe(self, error: Exception) -> str:
         """Return an error's type and message, redacting any secrets from the URL and options."""
         text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-        for secret in list_secrets(*self._given):
+        for secret in list_secrets(self._full_url, self._options):
             text = text.replace(secret, "...")
         return without_secrets(text)
 
@@ -147,15 +158,16 @@ def list_secrets(url: str, options: Mapping[str, Any]) -> list[str]:
     """Return what may be secret in a URL and its options, plain and quoted, the longest first."""
     parts = urlsplit(url)
     given = [options, parts.password, [value for _, value in parse_qsl(parts.query)]]
-    secrets = {form for each in _iter_secrets(given) for form in (each, quote(each, safe=""))}
-    return sorted(secrets, key=len, reverse=True)
+    plain = set(_iter_secrets(given))
+    quoted = {quote(secret, safe="") for secret in plain}
+    return sorted(plain | quoted, key=len, reverse=True)
 
 
-def _iter_secrets(options: Any) -> Iterator[str]:
+def _iter_secrets(options: object) -> Iterator[str]:
     """Recursively yield every string in ``options`` that might be a secret."""
     if isinstance(options, Mapping):
         options = [value for name, value in options.items() if name not in _PUBLIC_OPTIONS]
-    if isinstance(options, str) and len(options) > 3:
+    if isinstance(options, str) and len(options) >= _MIN_SECRET_LENGTH:
         yield options
     elif isinstance(options, list | tuple | set):
         for value in options:
@@ -185,36 +197,40 @@ def is_refused(error: BaseException) -> bool:
 
 
 def _matches(error: BaseException, names: re.Pattern[str]) -> bool:
-    own = [cls.__name__ for cls in type(error).__mro__]
-    code = errno.errorcode.get(getattr(error, "errno", None) or 0, "")
-    return names.search(" ".join([*own, code])) is not None
+    """Whether ``names`` matches the name of an error's class, of a base class or of its errno."""
+    class_names = [cls.__name__ for cls in type(error).__mro__]
+    errno_name = errno.errorcode.get(getattr(error, "errno", None) or 0, "")
+    return names.search(" ".join([*class_names, errno_name])) is not None
 
 
-def _get_http_status(error: BaseException) -> Any:
+def _get_http_status(error: BaseException) -> int | None:
     """Return the HTTP status of an error or of its cause, or None if neither has one."""
-    for one in (error, error.__cause__):
-        response = getattr(one, "response", one)
+    for candidate in (error, error.__cause__):
+        response = getattr(candidate, "response", candidate)
         if isinstance(response, dict):  # botocore
-            return response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            return cast(int | None, response.get("ResponseMetadata", {}).get("HTTPStatusCode"))
         for name in ("status", "status_code", "code"):
-            if isinstance(status := getattr(response, name, None), int):
+            status = getattr(response, name, None)
+            if isinstance(status, int):
                 return status
     return None
 
 
-def is_url(store: Any) -> bool:
+def is_url(store: object) -> bool:
     """Whether a store or file is given as a URL other than ``file://`` or ``local://``."""
     return (
         isinstance(store, str) and "://" in store and not store.startswith(("file://", "local://"))
     )
 
 
-def options_of(store: Any, storage_options: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+def options_of(
+    store: object, storage_options: Mapping[str, Any] | None
+) -> Mapping[str, Any] | None:
     """Return ``storage_options`` if ``store`` is a URL, and otherwise None."""
     return storage_options if is_url(store) else None
 
 
-def check_options(storage_options: Mapping[str, Any] | None, stores: Any, name: str) -> None:
+def check_options(storage_options: Mapping[str, Any] | None, stores: object, name: str) -> None:
     """Raise IncompatibleError if ``storage_options`` is given but none of ``stores`` is a URL.
 
     ``stores`` holds the stores or files that the user passed. ``name`` is the name of the parameter
@@ -246,13 +262,15 @@ class RemoteStore(Store):
     Every request goes through `RetryingAccess`, which retries it while the store is unresponsive.
     """
 
-    supports_writes = supports_deletes = supports_listing = True
+    supports_writes = True
+    supports_deletes = True
+    supports_listing = True
 
     def __init__(self, store: Store, access: RetryingAccess, root: str = "") -> None:
         super().__init__()
         self.whole = store
         self.access = access
-        self._root = f"{root.strip('/')}/".lstrip("/")
+        self._root = f"{root.strip('/')}/".lstrip("/")  # empty, or with a final slash
 
     def at(self, name: str) -> RemoteStore:
         """Return the child ``name`` of this group as a separate store."""
@@ -261,6 +279,7 @@ class RemoteStore(Store):
     def list_parents(self) -> Sequence[tuple[str, StorePath]]:
         """List the folders above this group with their URLs, starting with the outermost."""
         parents = []
+        # First come the folders above the underlying store, and then those within it.
         if isinstance(self.whole, FsspecStore):
             for path in reversed(PurePosixPath(self.whole.path).parents):
                 if path.name:
@@ -284,7 +303,9 @@ class RemoteStore(Store):
     def __str__(self) -> str:
         return f"{self.access.url}/{self._root}".rstrip("/")
 
-    async def _request(self, function: Callable[..., Awaitable[T]], key: str, *arguments: Any) -> T:
+    async def _request(
+        self, function: Callable[..., Awaitable[T]], key: str, *arguments: object
+    ) -> T:
         """Call a method of the underlying store, with ``key`` taken relative to this group."""
         return await self.access.request(lambda: function(self._root + key, *arguments))
 
@@ -365,7 +386,7 @@ class FolderStore(LocalStore):
         return await super().set(key, value)
 
 
-def _filesystem(store: FsspecStore) -> Any:
+def _filesystem(store: FsspecStore) -> AbstractFileSystem:
     """Return a store's filesystem without the async wrapper that zarr adds to synchronous ones."""
     return getattr(store.fs, "sync_fs", store.fs)
 
@@ -406,7 +427,9 @@ class StoreLocation:
 
 def _normalize(url: str) -> str:
     """Strip trailing slashes from a URL, and collapse repeated ones."""
-    return re.sub(r"(?<=[^:/])/+$", "", re.sub(r"(?<=[^:/])//+", "/", url))
+    # The lookbehind spares the slashes after a protocol, as in "s3://".
+    collapsed = re.sub(r"(?<=[^:/])//+", "/", url)
+    return re.sub(r"(?<=[^:/])/+$", "", collapsed)
 
 
 def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = None) -> StoreLocation:
@@ -422,7 +445,8 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         return store
     path = ""
     if isinstance(store, StorePath):
-        store, path = store.store, store.path
+        path = store.path
+        store = store.store
     if is_url(store):
         access = RetryingAccess(_normalize(store), storage_options)
 
@@ -448,9 +472,8 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
 
 def _locate_folder(folder: Path) -> StoreLocation:
     # "absent/../store" looks empty, but names an existing store once a writer has made its parents.
-    return StoreLocation(
-        FolderStore(folder.resolve() if ".." in folder.parts else folder.absolute())
-    )
+    absolute = folder.resolve() if ".." in folder.parts else folder.absolute()
+    return StoreLocation(FolderStore(absolute))
 
 
 def list_names(location: StoreLocation) -> list[str]:
@@ -518,10 +541,10 @@ def remove(location: StoreLocation) -> None:
     is removed without touching its target.
     """
     if location.folder is None:
-        sync(location.store.delete(METADATA_FILES[0]))
+        sync(location.store.delete(METADATA_FILE))
         sync(location.store.delete_dir(""))
     elif location.folder.is_dir() and not location.folder.is_symlink():
-        (location.folder / METADATA_FILES[0]).unlink(missing_ok=True)
+        (location.folder / METADATA_FILE).unlink(missing_ok=True)
         # An interrupted writer may still be adding its last chunks, so the first attempt can fail.
         rmtree(location.folder, ignore_errors=True)
         if location.folder.exists():

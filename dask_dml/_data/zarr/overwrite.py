@@ -1,6 +1,6 @@
 """Decide whether a writer may use a location, and what it may delete there.
 
-A store is replaced only if it is recognisably ours, is of the same kind as the new one, and holds
+A store is replaced only if it is recognizably ours, is of the same kind as the new one, and holds
 no arrays or stores that someone else has added. Nothing is written inside another store.
 
 Our stores must stay replaceable when they are damaged or half written, so no checksum is verified
@@ -23,6 +23,7 @@ from zarr.buffer import default_buffer_prototype
 
 from dask_dml._compat.zarr import sync
 from dask_dml._data.zarr.locations import (
+    METADATA_FILE,
     METADATA_FILES,
     StoreLocation,
     get_enclosing_store,
@@ -130,15 +131,20 @@ def _describe_obstacle(location: StoreLocation, kind: str) -> str | None:
 
 
 def is_ours(location: StoreLocation) -> bool:
-    """Whether a folder is recognisably a store that we wrote, even if damaged or half written."""
-    content = _read(location, METADATA_FILES[0])
+    """Whether a folder is recognizably a store that we wrote, even if damaged or half written."""
+    content = _read(location, METADATA_FILE)
     root = _parse(content)
-    if "node_type" in root and isinstance(attributes := root.get("attributes"), dict):
+    is_root_intact = "node_type" in root
+    attributes = root.get("attributes")
+    if is_root_intact and isinstance(attributes, dict):
         return any(_is_manifest(name, value) for name, value in attributes.items())
     if _MANIFEST.search(content):
         return True
-    if "node_type" in root:
-        return False
+    return not is_root_intact and _has_our_files(location)
+
+
+def _has_our_files(location: StoreLocation) -> bool:
+    """Whether a folder that has lost its manifest holds files like those that we write."""
     if any(map(is_version, list_names(location))):
         return True
     keys = []
@@ -155,7 +161,7 @@ def is_ours(location: StoreLocation) -> bool:
 def list_unrelated_names(location: StoreLocation) -> set[str]:
     """List the files and folders, such as notes, that a user has put beside a store's arrays."""
     keys = list(_iter_content(location))
-    return {*map(_get_top_name, keys)} - _collect_store_names(keys)
+    return {_get_top_name(key) for key in keys} - _collect_store_names(keys)
 
 
 def _is_manifest(name: str, value: object) -> bool:
@@ -163,7 +169,8 @@ def _is_manifest(name: str, value: object) -> bool:
     if not isinstance(value, dict):
         return False
     has_our_name = name == "dask_dml" and not value.keys().isdisjoint(["format", "state"])
-    return has_our_name or ("uid" in value and str(value.get("written_by")).startswith("dask_dml "))
+    has_our_entries = "uid" in value and str(value.get("written_by")).startswith("dask_dml ")
+    return has_our_name or has_our_entries
 
 
 def _refusal(location: StoreLocation, obstacle: str) -> StoreExistsError:
@@ -175,7 +182,7 @@ def _infer_kind(location: StoreLocation, keys: Collection[str]) -> str | None:
     names = _collect_array_names(keys)
     if names == CHECKPOINT_NAMES:  # The manifest of a complete checkpoint calls it a model.
         return "checkpoint"
-    manifests = (_read(location, key) for key in keys if _without_version(key) == METADATA_FILES[0])
+    manifests = (_read(location, key) for key in keys if _without_version(key) == METADATA_FILE)
     for manifest in manifests:
         if _CHECKPOINT_ARRAYS.search(manifest):
             return "checkpoint"
@@ -188,24 +195,38 @@ def _infer_kind(location: StoreLocation, keys: Collection[str]) -> str | None:
 
 def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) -> Iterator[str]:
     """Yield the keys in one of our stores that others wrote, and that replacing would lose."""
-    manifest = _read(location, METADATA_FILES[0])
+    manifest = _read(location, METADATA_FILE)
     store_names = _collect_store_names(keys)
     for key in keys:
-        path = _without_version(key).rpartition("/")[0]
         if _get_top_name(key) not in store_names:
-            continue
+            continue  # Unrelated files are kept when the store is replaced.
+        path = _get_node_path(key)
         has_foreign_name = kind == "dataset" and path and _get_top_name(path) not in _DATASET_NAMES
         if has_foreign_name or not _OWN_KEY.fullmatch(key):
             yield key
         elif path and _is_metadata(key):
-            node = _parse(_read(location, key))
-            # The manifest maps the paths of its arrays to checksums.
-            is_listed = re.search(re.escape(json.dumps(path).encode()) + rb": \d+", manifest)
-            may_be_damaged = is_listed and not node.get("dimension_names")
-            is_foreign_array = node.get("node_type") == "array" and not _is_own_array(key, node)
-            is_foreign_group = node.get("node_type") == "group" and node.get("attributes")
-            if is_foreign_group or (is_foreign_array and not may_be_damaged):
+            metadata = _parse(_read(location, key))
+            if _is_foreign_node(key, metadata, manifest):
                 yield key
+
+
+def _is_foreign_node(key: str, metadata: dict[str, Any], manifest: bytes) -> bool:
+    """Whether someone else has added an array or a group to the store with this manifest."""
+    node_type = metadata.get("node_type")
+    if node_type == "group":
+        return bool(metadata.get("attributes"))  # Our subgroups have none.
+    if node_type != "array" or _is_own_array(key, metadata):
+        return False
+    # The manifest maps the paths of its arrays to checksums.
+    quoted_path = json.dumps(_get_node_path(key)).encode()
+    is_listed = re.search(re.escape(quoted_path) + rb": \d+", manifest)
+    is_ours_but_damaged = is_listed and not metadata.get("dimension_names")
+    return not is_ours_but_damaged
+
+
+def _get_node_path(key: str) -> str:
+    """Return the folder of a file, relative to its version of the store."""
+    return _without_version(key).rpartition("/")[0]
 
 
 def _is_own_array(key: str, metadata: dict[str, Any]) -> bool:
@@ -279,7 +300,7 @@ def _parse(content: bytes) -> dict[str, Any]:
 
 def iter_array_paths(location: StoreLocation) -> Iterator[str]:
     """Yield the paths of the arrays in any Zarr store. A store that is an array has the path ""."""
-    metadata = _parse(_read(location, METADATA_FILES[0]))
+    metadata = _parse(_read(location, METADATA_FILE))
     if metadata.get("node_type") == "array" or _read(location, ".zarray"):
         yield ""
     elif metadata or _read(location, ".zgroup"):

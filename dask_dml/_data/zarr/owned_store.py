@@ -26,4 +26,6 @@ class OwnedStore(Locked, WrapperStore[Store]):
         raise access_error(self.party)
 
     # Zarr reads in a thread of its own, where nobody has access.
-    get = get_partial_values = _get_many = _refuse
+    get = _refuse
+    get_partial_values = _refuse
+    _get_many = _refuse

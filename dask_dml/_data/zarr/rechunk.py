@@ -10,7 +10,7 @@ on another worker, writes identical bytes. Values are copied as they are stored.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -21,13 +21,14 @@ import numpy as np
 from dask.delayed import delayed
 from tqdm import tqdm
 
-from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, chunk_region
+from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, ceil_divide, chunk_region
 from dask_dml._data.compute import Worker, compute_tasks, current_workers, is_cluster
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import Features, SparseFeatures
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local
 from dask_dml._data.zarr.store import (
     MANAGED_KEYS,
+    Group,
     ZarrArray,
     check_all_chunks_arrived,
     create_array,
@@ -64,7 +65,7 @@ _FREE_MEMORY_FRACTION = 0.5
 # Fraction of a worker's memory limit that copying may use by default. The worker also holds other
 # data, and it starts spilling to disk at 60 % of the limit.
 _WORKER_LIMIT_FRACTION = 0.3
-_ID_BYTES = 64
+_ID_BYTES = 64  # the assumed size of a string in memory
 _BATCH_PER_THREAD = 4
 # Larger copy tasks reread fewer source chunks, but take more memory and leave threads idle. To keep
 # the tasks small, `plan_windows` accepts up to 25 % more chunk reads than the minimum.
@@ -85,7 +86,7 @@ class Stored:
         if self.grid.n_columns == 0:
             return _ID_BYTES * max(self.grid.row_chunks)
         rows_bytes = max(self.features.block_nbytes(self.grid))
-        return -(-rows_bytes * max(self.grid.column_chunks) // self.grid.n_columns)
+        return ceil_divide(rows_bytes * max(self.grid.column_chunks), self.grid.n_columns)
 
 
 def repartition(
@@ -110,27 +111,23 @@ def repartition(
         features = source.features
         if isinstance(features, SparseFeatures):
             features = _count_values(source, grid)
-        target = Stored(features, grid, {})
+        target = Stored(features, grid, arrays={})
         workers = current_workers()
         is_local = in_process or not is_cluster(workers)
         chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
         n_tasks, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
         n_batch = n_tasks if is_local else _BATCH_PER_THREAD * n_tasks
+
         try:
             with staged_write(location, overwrite, job=job) as group:
-                target.arrays.update(features.create(group, grid))
-                for name, array in source.arrays.items():
-                    if name in ("y", "sample_weight", "ids"):
-                        target.arrays[name] = create_array(
-                            group, name, array.shape, array.dtype, grid.row_chunks[:1]
-                        )
+                _create_target_arrays(group, source, target)
                 tasks = _plan_tasks(source, target, n_tasks, window_bytes)
                 _run(tasks, n_batch, is_local, callbacks)
                 check_all_chunks_arrived(target.arrays, location)
                 for name, array in source.arrays.items():
                     if name.startswith("sample/"):
                         write_whole(group, name, read_whole(array))
-                kept = {k: v for k, v in manifest.items() if k not in MANAGED_KEYS}
+                kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
                 changed = {"layout": layout, "features": features.manifest()}
                 mark_complete(group, "dataset", source.arrays, kept | changed)
         except DaskDMLError:
@@ -142,12 +139,23 @@ def repartition(
             ) from error
 
 
+def _create_target_arrays(group: Group, source: Stored, target: Stored) -> None:
+    """Create all arrays but those of the sample, and add them to ``target``."""
+    target.arrays.update(target.features.create(group, target.grid))
+    chunks = target.grid.row_chunks[:1]
+    for name, array in source.arrays.items():
+        if name in ("y", "sample_weight", "ids"):
+            target.arrays[name] = create_array(
+                group, name, shape=array.shape, dtype=array.dtype, chunks=chunks
+            )
+
+
 def _count_values(source: Stored, grid: BlockGrid) -> SparseFeatures:
     """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
-    counts = [
-        np.diff(read_chunk(source.arrays["X/indptr"], (i, 0))[0, : n_rows + 1])
-        for i, n_rows in enumerate(source.grid.row_chunks)
-    ]
+    counts = []
+    for i, n_rows in enumerate(source.grid.row_chunks):
+        (padded_indptr,) = read_chunk(source.arrays["X/indptr"], (i, 0))
+        counts.append(np.diff(padded_indptr[: n_rows + 1]))
     return SparseFeatures.of_rows(source.features.dtype, np.concatenate(counts), grid)
 
 
@@ -180,9 +188,13 @@ def plan_budget(
             f"memory_bytes is {memory_bytes:,}, and copying chunks of {chunk_bytes:,} bytes takes "
             f"{task_bytes:,}{where}: allow {needed_bytes:,}, or use smaller chunks"
         )
-    n_tasks = min(n_threads, int(memory_bytes // task_bytes)) if is_local else n_threads
-    window_bytes = int(memory_bytes) // n_tasks - _CHUNK_COPIES * chunk_bytes
-    n_at_once = n_tasks if is_local else sum(worker.n_threads for worker in workers)
+    if is_local:
+        n_per_process = min(n_threads, int(memory_bytes // task_bytes))
+        n_at_once = n_per_process
+    else:
+        n_per_process = n_threads
+        n_at_once = sum(worker.n_threads for worker in workers)
+    window_bytes = int(memory_bytes) // n_per_process - _CHUNK_COPIES * chunk_bytes
     return n_at_once, window_bytes
 
 
@@ -224,9 +236,8 @@ def _run(
         report(0)
         for start in range(0, len(remaining), n_batch):
             batch = remaining[start : start + n_batch]
-            compute_tasks(
-                [delayed(task.call, pure=False, traverse=False)() for task in batch], is_local
-            )
+            calls = [delayed(task.call, pure=False, traverse=False)() for task in batch]
+            compute_tasks(calls, is_local)
             report(sum(task.nbytes for task in batch))
 
 
@@ -236,36 +247,57 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
     # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
     window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_tasks)
     tasks = []
-
-    def plan(
-        copy: Callable[[Region], None],
-        shape: Shape,
-        chunks: tuple[Shape, Shape],  # chunk shapes of the source array and the target array
-        itemsize: int,
-        written: Collection[tuple[int, ...]],
-    ) -> None:
-        for window in plan_windows(shape, *chunks, itemsize, window_bytes):
-            nbytes = itemsize * math.prod(stop - start for start, stop in window)
-            is_done = all(index in written for index in chunks_within(chunks[1], window))
-            tasks.append(Task(partial(copy, window), nbytes, is_done))
-
     names = list(target.arrays)
-    if isinstance(features, SparseFeatures):  # The three CSR arrays are copied together.
+    if isinstance(features, SparseFeatures):
+        tasks += _plan_sparse_tasks(source, target, window_bytes)
         names = [name for name in names if name not in features.names]
-        written = [{i for i, _ in written_chunks(target.arrays[name])} for name in features.names]
-        chunks = source.grid.row_chunks[:1], target.grid.row_chunks[:1]
-        # The size per row is doubled, because concatenating the source blocks copies their rows.
-        row_bytes = -(-2 * max(features.block_nbytes(target.grid)) // chunks[1][0])
-        copy = partial(_copy_sparse_rows, source, target)
-        done = {(i,) for i in set.intersection(*written)}
-        plan(copy, (target.grid.n_rows,), chunks, row_bytes, done)
     for name in names:
-        old = source.arrays[name]
-        new = target.arrays[name]
-        itemsize = _ID_BYTES if old.dtype.kind == "T" else old.dtype.itemsize
-        copy = partial(_copy_window, old, new)
-        plan(copy, old.shape, (old.chunks, new.chunks), itemsize, written_chunks(new))
+        tasks += _plan_array_tasks(source.arrays[name], target.arrays[name], window_bytes)
     return tasks
+
+
+def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[Task]:
+    itemsize = _ID_BYTES if source.dtype.kind == "T" else source.dtype.itemsize
+    written = written_chunks(target)
+    windows = plan_windows(
+        source.shape, source.chunks, target.chunks, itemsize=itemsize, window_bytes=window_bytes
+    )
+    return [
+        Task(
+            call=partial(_copy_window, source, target, window),
+            nbytes=itemsize * _count_elements(window),
+            is_done=written.issuperset(chunks_within(target.chunks, window)),
+        )
+        for window in windows
+    ]
+
+
+def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[Task]:
+    """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
+    by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
+    written = {(i,) for i, _ in set.intersection(*by_array)}
+    height = target.grid.row_chunks[0]
+    # The size per row is doubled, because concatenating the source blocks copies their rows.
+    row_bytes = ceil_divide(2 * max(target.features.block_nbytes(target.grid)), height)
+    windows = plan_windows(
+        shape=(target.grid.n_rows,),
+        source_chunks=source.grid.row_chunks[:1],
+        target_chunks=(height,),
+        itemsize=row_bytes,
+        window_bytes=window_bytes,
+    )
+    return [
+        Task(
+            call=partial(_copy_sparse_rows, source, target, window),
+            nbytes=row_bytes * _count_elements(window),
+            is_done=written.issuperset(chunks_within((height,), window)),
+        )
+        for window in windows
+    ]
+
+
+def _count_elements(region: Region) -> int:
+    return math.prod(stop - start for start, stop in region)
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
@@ -287,11 +319,12 @@ def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
     parts = []
     for (i,) in chunks_within(source.grid.row_chunks[:1], window):
         block = source.features.read(source.arrays, shape, (i, 0))
-        parts.append(block[overlap((source.grid.row_bounds(i),), window)[0]])
+        (in_window,) = overlap((source.grid.row_bounds(i),), window)
+        parts.append(block[in_window])
     rows = stack_rows(parts)
     for (i,) in chunks_within(target.grid.row_chunks[:1], window):
-        (own,) = overlap(window, (target.grid.row_bounds(i),))
-        target.features.write(target.arrays, target.grid, (i, 0), rows[own])
+        (in_block,) = overlap(window, (target.grid.row_bounds(i),))
+        target.features.write(target.arrays, target.grid, (i, 0), rows[in_block])
 
 
 def plan_windows(
@@ -306,17 +339,18 @@ def plan_windows(
     """
     sizes = []
     for length, chunk in zip(shape, target_chunks, strict=True):
-        n_chunks = -(-length // chunk)
+        n_chunks = ceil_divide(length, chunk)
         # List the window lengths that split this axis into 1, 2, 3, ... nearly equal parts. Each
         # length is a whole number of chunks.
-        sizes.append(sorted({-(-n_chunks // n) * chunk for n in range(1, n_chunks + 1)}))
+        sizes.append(sorted({ceil_divide(n_chunks, n) * chunk for n in range(1, n_chunks + 1)}))
     n_reads = {
         window: math.prod(map(_count_reads, shape, source_chunks, window))
         for window in product(*sizes)
         if math.prod(window) * itemsize <= window_bytes or window == target_chunks
     }
     max_reads = _MAX_READ_RATIO * min(n_reads.values())
-    window = min((w for w, n in n_reads.items() if n <= max_reads), key=math.prod)
+    economical = [window for window, count in n_reads.items() if count <= max_reads]
+    window = min(economical, key=math.prod)
     whole = tuple((0, length) for length in shape)
     return [chunk_region(shape, window, index) for index in chunks_within(window, whole)]
 
@@ -324,17 +358,26 @@ def plan_windows(
 def _count_reads(length: int, chunk: int, window: int) -> int:
     """Count the chunk reads needed to read an axis in consecutive pieces of length ``window``."""
     starts = range(0, length, window)
-    return sum(-(-min(start + window, length) // chunk) - start // chunk for start in starts)
+    return sum(len(_chunk_range(start, min(start + window, length), chunk)) for start in starts)
+
+
+def _chunk_range(start: int, stop: int, chunk: int) -> range:
+    """Return the indices of the chunks of length ``chunk`` that overlap a range of an axis."""
+    return range(start // chunk, ceil_divide(stop, chunk))
 
 
 def chunks_within(chunks: Shape, region: Region) -> list[tuple[int, ...]]:
     """Return the indices of all chunks that overlap a region, in row-major order."""
-    spans = zip(region, chunks, strict=True)
-    return list(product(*(range(a // size, -(-b // size)) for (a, b), size in spans)))
+    by_axis = [
+        _chunk_range(start, stop, chunk)
+        for (start, stop), chunk in zip(region, chunks, strict=True)
+    ]
+    return list(product(*by_axis))
 
 
 def overlap(region: Region, other: Region) -> tuple[slice, ...]:
     """Return slices that select the intersection of two regions, relative to the first region."""
     return tuple(
-        slice(max(a, c) - a, min(b, d) - a) for (a, b), (c, d) in zip(region, other, strict=True)
+        slice(max(start, other_start) - start, min(stop, other_stop) - start)
+        for (start, stop), (other_start, other_stop) in zip(region, other, strict=True)
     )

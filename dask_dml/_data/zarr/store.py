@@ -38,7 +38,13 @@ from zarr.storage import LocalStore, StorePath
 
 from dask_dml._compat.zarr import sync
 from dask_dml._data.chunking import MAX_CHUNK_BYTES, chunk_region
-from dask_dml._data.zarr.locations import METADATA_FILES, StoreLocation, is_version, list_names
+from dask_dml._data.zarr.locations import (
+    METADATA_FILE,
+    METADATA_FILES,
+    StoreLocation,
+    is_version,
+    list_names,
+)
 from dask_dml._data.zarr.overwrite import is_ours, iter_array_paths
 from dask_dml._data.zarr.owned_store import OwnedStore
 from dask_dml._utils.version import __version__
@@ -71,6 +77,10 @@ _MAX_CHUNKS = 10_000_000
 _MAPPED_BYTES = 100_000
 _HALF_WRITTEN = "is half written: its writer was interrupted or is still running. Write it again"
 _MAX_LISTED_ARRAYS = 50
+# The size of a chunk's checksum, and of the lengths in the formats of Blosc and of strings.
+_UINT32_BYTES = 4
+# `write_whole` makes chunks of at most this size, well below the limit of Blosc.
+_WHOLE_CHUNK_BYTES = MAX_CHUNK_BYTES // 8
 
 
 def read_store(
@@ -98,7 +108,7 @@ def read_store(
 
 def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
     try:
-        manifest = _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
+        manifest = _parse_manifest(read_file(location.store, METADATA_FILE), location.url)
     except FileNotFoundError as error:
         raise StoreFormatError(_explain_absence(location)) from error
     if not manifest:
@@ -123,30 +133,39 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
         if not is_inside or not (version is None or is_version(version)):
             raise StoreFormatError(f"{location.url} names an array outside of itself, {name!r}")
         path = name if version is None else f"{version}/{name}"
-        what = f"{location.url} is damaged: array {name!r}"
+        damaged = f"{location.url} is damaged: array {name!r}"
         try:
             content, actual_checksum = _read_metadata(location.store, path)
         except FileNotFoundError as error:
-            raise StoreFormatError(f"{what} is missing") from error
+            raise StoreFormatError(f"{damaged} is missing") from error
         if actual_checksum != checksum:
-            raise StoreFormatError(f"{what} has other metadata than when it was written")
+            raise StoreFormatError(f"{damaged} has other metadata than when it was written")
         metadata = json.loads(bytes(content))
-        codecs = " ".join(codec["name"] for codec in metadata["codecs"])
-        is_big_endian = "big" in str(metadata["codecs"][0])
-        if metadata["zarr_format"] != 3 or not _CODECS.fullmatch(codecs) or is_big_endian:
-            raise StoreFormatError(
-                f"array {name!r} of {location.url} was not written by dask_dml, and is not read: "
-                f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
-            )
-        # Zarr would allocate a fill value of any width, and other keys let arrays share chunks.
-        has_plain_type = isinstance(metadata["data_type"], str)
-        has_own_chunks = metadata["chunk_key_encoding"]["name"] == "default"
-        if not (has_plain_type and has_own_chunks):
-            raise StoreFormatError(f"{what} has a type or chunk keys that dask_dml does not write")
+        _check_array_format(metadata, name, location.url)
         arrays[name] = zarr.Array.from_dict(StorePath(location.store, path), metadata)
-        if (n_chunks := math.prod(arrays[name].cdata_shape)) > _MAX_CHUNKS:
-            raise StoreFormatError(f"{what} has {n_chunks:,} chunks")
+        n_chunks = math.prod(arrays[name].cdata_shape)
+        if n_chunks > _MAX_CHUNKS:
+            raise StoreFormatError(f"{damaged} has {n_chunks:,} chunks")
     return arrays
+
+
+def _check_array_format(metadata: dict[str, Any], name: str, url: str) -> None:
+    """Raise StoreFormatError unless an array uses only features of Zarr that we write."""
+    codecs = " ".join(codec["name"] for codec in metadata["codecs"])
+    is_big_endian = "big" in str(metadata["codecs"][0])
+    if metadata["zarr_format"] != 3 or not _CODECS.fullmatch(codecs) or is_big_endian:
+        raise StoreFormatError(
+            f"array {name!r} of {url} was not written by dask_dml, and is not read: "
+            f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
+        )
+    # Zarr would allocate a fill value of any width, and other keys let arrays share chunks.
+    has_plain_type = isinstance(metadata["data_type"], str)
+    has_own_chunks = metadata["chunk_key_encoding"]["name"] == "default"
+    if not (has_plain_type and has_own_chunks):
+        raise StoreFormatError(
+            f"{url} is damaged: array {name!r} has a type or chunk keys that dask_dml does not "
+            "write"
+        )
 
 
 def _explain_absence(location: StoreLocation) -> str:
@@ -157,7 +176,7 @@ def _explain_absence(location: StoreLocation) -> str:
             "Parquet or svmlight files with ingest"
         )
     names = list_names(location)
-    if not {*names}.isdisjoint(METADATA_FILES):
+    if any(name in METADATA_FILES for name in names):
         return _explain_foreign_store(location)
     if is_ours(location):
         return f"{location.url} {_HALF_WRITTEN}"
@@ -192,7 +211,7 @@ def _explain_foreign_store(location: StoreLocation) -> str:
 def read_manifest(location: StoreLocation) -> dict[str, Any]:
     """Read a store's ``dask_dml`` metadata. Returns {} if it is missing or damaged."""
     try:
-        return _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
+        return _parse_manifest(read_file(location.store, METADATA_FILE), location.url)
     except (FileNotFoundError, StoreFormatError):
         return {}
 
@@ -207,7 +226,8 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
     if not isinstance(manifest, dict) or manifest.keys().isdisjoint(["format", "checksum"]):
         return {}
     is_intact = manifest.get("checksum") == _checksum(manifest)
-    if manifest.get("format") != FORMAT and (is_intact or "checksum" not in manifest):
+    is_format_credible = is_intact or "checksum" not in manifest  # Other formats may have none.
+    if is_format_credible and manifest.get("format") != FORMAT:
         raise StoreVersionError(
             f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT}: open it "
             f"with the version that wrote it, {manifest.get('written_by')}, or write it again"
@@ -228,7 +248,7 @@ def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
     attributes = {_KEY: plain | {"checksum": _checksum(plain)}}
     metadata = {"attributes": attributes, "zarr_format": 3, "node_type": "group"}
     content = default_buffer_prototype().buffer.from_bytes(json.dumps(metadata, indent=2).encode())
-    sync(store.set(METADATA_FILES[0], content))
+    sync(store.set(METADATA_FILE, content))
 
 
 def _checksum(manifest: dict[str, Any]) -> int:
@@ -255,7 +275,7 @@ def mark_complete(group: Group, kind: str, names: Iterable[str], manifest: dict[
 
 def _read_metadata(store: Store, name: str) -> tuple[memoryview, int]:
     """Return the metadata of an array, and its checksum."""
-    content = read_file(store, f"{name}/{METADATA_FILES[0]}")
+    content = read_file(store, f"{name}/{METADATA_FILE}")
     return content, int(google_crc32c.value(bytes(content)))
 
 
@@ -276,7 +296,7 @@ def read_whole(array: ZarrArray) -> NDArray[Any]:
     while chunks:
         block_id, values = chunks.popitem()
         region = chunk_region(array.shape, array.chunks, block_id)
-        out[tuple(slice(*side) for side in region)] = values
+        out[tuple(slice(start, stop) for start, stop in region)] = values
     return out
 
 
@@ -313,27 +333,33 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
 
 def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
-    content = encoded[:-4]
-    stored_crc = int.from_bytes(encoded[-4:], "little")
+    content = encoded[:-_UINT32_BYTES]
+    stored_crc = _read_uint32(encoded, offset=len(content))
     # Before version 1.9, google_crc32c does not accept a memoryview.
     crc = google_crc32c.value(np.frombuffer(content, np.uint8))
     if crc != stored_crc:
         raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
-    is_compressed = len(array.compressors) > 1
+
+    is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
     nbytes = len(content)
     if is_compressed:
         # The Blosc header holds the uncompressed size and the compressed size.
-        nbytes, n_encoded = (int.from_bytes(content[i : i + 4], "little") for i in (4, 12))
+        nbytes = _read_uint32(content, offset=4)
+        n_encoded = _read_uint32(content, offset=12)
         if n_encoded != len(content):
             raise ValueError(f"it has {len(content)} bytes, and {n_encoded} were compressed")
+
     if array.dtype.kind == "T":
         texts = blosc.decompress(content) if is_compressed else content
         # The count comes first, and each string begins with four bytes for its length.
-        if 4 * (n_texts := int.from_bytes(texts[:4], "little")) > nbytes:
+        n_texts = _read_uint32(texts, offset=0)
+        if _UINT32_BYTES * n_texts > nbytes:
             raise ValueError(f"it holds {nbytes} bytes, too few for {n_texts} strings")
         return np.reshape(VLenUTF8().decode(texts), array.chunks)
+
     dtype = array.dtype.newbyteorder("<")
-    if nbytes != (expected_bytes := math.prod(array.chunks) * dtype.itemsize):
+    expected_bytes = math.prod(array.chunks) * dtype.itemsize
+    if nbytes != expected_bytes:
         raise ValueError(f"it holds {nbytes} bytes, not {expected_bytes}")
     if not is_compressed:
         return np.frombuffer(content, dtype).reshape(array.chunks)
@@ -342,6 +368,10 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     values = np.empty(array.chunks, dtype)
     blosc.decompress(content, values)
     return values
+
+
+def _read_uint32(content: bytes | memoryview, offset: int) -> int:
+    return int.from_bytes(content[offset : offset + _UINT32_BYTES], "little")
 
 
 def read_file(store: Store, key: str) -> memoryview:
@@ -410,14 +440,20 @@ def create_array(
 def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = True) -> None:
     """Create an array and write all of its values."""
     chunks = tuple(max(1, size) for size in values.shape)
-    if chunks:
-        row_bytes = max(1, values.nbytes // chunks[0])
-        chunks = (min(max(1, MAX_CHUNK_BYTES // 8 // row_bytes), chunks[0]), *chunks[1:])
-    create_array(group, name, values.shape, values.dtype, chunks, compress)[...] = values
+    if values.ndim > 0:
+        n_rows, *widths = chunks
+        row_bytes = max(1, values.nbytes // n_rows)
+        max_rows = max(1, _WHOLE_CHUNK_BYTES // row_bytes)
+        chunks = (min(n_rows, max_rows), *widths)
+    array = create_array(group, name, values.shape, values.dtype, chunks=chunks, compress=compress)
+    array[...] = values
 
 
 def write_chunk(
-    array: ZarrArray, block_id: tuple[int, ...], values: Any, rows: Any = slice(0)
+    array: ZarrArray,
+    block_id: tuple[int, ...],
+    values: NDArray[Any],
+    rows: slice | NDArray[np.int64] = slice(0),
 ) -> NDArray[Any]:
     """Write one chunk, and return ``values[rows]``.
 
@@ -433,10 +469,10 @@ def write_chunk(
             f"block {block_id} of {array.basename} has shape {values.shape}, its dask chunks say "
             f"{expected}: its task graph produces other chunks than it declares"
         )
-    array[tuple(slice(*side) for side in region)] = values
+    array[tuple(slice(start, stop) for start, stop in region)] = values
     if isinstance(array.store, LocalStore):
         folder = array.store.root
-        if not (folder / METADATA_FILES[0]).exists():
+        if not (folder / METADATA_FILE).exists():
             # The unfinished store had already been deleted, and this write recreated its folder.
             rmtree(folder, ignore_errors=True)
             raise StoreError(f"{folder} was abandoned while a block was being written")
@@ -452,7 +488,9 @@ def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
 
     keys = sync(read())
     encode = array.metadata.encode_chunk_key
-    return {at for at in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(at)}" in keys}
+    return {
+        index for index in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(index)}" in keys
+    }
 
 
 def check_all_chunks_arrived(arrays: dict[str, ZarrArray], location: StoreLocation) -> None:

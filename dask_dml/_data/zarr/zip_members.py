@@ -41,7 +41,7 @@ class Unpacker:
         """Check the sizes of the members with the needed names, and then unpack them."""
         with zipfile.ZipFile(io.BytesIO(self._content)) as archive:
             self.files = dict.fromkeys(archive.namelist(), b"") | self.files
-            members = [each for each in archive.infolist() if is_needed(each.filename)]
+            members = [member for member in archive.infolist() if is_needed(member.filename)]
             for member in members:
                 # `zipfile` cannot limit the output of the other methods.
                 if member.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
@@ -55,7 +55,10 @@ class Unpacker:
     def salvage(self, is_needed: Callable[[str], bool]) -> None:
         """Unpack as much as possible, even without the index that `zipfile` needs."""
         stream = io.BytesIO(self._content)
-        while len(header := stream.read(_MEMBER_HEADER.size)) == _MEMBER_HEADER.size:
+        while True:
+            header = stream.read(_MEMBER_HEADER.size)
+            if len(header) < _MEMBER_HEADER.size:
+                break
             signature, data_bytes, name_bytes, extra_bytes = _MEMBER_HEADER.unpack(header)
             encoded_name = stream.read(name_bytes)
             if signature != b"PK\x03\x04" or len(encoded_name) < name_bytes:
@@ -68,6 +71,7 @@ class Unpacker:
             self._keep(name, data)
 
     def _inflate(self, deflated: bytes) -> bytes:
+        """Inflate a member, but stop one byte past the limit, so that `_reserve` refuses it."""
         too_many_bytes = self._limit_bytes - self._used_bytes + 1
         try:
             return zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, too_many_bytes)
