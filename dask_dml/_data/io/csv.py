@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from io import StringIO
+from io import SEEK_END, StringIO
 from itertools import islice, pairwise
-from typing import Any
+from typing import IO, TYPE_CHECKING, Any
 from zipfile import ZipFile
 
 import numpy as np
@@ -34,6 +34,9 @@ from dask_dml._data.io.file_schema import (
     unique_names,
 )
 from dask_dml.errors import IngestError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
 # covers nearly all of latin-1.
@@ -94,57 +97,77 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
         _check_archive(file)
     with file.open("infer") as stream:
         content = stream.read(_HEAD_BYTES)
-        begins = (name for begin, name in _ENCODING_SIGNATURES.items() if begin.match(content))
-        encoding = codecs.lookup(options.encoding or next(begins, "utf-8")).name
-        try:
-            text = codecs.getincrementaldecoder(encoding)().decode(content)  # may end mid-character
-        except UnicodeDecodeError:
-            if options.encoding:
-                raise
-            encoding = _FALLBACK_ENCODING
-            text = content.decode(encoding)
+        encoding, text = _decode_head(content, options.encoding)
     is_wide = encoding.startswith(("utf-16", "utf-32"))
-    is_seekable = not (is_wide or file.path.lower().endswith(COMPRESSIONS)) and b"\n" in content
+    is_compressed = file.path.lower().endswith(COMPRESSIONS)
+    is_seekable = not is_wide and not is_compressed and b"\n" in content
+
+    # Skip a byte order mark, blank lines and Excel's "sep=" line. `start` is the position in the
+    # bytes `head` at which the remaining `text` begins.
     head = content if is_seekable else _plain_lines(text)
     start = len(head) - len(head.lstrip(codecs.BOM_UTF8 + b"\r\n"))
     text = text.lstrip("\ufeff\r\n")
     if not text:
         raise IngestError(f"{file.url} cannot be read: it is empty. Leave it out of the source")
-    separators = [options.sep] if options.sep else [*_SEPARATORS]
-    if marked := _SEP_LINE.match(text):
-        start = start + len(marked[0])
-        text = text[marked.end() :]
-        separators = separators if options.sep else [marked[1]]
+    separators = list(_SEPARATORS)
+    if sep_line := _SEP_LINE.match(text):
+        start += sep_line.end()
+        text = text[sep_line.end() :]
+        separators = [sep_line[1]]
+    if options.sep:
+        separators = [options.sep]
+
     is_cut = len(content) == _HEAD_BYTES
     candidates = {sep: _first_rows(text, sep, is_cut) for sep in separators}
-    sep = max(candidates, key=lambda each: _score_separator(*candidates[each]))
-    n_notes, (first, *others) = candidates[sep]
-    names = [name.strip() for name in first]
-    is_last_empty = bool(others) and not any(row[-1] for row in others)
-    if others and {len(row) for row in others} == {len(names) + 1}:
-        if not is_last_empty:
-            raise IngestError(
-                f"{file.url} has {len(names)} names of columns, and {len(names) + 1} values in its "
-                f"rows, such as {others[0][0]!r} to {others[0][-1]!r}: write a name for each "
-                f"column, or pass another sep=... than {sep!r}"
-            )
-        names.append("")  # the rows have a trailing separator, but the header does not
-    names = [  # name the unnamed columns as pandas does
-        name or ("" if is_last_empty and j + 1 == len(names) else f"Unnamed: {j}")
-        for j, name in enumerate(names)
-    ]
-    unique_names(names, file.url)  # raises an error for duplicate names
-    ends = start + _locate_row_ends(head[start:], sep)
+    sep = max(candidates, key=lambda candidate: _score_separator(*candidates[candidate]))
+    n_notes, rows = candidates[sep]
+    names = _name_columns(rows, sep, file.url)
+
+    row_ends = start + _locate_row_ends(head[start:], sep)
+    header_end = int(row_ends[n_notes]) if n_notes < len(row_ends) else len(head)
     return CsvPart(
         file,
-        file.filesystem.size(file.path) or 0,
-        sep,
-        encoding,
-        tuple(names),
-        int(ends[n_notes]) if n_notes < len(ends) else len(head),
+        file_bytes=file.filesystem.size(file.path) or 0,
+        sep=sep,
+        encoding=encoding,
+        names=tuple(names),
+        start=header_end,
         is_seekable=is_seekable,
         note=text.splitlines()[0] if n_notes else "",
     )
+
+
+def _decode_head(content: bytes, given_encoding: str | None) -> tuple[str, str]:
+    """Return the encoding and the text of a file's first bytes, which may end mid-character."""
+    detected = (name for pattern, name in _ENCODING_SIGNATURES.items() if pattern.match(content))
+    encoding = codecs.lookup(given_encoding or next(detected, "utf-8")).name
+    try:
+        return encoding, codecs.getincrementaldecoder(encoding)().decode(content)
+    except UnicodeDecodeError:
+        if given_encoding:
+            raise
+        return _FALLBACK_ENCODING, content.decode(_FALLBACK_ENCODING)
+
+
+def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
+    """Return `CsvPart.names`, given the header and the first rows after it."""
+    header, *body = rows
+    names = [name.strip() for name in header]
+    is_last_empty = bool(body) and not any(row[-1] for row in body)
+    has_extra_field = {len(row) for row in body} == {len(names) + 1}
+    if has_extra_field:
+        if not is_last_empty:
+            raise IngestError(
+                f"{url} has {len(names)} names of columns, and {len(names) + 1} values in its "
+                f"rows, such as {body[0][0]!r} to {body[0][-1]!r}: write a name for each "
+                f"column, or pass another sep=... than {sep!r}"
+            )
+        names.append("")  # the rows have a trailing separator, but the header does not
+    for j, name in enumerate(names):
+        is_after_trailing_separator = is_last_empty and j == len(names) - 1
+        if not name and not is_after_trailing_separator:
+            names[j] = f"Unnamed: {j}"  # as in pandas
+    return unique_names(names, url)
 
 
 def _check_archive(file: File) -> None:
@@ -174,14 +197,16 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
         rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
     if is_cut and 2 < len(rows) < _HEAD_ROWS:
         rows.pop()
-    counts = Counter(map(len, filter(None, rows)))
-    width = max(counts, key=lambda each: (counts[each], each), default=0)
+    counts = Counter(len(row) for row in rows if row)
+    usual_width = max(counts, key=lambda width: (counts[width], width), default=0)
     n_notes = 0
-    for at, row in enumerate(rows):
-        is_full = len(row) == width and all(row)
-        if is_full and not any(map(_NO_NAME.fullmatch, row)):
-            n_notes = at
-        if is_full or len(row) > width or any(row[1:]):
+    for number, row in enumerate(rows):
+        is_full = len(row) == usual_width and all(row)
+        is_header = is_full and not any(map(_NO_NAME.fullmatch, row))
+        if is_header:
+            n_notes = number
+        may_be_preamble = not is_full and len(row) <= usual_width and not any(row[1:])
+        if not may_be_preamble:
             break
     return n_notes, [row for row in rows[n_notes:] if row]
 
@@ -194,7 +219,9 @@ def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, b
     """
     n_names = len(rows[0]) if rows else 0
     widths = {len(row) for row in rows[1:]}
-    return n_names > 1, widths in (set(), {n_names}, {n_names + 1}), not n_notes, n_names
+    # A trailing separator gives every row one more field than the header.
+    is_regular = widths in (set(), {n_names}, {n_names + 1})
+    return n_names > 1, is_regular, n_notes == 0, n_names
 
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
@@ -235,32 +262,34 @@ def scan_file(
     return parts, summaries
 
 
-def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
+def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
     """Split a file at row boundaries, and yield each part with its bytes (at least one part)."""
     if not whole.is_seekable:
         yield whole, _read_content(whole, stream)
         return
     start = whole.start
     size = PART_BYTES
-    n_bytes = stream.seek(0, 2)
+    n_bytes = stream.seek(0, SEEK_END)
     while True:
         # Find the end of the part's last line first, so that a single read suffices. Appending the
         # rest of that line afterwards would copy the whole buffer, which is slower than parsing it.
         end = min(_next_line_start(stream, start + size), n_bytes)
         stream.seek(start)
         content = stream.read(end - start)
-        if end < n_bytes:
-            ends = _locate_row_ends(content, whole.sep)
-            content = content[: ends[-1] if len(ends) else 0]
-        if content or end == n_bytes:
-            yield replace(whole, start=start, end=start + len(content)), content
         if end == n_bytes:
+            yield replace(whole, start=start, end=start + len(content)), content
             return
-        start = start + len(content)
-        size = PART_BYTES if content else 2 * size
+        row_ends = _locate_row_ends(content, whole.sep)
+        if len(row_ends) == 0:  # All line breaks are inside a quoted field.
+            size *= 2
+            continue
+        content = content[: row_ends[-1]]
+        yield replace(whole, start=start, end=start + len(content)), content
+        start += len(content)
+        size = PART_BYTES
 
 
-def _next_line_start(stream: Any, offset: int) -> int:
+def _next_line_start(stream: IO[bytes], offset: int) -> int:
     """Return the position of the first line that starts at or after ``offset``."""
     stream.seek(offset - 1)
     stream.readline()
@@ -272,8 +301,9 @@ def _locate_row_ends(content: bytes, sep: str) -> NDArray[np.intp]:
 
     ``content`` must start at the beginning of a row.
     """
-    ends = np.flatnonzero(np.frombuffer(content, np.uint8) == ord("\n")) + 1
-    return np.asarray(ends[np.searchsorted(_locate_quotes(content, sep), ends) % 2 == 0])
+    line_ends = np.flatnonzero(np.frombuffer(content, np.uint8) == ord("\n")) + 1
+    n_quotes_before = np.searchsorted(_locate_quotes(content, sep), line_ends)
+    return np.asarray(line_ends[n_quotes_before % 2 == 0])
 
 
 def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
@@ -285,22 +315,24 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
         return np.empty(0, np.intp)
     characters = np.frombuffer(content, np.uint8)
     quotes = np.flatnonzero(characters == ord('"'))
-    is_border = np.isin(np.arange(256), [*f'{sep}\r\n"'.encode()])
+    # This table tells for each byte whether an opening quote may follow it.
+    is_border = np.isin(np.arange(256), list(f'{sep}\r\n"'.encode()))
 
     def may_begin(marks: NDArray[np.intp]) -> NDArray[np.bool_]:
         is_after_border: NDArray[np.bool_] = is_border[characters[marks - 1]] | (marks == 0)
         return is_after_border
 
+    # Usually, the quotes simply open and close fields in turn.
     if may_begin(quotes[::2]).all():
         return quotes
     delimiting: list[int] = []
-    for at, is_possible in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
-        is_inside = len(delimiting) % 2
+    for position, may_open in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
+        is_inside = len(delimiting) % 2 == 1
         # In an escaped quote, as in "say ""hi""", we treat the first quote as closing the field and
         # the second as reopening it. A quote that follows a literal quote does not open a field.
-        is_pair = content[at - 1] == ord('"') and delimiting[-1:] != [at - 1]
-        if is_inside or (is_possible and not is_pair):
-            delimiting.append(at)
+        follows_literal = content[position - 1] == ord('"') and delimiting[-1:] != [position - 1]
+        if is_inside or (may_open and not follows_literal):
+            delimiting.append(position)
     return np.array(delimiting, np.intp)
 
 
@@ -320,7 +352,7 @@ def read_part(
             # Arrow cannot parse numbers such as "+5", so read them as strings and convert later.
             as_text = {name: replace(column, is_plain=False) for name, column in in_file.items()}
             table = _parse(text, part, as_text)
-    for name in {*columns} - in_file.keys():
+    for name in set(columns) - in_file.keys():
         table = table.append_column(name, pa.repeat(part.file.folders[name], table.num_rows))
     converted = {
         name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
@@ -331,7 +363,7 @@ def read_part(
     return frame
 
 
-def _read_content(part: CsvPart, stream: Any) -> bytes:
+def _read_content(part: CsvPart, stream: IO[bytes]) -> bytes:
     """Read the bytes of a part, or of the whole file if it is not seekable."""
     if not part.is_seekable:
         return bytes(stream.read())
@@ -351,7 +383,7 @@ def _as_utf8(content: bytes, part: CsvPart) -> bytes:
     return _plain_lines(content.decode(part.encoding))[part.start : part.end]
 
 
-def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
+def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Table:
     """Parse the columns in ``types`` into an Arrow table.
 
     Arrow converts the columns whose type has ``is_plain`` set. The others are read as strings.
@@ -365,13 +397,7 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
     }
     if "" in part.names:
         as_types[""] = pa.null()  # makes any value after the trailing separator an error
-    if text.count(b'"') % 2 and len(quotes := _locate_quotes(text, part.sep)) % 2:
-        after = text[quotes[-1] :][:30].decode(errors="replace")
-        raise IngestError(
-            f"{part.file.url} has a quotation mark that nothing closes, in {after!r}: all rows "
-            "after it would be one value. Remove it; or, if it is closed in a later line, leave "
-            "out dtype=..., and the file is read once to find its rows"
-        )
+    _check_quotes_close(text, part)
     if not text.lstrip(b"\r\n"):
         return pa.table({name: pa.array([], dtype) for name, dtype in as_types.items()})
     return parser.read_csv(
@@ -386,3 +412,16 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
             false_values=FALSE,
         ),
     )
+
+
+def _check_quotes_close(text: bytes, part: CsvPart) -> None:
+    if text.count(b'"') % 2 == 0:  # Counting is much faster than locating.
+        return
+    quotes = _locate_quotes(text, part.sep)
+    if len(quotes) % 2 == 1:
+        after = text[quotes[-1] :][:30].decode(errors="replace")
+        raise IngestError(
+            f"{part.file.url} has a quotation mark that nothing closes, in {after!r}: all rows "
+            "after it would be one value. Remove it; or, if it is closed in a later line, leave "
+            "out dtype=..., and the file is read once to find its rows"
+        )

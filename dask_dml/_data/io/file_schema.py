@@ -14,13 +14,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from os import fspath
 from pathlib import PurePosixPath
-from typing import Any, Literal, cast, get_args
+from typing import IO, TYPE_CHECKING, Any, Literal, cast, get_args
 from urllib.parse import unquote
 
 import fsspec
 import fsspec.core
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from dask_dml._data.columns import parse_text
 from dask_dml._data.columns.parse_text import (
@@ -35,6 +36,9 @@ from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._data.zarr.locations import explain_access_errors, options_of
 from dask_dml.errors import IngestError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 Format = Literal["csv", "parquet", "svmlight"]
 
@@ -70,6 +74,7 @@ _MOSTLY = 0.5
 # we must not suggest treating them as missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
+_MAX_LISTED_NAMES = 30
 
 
 def arrow(module: str = "") -> Any:
@@ -88,13 +93,13 @@ class File:
     gives the column ``year``.
     """
 
-    filesystem: Any
+    filesystem: fsspec.AbstractFileSystem
     path: str
     url: str
     folders: Mapping[str, str] = field(default_factory=dict)
 
     @contextmanager
-    def open(self, compression: str | None = None) -> Iterator[Any]:
+    def open(self, compression: str | None = None) -> Iterator[IO[bytes]]:
         """Open the file for reading; errors become an IngestError that names the file."""
         pa = arrow()
         try:
@@ -157,8 +162,15 @@ def describe_files(files: Sequence[File]) -> str:
 
 
 def shorten_list(names: Sequence[str]) -> str:
-    """Join names for use in a message, truncating the list after 30."""
-    return ", ".join(names[:30]) + (f" and {len(names) - 30} more" if len(names) > 30 else "")
+    """Join names for use in a message, and truncate a long list."""
+    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    n_more = len(names) - _MAX_LISTED_NAMES
+    return f"{listed} and {n_more} more" if n_more > 0 else listed
+
+
+def is_glob(path: str) -> bool:
+    """Whether a path has wildcards."""
+    return any(wildcard in path for wildcard in "*?[")
 
 
 def unique_names(names: Sequence[str], label: str) -> list[str]:
@@ -170,6 +182,7 @@ def unique_names(names: Sequence[str], label: str) -> list[str]:
 
 
 def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]) -> list[File]:
+    """List the files that one path, glob, directory or URL stands for."""
     try:
         filesystem, path = fsspec.core.url_to_fs(url, **storage_options)
     except (ImportError, ValueError) as error:
@@ -177,9 +190,9 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
     prefix = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
     # Only directories below this root are treated as Hive partitions.
     root = PurePosixPath(path)
-    if any(c in path for c in "*?["):
-        paths = sorted(p for p in filesystem.glob(path) if filesystem.isfile(p))
-        root = next(p for p in root.parents if not any(c in str(p) for c in "*?["))
+    if is_glob(path):
+        paths = sorted(filter(filesystem.isfile, filesystem.glob(path)))
+        root = next(parent for parent in root.parents if not is_glob(str(parent)))
     elif filesystem.isdir(path):
         paths = _select_tables(url, sorted(filesystem.find(path)), given)
     else:
@@ -190,7 +203,7 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
         root = root.parent
     if not paths:
         raise IngestError(f"no file matches {url}")
-    return [File(filesystem, p, f"{prefix}{p}", _folders(p, root)) for p in paths]
+    return [File(filesystem, name, f"{prefix}{name}", _folders(name, root)) for name in paths]
 
 
 def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
@@ -198,17 +211,17 @@ def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list
     names = {path: PurePosixPath(path).name for path in paths}
     # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
     visible = [path for path in paths if not names[path].startswith((".", "_"))]
-    known = (*SUFFIXES, *COMPRESSIONS)
-    selected = [path for path in visible if given or path.lower().endswith(known)]
+    suffixes = (*SUFFIXES, *COMPRESSIONS)
+    selected = [path for path in visible if given or path.lower().endswith(suffixes)]
     if visible and not selected:
         raise IngestError(
             f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
             f"format: {_PASS_FORMAT}"
         )
-    skipped = [names[p] for p in {*visible} - {*selected} if _MAY_HOLD_ROWS.fullmatch(names[p])]
-    skipped += [
-        name for name in names.values() if name[0] == "_" and plain_suffix(name) in SUFFIXES
-    ]
+    unselected = [names[path] for path in set(visible) - set(selected)]
+    underscored = [name for name in names.values() if name.startswith("_")]
+    skipped = [name for name in unselected if _MAY_HOLD_ROWS.fullmatch(name)]
+    skipped += [name for name in underscored if plain_suffix(name) in SUFFIXES]
     if selected and skipped:
         warn_of_data(
             f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of tables "
@@ -221,9 +234,10 @@ def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list
 def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
     """Return the Hive partition columns and their values from a file's path below ``root``."""
     folders = PurePosixPath(path).parent
-    # Some filesystems return paths without the leading slash.
-    below = folders.parts[len(root.parts) - (root.is_absolute() and not folders.is_absolute()) :]
-    pairs = (folder.split("=", 1) for folder in below if "=" in folder)
+    depth = len(root.parts)
+    if root.is_absolute() and not folders.is_absolute():
+        depth -= 1  # Some filesystems return paths without the leading slash.
+    pairs = (folder.split("=", 1) for folder in folders.parts[depth:] if "=" in folder)
     return {unquote(name): "" if value == _NO_VALUE else unquote(value) for name, value in pairs}
 
 
@@ -254,11 +268,11 @@ class CsvOptions:
             raise IngestError(f"na_values must be a list of strings, found {self.na_values!r}")
         if self.sep is not None and len(self.sep) != 1:
             raise IngestError(f"sep must be one character, found {self.sep!r}")
-        for name, marks in {"decimal": ".,", "thousands": ",. '"}.items():
+        for name, marks in {"decimal": [".", ","], "thousands": [",", ".", " ", "'"]}.items():
             mark = getattr(self, name)
-            if mark is not None and (mark not in [*marks] or self.decimal == self.thousands):
+            if mark is not None and (mark not in marks or self.decimal == self.thousands):
                 raise IngestError(
-                    f"{name} must be one of {[*marks]}, and decimal and thousands must differ: "
+                    f"{name} must be one of {marks}, and decimal and thousands must differ: "
                     f"found {mark!r}"
                 )
         if self.encoding is not None:
@@ -281,13 +295,16 @@ class CsvOptions:
     @property
     def missing(self) -> frozenset[str]:
         """The strings that mark a missing value in any column."""
+        # A number such as -1 stands for both "-1" and "-1.0".
         numbers = (float(value) for value in self.na_values if not isinstance(value, str))
         return frozenset(("", *map(str, self.na_values), *map(str, numbers)))
 
     @property
     def decimals(self) -> str:
         """The candidate decimal marks, given the ``decimal`` and ``thousands`` options."""
-        return self.decimal or {",": ".", ".": ","}.get(self.thousands or "", ".,")
+        if self.decimal:
+            return self.decimal
+        return "".join(mark for mark in ".," if mark != self.thousands)
 
 
 @dataclass(frozen=True)
@@ -335,33 +352,34 @@ def choose_types(
     unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
     for each column that stays text although it looks like numbers or timestamps.
     """
-    missing = options.missing
-    categorical = options.categorical
-    marks = MISSING_MARKS | missing
-    decimals = options.decimals
-    forms = {
-        name: parse_text.infer_number_format(each, decimals=decimals)
-        for name, each in columns.items()
-    }
-    for name, form in forms.items():
+    forms = {}
+    for name, summary in columns.items():
+        form = parse_text.infer_number_format(summary, decimals=options.decimals)
         if form and not form.decimal:
-            forms[name] = replace(form, decimal=options.known_decimals.get(name, ""))
+            form = replace(form, decimal=options.known_decimals.get(name, ""))
+        forms[name] = form
     has_commas = any(form and form.decimal == "," for form in forms.values())
     is_english = are_commas_separators and not has_commas
+    # If other columns have decimal commas, we assume the same for a column of integers, so that
+    # "1.000" in a later file is read as one thousand.
+    usual_decimal = "," if has_commas and not are_commas_separators else ""
+
+    marks = MISSING_MARKS | options.missing
+    text = ColumnType("str", options.missing)
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
         chosen = _choose_type(summary, forms[name], marks, is_english)
-        if isinstance(chosen, ColumnType) and not (name in categorical and chosen.kind == "M"):
-            # If other columns have decimal commas, we assume the same for a column of integers,
-            # so that "1.000" in a later file is read as one thousand.
-            usual = "," if has_commas and not are_commas_separators else ""
-            notation = _describe_notation(summary, chosen, forms[name], usual)
+        is_categorical = name in options.categorical
+        if isinstance(chosen, str):  # the reason why it stays text
+            types[name] = text
+            if chosen and not is_categorical:
+                doubts[name] = chosen
+        elif is_categorical and chosen.kind == "M":
+            types[name] = text
+        else:
+            notation = _describe_notation(summary, chosen, forms[name], usual_decimal)
             types[name] = replace(chosen, notation=notation)
-            continue
-        types[name] = ColumnType("str", missing)
-        if isinstance(chosen, str) and chosen and name not in categorical:
-            doubts[name] = chosen
     return types, doubts
 
 
@@ -372,12 +390,13 @@ def _describe_notation(
 
     Plainly written numbers, and ISO 8601 times without a UTC offset, get the default `Notation()`.
     """
-    known = summary.known
+    patterns = summary.known
     if chosen.kind == "M":
-        return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, known)))
+        return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, patterns)))
     if form is None or chosen.kind not in "iuf":
         return Notation()
-    marks = {"".join(sorted({*pattern} & {*".,"})) for pattern in known}
+    # Each pattern has the marks "", ",", "." or ",.".
+    marks = {"".join(mark for mark in ",." if mark in pattern) for pattern in patterns}
     if marks == {""}:
         return Notation(usual_decimal)
     if form.decimal:
@@ -394,89 +413,117 @@ def _choose_type(
     The string explains why a column that looks like numbers or dates cannot be parsed. It is empty
     for ordinary text.
     """
-    known = summary.known
-    has_missing = known.total() < summary.patterns.total()
-    if not known and not summary.n_uncounted:
+    patterns = summary.known
+    has_missing = patterns.total() < summary.patterns.total()
+    if not patterns and not summary.n_uncounted:
         return ColumnType("float64", marks, is_plain=True)
-    if all(pattern in BOOLEANS for pattern in known):
+    if all(pattern in BOOLEANS for pattern in patterns):
         return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
     if form is None or form.unit:
-        time = parse_text.infer_time_format(summary)
-        if time is None:
-            return _explain_text(summary)
-        if time:
-            return ColumnType("datetime64[us]", marks, time=time, is_plain=time == ISO)
-        return (
-            "day and month may be either way round, as in "
-            f"{summary.examples[next(iter(known))]!r}: pass the column to "
-            "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
-        )
-    commas = [pattern for pattern in known if "," in pattern]
+        return _choose_time_type(summary, marks)
+    commas = [pattern for pattern in patterns if "," in pattern]
     if not form.decimal and commas and not is_english:
         return (
             f"the comma in {summary.examples[commas[0]]!r} may be a decimal comma or separate "
             "thousands: pass decimal=',' or thousands=','"
         )
-    form = NumberFormat(form.decimal or ".")
-    is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, known))
-    if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in known):
+    return _choose_number_type(patterns, NumberFormat(form.decimal or "."), marks, has_missing)
+
+
+def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType | str:
+    """Like `_choose_type`, for a column that holds neither numbers nor booleans."""
+    time_format = parse_text.infer_time_format(summary)
+    if time_format is None:
+        return _explain_text(summary)
+    if time_format == "":
+        example = summary.examples[next(iter(summary.known))]
+        return (
+            f"day and month may be either way round, as in {example!r}: pass the column to "
+            "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
+        )
+    return ColumnType("datetime64[us]", marks, time=time_format, is_plain=time_format == ISO)
+
+
+def _choose_number_type(
+    patterns: Collection[str], form: NumberFormat, marks: frozenset[str], has_missing: bool
+) -> ColumnType | str:
+    """Like `_choose_type`, for numbers in an unambiguous format."""
+    is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, patterns))
+    # Letters occur in exponents and in "inf".
+    if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in patterns):
         return ColumnType("float64", marks, form, is_plain=is_plain)
-    n_digits = max(sum(map(str.isdigit, pattern)) for pattern in known)
+    n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
     # Integers with a leading zero, such as "07", are not plain.
-    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)
-    dtype = "float64" if n_digits <= _FLOAT_DIGITS else "Int64"
-    return ColumnType(dtype if has_missing else "int64", marks, form, is_plain=is_plain)
+    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in patterns)
+    if not has_missing:
+        dtype = "int64"
+    elif n_digits <= _FLOAT_DIGITS:
+        dtype = "float64"
+    else:
+        dtype = "Int64"
+    return ColumnType(dtype, marks, form, is_plain=is_plain)
 
 
 def _explain_text(summary: TextSummary) -> str:
     """If a text column is mostly numbers or dates, describe the values that cannot be parsed."""
     examples = [summary.examples[pattern] for pattern in summary.known]
     column = arrow().array(examples, arrow().string())
-    number = parse_text.infer_number_format(summary, _MOSTLY)
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
         form, n_read = summary.times.most_common(1)[0]
-        kind = "dates"
         is_read = ~np.isnat(parse_text.parse_times(column, form))
+        if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
+            return (
+                f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
+                "February, or have another form than most"
+            )
         is_other_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
-        unclear = (
-            f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
-            "February, or have another form than most"
-        )
-    elif number is not None and not number.unit:
-        number = NumberFormat(number.decimal or ".")
-        kind = "numbers"
-        is_read = ~np.isnan(parse_text.parse_numbers(column, number, is_strict=True))
-        is_other_form = (~np.isnan(parse_text.parse_numbers(column, number))).tolist()
-        # If all values parse, or none do, the column is text only because the user specified a
-        # different decimal mark. That needs no warning.
-        unclear = ""
+        return _explain_unread(summary, "dates", is_read, is_other_form)
 
-    else:
+    number = parse_text.infer_number_format(summary, _MOSTLY)
+    if number is None or number.unit:
         return ""
-    odd = np.flatnonzero(~is_read).tolist()
-    if len(odd) in (0, len(examples)):
-        return unclear
-    if all(re.fullmatch(r"0\d+", examples[at]) for at in odd):
+    number = NumberFormat(number.decimal or ".")
+    is_read = ~np.isnan(parse_text.parse_numbers(column, number, is_strict=True))
+    if is_read.all() or not is_read.any():
+        return ""  # The column is text only because the user specified a different decimal mark.
+    is_other_form = (~np.isnan(parse_text.parse_numbers(column, number))).tolist()
+    return _explain_unread(summary, "numbers", is_read, is_other_form)
+
+
+def _explain_unread(
+    summary: TextSummary, kind: str, is_read: NDArray[np.bool_], is_other_form: Sequence[bool]
+) -> str:
+    """Describe the values that are not "dates" or "numbers" (``kind``) as most others are.
+
+    The masks have an entry for each pattern in ``summary.known``. They tell whether its example
+    can be parsed in the column's format, and whether it can in any format.
+    """
+    examples = [summary.examples[pattern] for pattern in summary.known]
+    unread = np.flatnonzero(~is_read).tolist()
+    if all(re.fullmatch(r"0\d+", examples[i]) for i in unread):
         return ""  # codes such as 01067 are meant to be text
-    usual = min((examples[at] for at in np.flatnonzero(is_read)), key=str.isdigit)
-    first = examples[odd[0]]
-    if is_other_form[odd[0]]:
+    # An example with more than just digits shows the format best.
+    usual = min((examples[i] for i in np.flatnonzero(is_read)), key=str.isdigit)
+    first = examples[unread[0]]
+    if is_other_form[unread[0]]:
         return f"some {kind} are like {usual!r} and others like {first!r}: write them alike"
-    n_odd = sum([*summary.known.values()][at] for at in odd)
+
+    counts = list(summary.known.values())
+    n_unread = sum(counts[i] for i in unread)
     remedy = f"pass na_values=[{first!r}] if that stands for a missing value"
     if kind == "numbers" and _RANGE.match(first):
-        if n_odd > (1.0 - NEARLY_ALL) * summary.n_known:
-            return ""
+        if n_unread > (1.0 - NEARLY_ALL) * summary.n_known:
+            return ""  # A column with many ranges holds categories.
         remedy = "write them as numbers"
     return (
-        f"{n_odd:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
+        f"{n_unread:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
         f"such as {first!r}: {remedy}"
     )
 
 
-def blank_missing(text: Any, missing: frozenset[str]) -> Any:
+def blank_missing(text: pa.Array, missing: frozenset[str]) -> pa.Array:
     """Replace the strings that mark missing values, such as "-1", with empty strings."""
     if missing == {""}:
         return text
@@ -485,7 +532,7 @@ def blank_missing(text: Any, missing: frozenset[str]) -> Any:
     return compute.if_else(compute.is_in(compute.utf8_trim_whitespace(text), marks), "", text)
 
 
-def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any]:
+def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Series[Any]:
     """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
     pa = arrow()
     compute = arrow("compute")
@@ -498,24 +545,14 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
         text = compute.if_else(compute.is_in(text, pa.array(sorted(wanted.marks))), None, text)
         if wanted.kind == "O":
             return cast("pd.Series[Any]", text.to_pandas())
-        if wanted.kind == "b":
-            values = pa.array([*BOOLEANS.values()])
-            column = values.take(compute.index_in(text, pa.array([*BOOLEANS])))
-        elif wanted.kind == "M":
-            column = pa.array(parse_text.parse_times(text, wanted.time))
-        else:
-            column = pa.array(
-                parse_text.parse_numbers(text, wanted.number, is_strict=True), from_pandas=True
-            )
-            if wanted.kind in "iu":
-                with suppress(pa.ArrowInvalid):  # cast directly, since floats keep only 15 digits
-                    column = text.cast(pa.int64())
-        odd = text.filter(compute.and_(text.is_valid(), column.is_null()))
-        if len(odd):
+        column = _parse_column(text, wanted)
+        unparsed = text.filter(compute.and_(text.is_valid(), column.is_null()))
+        if len(unparsed):
             raise IngestError(
-                f"{label} cannot be {dtype}, since it has {odd[0].as_py()!r}: give it another type "
-                "in dtype=..."
+                f"{label} cannot be {dtype}, since it has {unparsed[0].as_py()!r}: give it another "
+                "type in dtype=..."
             )
+
     if column.null_count and isinstance(dtype, np.dtype) and dtype.kind in "iub":
         raise IngestError(
             f"{label} has missing values, which {dtype} cannot hold: give it another type in "
@@ -531,3 +568,18 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
     # `to_pandas` would convert integers with nulls to floats, which keep only 15 digits.
     convert = getattr(dtype, "__from_arrow__", None)
     return column.to_pandas().astype(dtype) if convert is None else pd.Series(convert(column))
+
+
+def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:
+    """Parse text as booleans, times or numbers. Values that cannot be parsed become null."""
+    pa = arrow()
+    if wanted.kind == "b":
+        positions = arrow("compute").index_in(text, pa.array(list(BOOLEANS)))
+        return pa.array(list(BOOLEANS.values())).take(positions)
+    if wanted.kind == "M":
+        return pa.array(parse_text.parse_times(text, wanted.time))
+    if wanted.kind in "iu":
+        with suppress(pa.ArrowInvalid):  # cast directly, since floats keep only 15 digits
+            return text.cast(pa.int64())
+    floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
+    return pa.array(floats, from_pandas=True)

@@ -172,14 +172,15 @@ def ingest(
         raise IngestError(f"missing must be 'error', 'drop' or 'keep', found {missing!r}")
     are_files = isinstance(source, list | tuple | str) or hasattr(source, "__fspath__")
     listed = list(source) if isinstance(source, list | tuple) else [source]
-    check_options(storage_options, [*(listed if are_files else []), store], "source or store")
-    for_store = options_of(store, storage_options)
-    check_free(resolve_location(store, for_store), overwrite, "dataset")
+    paths = [*listed, store] if are_files else [store]
+    check_options(storage_options, paths, "source or store")
+    store_options = options_of(store, storage_options)
+    check_free(resolve_location(store, store_options), overwrite, "dataset")
     write_options = {
         "layout": layout,
         "chunks": chunks,
         "overwrite": overwrite,
-        "storage_options": for_store,
+        "storage_options": store_options,
     }
     columns: dict[str, Any] = {
         "target": target,
@@ -189,12 +190,15 @@ def ingest(
         "ids": ids,
         "sample_weight": sample_weight,
     }
-    options = CsvOptions(sep, decimal, thousands, encoding, na_values)
+    options = CsvOptions(
+        sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
+    )
+
     if are_files:
         file_format, files = list_files(source, format, storage_options)
         if file_format == "svmlight":
             options.require_defaults(file_format)
-            return _ingest_svmlight(files, store, columns, dtype, write_options)
+            return _ingest_svmlight(files, store, columns, dtype=dtype, write_options=write_options)
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
         options = replace(options, categorical=categorical_columns, as_text=drop)
         frame = open_tables(file_format, files, options).frame
@@ -212,12 +216,20 @@ def ingest(
                 f"DataFrame, found {type(source).__name__}; collect() a LazyFrame, and write "
                 "arrays with dask_dml.write_dataset"
             )
-    return _ingest_frame(frame, store, columns, missing, dtype, label, write_options)
+    return _ingest_frame(
+        frame,
+        store,
+        columns,
+        missing=missing,
+        dtype=dtype,
+        label=label,
+        write_options=write_options,
+    )
 
 
 def _ingest_svmlight(
     files: list[File],
-    store: Any,
+    store: object,
     columns: dict[str, Any],
     dtype: str | None,
     write_options: dict[str, Any],
@@ -233,7 +245,8 @@ def _ingest_svmlight(
         with file.open("infer") as stream:
             contents.append(stream.read())
             load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
-    parts = load_svmlight_files([*map(BytesIO, contents)], dtype=np.dtype(dtype or "float64"))
+    streams = [BytesIO(content) for content in contents]
+    parts = load_svmlight_files(streams, dtype=np.dtype(dtype or "float64"))  # X, y, X, y, ...
     X = scipy.sparse.vstack(parts[0::2], format="csr")
     y = np.concatenate(parts[1::2])
     if 0 in X.shape:
@@ -243,7 +256,7 @@ def _ingest_svmlight(
 
 def _ingest_frame(
     frame: Any,
-    store: Any,
+    store: object,
     columns: dict[str, Any],
     missing: Missing,
     dtype: str | None,
@@ -264,21 +277,25 @@ def _ingest_frame(
     }
     frame = frame.rename(columns={name: str(name) for name in frame.columns})
     frame = frame[[*roles.features, *non_features.values()]]
+
+    # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
     table = _in_parts(frame) if is_local else frame
     target = roles.non_features.get("target")
-    counted = {*filter(None, (*roles.encoded, target))}
+    counted = {name for name in (*roles.encoded, target) if name}
     summary = summarize_table(table, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
     encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)
+
+    # The second pass encodes and writes them.
     if not roles.encoded and is_sparse(frame[roles.features].dtypes):
-        frame = frame.dropna() if missing == "drop" else frame
+        if missing == "drop":
+            frame = frame.dropna()
         features = frame[roles.features].astype(pd.SparseDtype(encoder.dtype, 0))
-        given: dict[str, Any] = {"y": None} | {
-            key: frame[name] for key, name in non_features.items()
-        }
-        return write_dataset(store, features, **given, **write_options)
+        given = {key: frame[name] for key, name in non_features.items()}
+        y = given.pop("y", None)
+        return write_dataset(store, features, y, **given, **write_options)
     lengths = summary.partitions
     if missing == "drop":
         table = table.map_partitions(drop_incomplete, meta=table._meta)
@@ -293,7 +310,15 @@ def _ingest_frame(
         X = encode_table(encoder, table, None, lengths)
         arrays = lazy_arrays(X=X, **{key: table[name] for key, name in non_features.items()})
         arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
-        rows = InputRows(arrays.pop("X"), [*X.columns], arrays, target, is_local, categories)
+        features = arrays.pop("X")
+        rows = InputRows(
+            features,
+            names=list(X.columns),
+            columns=arrays,
+            target_name=target,
+            is_local=is_local,
+            categories=categories,
+        )
         return write_rows(rows, stored_target, location, **write_options)
     except DataError as error:
         raise IngestError(f"{label}: {error}") from error
@@ -304,7 +329,7 @@ def _in_parts(frame: pd.DataFrame) -> Any:
     import dask.dataframe as dd
 
     starts = range(0, max(len(frame), 1), _PART_ROWS)
-    parts = [delayed(frame.iloc[at : at + _PART_ROWS], pure=False) for at in starts]
+    parts = [delayed(frame.iloc[start : start + _PART_ROWS], pure=False) for start in starts]
     with dask.config.set({"dataframe.convert-string": False}):  # keep mixed types detectable
         return dd.from_delayed(parts, meta=frame.iloc[:0], verify_meta=False)
 
@@ -336,14 +361,15 @@ def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
     argument of `ingest` names them.
     """
     index = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
-    if "None" in index or {*map(str, frame.columns)}.intersection(index):
+    has_unnamed_level = "None" in index
+    if has_unnamed_level or any(str(name) in index for name in frame.columns):
         index = []
     else:
         frame = frame.reset_index()
     names = [str(name) for name in frame.columns]
-    unnamed = [name for name in names if name in index or _NO_NAME.fullmatch(name)]
-    columns = unique_names([name for name in names if name not in unnamed], label)
-    return frame, columns, [name for name in unnamed if unnamed.count(name) == 1]
+    ignored = [name for name in names if name in index or _NO_NAME.fullmatch(name)]
+    columns = unique_names([name for name in names if name not in ignored], label)
+    return frame, columns, [name for name in ignored if ignored.count(name) == 1]
 
 
 def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]) -> ColumnRoles:
@@ -364,22 +390,11 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
         )
     others = {name: given[name] for name in ("target", "ids", "sample_weight")}
     non_features = {argument: name for argument, name in others.items() if name is not None}
-    used = [
-        *non_features.items(),
-        *((argument, name) for argument in lists for name in lists[argument]),
-    ]
-    names = [name for _, name in used]
-    for argument, name in used:
-        if name not in columns and name not in index:
-            near = difflib.get_close_matches(str(name), columns, n=1)
-            hint = f"did you mean {near[0]!r}? " if near else ""
-            raise IngestError(
-                f"{argument}: there is no column {name!r}; {hint}the columns are "
-                f"{shorten_list(columns)}"
-            )
-        if names.count(name) > 1:
-            twice = " and ".join(sorted({a for a, other in used if other == name}))
-            raise IngestError(f"column {name!r} is given more than once, in {twice}")
+    used = list(non_features.items())
+    for argument, names in lists.items():
+        used += [(argument, name) for name in names]
+    _check_used_columns(used, columns, index)
+
     encoded_index = [name for name in index if name in (*one_hot, *categorical)]
     excluded = {*non_features.values(), *given["drop"]}
     features = [name for name in (*columns, *encoded_index) if name not in excluded]
@@ -388,8 +403,24 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             "no feature is left: all columns are target, weights or dropped. If other parties "
             "have the features, give ids, by which the stores are joined"
         )
-    known = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
-    return ColumnRoles(features, frozenset(one_hot), known, non_features)
+    categories = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
+    return ColumnRoles(features, frozenset(one_hot), categories, non_features)
+
+
+def _check_used_columns(used: list[tuple[str, str]], columns: list[str], index: list[str]) -> None:
+    """Raise IngestError unless the pairs (argument, column) name existing columns, each once."""
+    for argument, name in used:
+        if name not in columns and name not in index:
+            near = difflib.get_close_matches(str(name), columns, n=1)
+            hint = f"did you mean {near[0]!r}? " if near else ""
+            raise IngestError(
+                f"{argument}: there is no column {name!r}; {hint}the columns are "
+                f"{shorten_list(columns)}"
+            )
+        arguments = [other for other, column in used if column == name]
+        if len(arguments) > 1:
+            listed = " and ".join(sorted(set(arguments)))
+            raise IngestError(f"column {name!r} is given more than once, in {listed}")
 
 
 def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label: str) -> None:
@@ -399,33 +430,15 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
         if kind == "mixed":
             raise IngestError(f"column {name!r} mixes types: make them one, such as text")
     plain = [name for name in roles.features if name not in roles.encoded]
-    if non_numeric := [name for name in plain if types[name] not in (*NUMERIC, "")]:
-        texts = {
-            name: _first_non_numeric(columns[name]) for name in non_numeric if types[name] == "text"
-        }
-        examples = {name: f", such as {reprlib.repr(text)}" for name, text in texts.items()}
-        described = ", ".join(
-            f"{name} ({types[name]}{examples.get(name, '')})" for name in non_numeric
-        )
-        advice = []
-        if any(re.fullmatch(r"[-+]?\d+,\d+", text) for text in texts.values()):
-            advice.append("read numbers with a decimal comma from CSV files with decimal=','")
-        if names := [*texts]:
-            advice.append(
-                f"encode text with one_hot={names}, or categorical={names} for many values"
-            )
-        if others := [name for name in non_numeric if name not in texts]:
-            advice.append(f"make numbers of {others} in the source, such as the month of a date")
-        raise IngestError(
-            f"columns of {label} are not numeric: {described}. You can {'; '.join(advice)}; "
-            f"or leave them out with drop={non_numeric}"
-        )
+    non_numeric = {name: columns[name] for name in plain if types[name] not in (*NUMERIC, "")}
+    if non_numeric:
+        raise _non_numeric_error(non_numeric, label)
+
     allowed = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
-    labels = (
-        *(("one_hot", name) for name in roles.one_hot),
-        *(("categorical", name) for name in roles.categorical),
-    )
-    for argument, name in (*roles.non_features.items(), *labels):
+    used = list(roles.non_features.items())
+    used += [("one_hot", name) for name in roles.one_hot]
+    used += [("categorical", name) for name in roles.categorical]
+    for argument, name in used:
         fitting = allowed.get(argument, (*NUMERIC, "text"))
         if types[name] not in (*fitting, ""):
             raise IngestError(
@@ -434,11 +447,37 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
             )
 
 
+def _non_numeric_error(columns: Mapping[str, ColumnSummary], label: str) -> IngestError:
+    """Return the error for features that are not numeric, with the remedies that suit them."""
+    examples = {}  # a value of each text column
+    described = []
+    for name, column in columns.items():
+        if column.type == "text":
+            examples[name] = _first_non_numeric(column)
+            described.append(f"{name} (text, such as {reprlib.repr(examples[name])})")
+        else:
+            described.append(f"{name} ({column.type})")
+    texts = list(examples)
+    others = [name for name in columns if name not in examples]
+
+    advice = []
+    if any(re.fullmatch(r"[-+]?\d+,\d+", example) for example in examples.values()):
+        advice.append("read numbers with a decimal comma from CSV files with decimal=','")
+    if texts:
+        advice.append(f"encode text with one_hot={texts}, or categorical={texts} for many values")
+    if others:
+        advice.append(f"make numbers of {others} in the source, such as the month of a date")
+    return IngestError(
+        f"columns of {label} are not numeric: {', '.join(described)}. You can {'; '.join(advice)}; "
+        f"or leave them out with drop={list(columns)}"
+    )
+
+
 def _first_non_numeric(column: ColumnSummary) -> str:
     """Return a text column's most frequent non-numeric value, or a numeric one if it has none."""
-    names = [*column.categories.most_common()]
-    is_odd = np.isnan(parse_numbers(as_text(names), NumberFormat(), is_strict=True))
-    return names[int(np.argmax(is_odd))]
+    names = list(column.categories.most_common())
+    is_non_numeric = np.isnan(parse_numbers(as_text(names), NumberFormat(), is_strict=True))
+    return names[int(np.argmax(is_non_numeric))]
 
 
 def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, label: str) -> None:
@@ -447,7 +486,9 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
     n_complete = sum(summary.complete)
     if n_rows == 0:
         raise IngestError(f"{label} has no rows")
-    counts = {name: each.n_missing for name, each in summary.columns.items() if each.n_missing}
+    counts = {
+        name: column.n_missing for name, column in summary.columns.items() if column.n_missing
+    }
     if missing == "keep":
         counts = {name: count for name, count in counts.items() if name not in roles.features}
     if not counts:
@@ -482,7 +523,7 @@ def _choose_encoder(
             encoders.append(NumberEncoder(name, 0.0, 1.0, is_plain=True))
             continue
         values = _list_categories(columns[name], name)
-        names = [*map(category_name, values)]
+        names = [category_name(value) for value in values]
         if name in roles.one_hot:
             encoders.append(CategoryEncoder(name, names, is_dense=True))
             continue
@@ -490,15 +531,11 @@ def _choose_encoder(
         if given is not None:
             values = list(given)
             observed = names
-            names = [*map(category_name, given)]
-            if unseen := [each for each in observed if each not in {*names}]:
-                raise IngestError(
-                    f"column {name!r} of {label} has values that are not among its categories: "
-                    f"{shorten_list(unseen)}. Drop their rows, or make them missing and pass "
-                    "missing='keep', which leaves them in no category"
-                )
+            names = [category_name(value) for value in values]
+            _check_categories(observed, set(names), f"column {name!r} of {label}")
         categories[name] = values
         encoders.append(CategoryEncoder(name, names))
+
     numeric = {columns[name].type for name in roles.features if name not in roles.encoded}
     if dtype is None:
         is_single = "single" in numeric and numeric <= {"single", "bool", ""}
@@ -506,6 +543,16 @@ def _choose_encoder(
     if dtype not in ("float32", "float64"):
         raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
     return TableEncoder(encoders, np.dtype(dtype)), categories
+
+
+def _check_categories(observed: Sequence[str], allowed: set[str], label: str) -> None:
+    unknown = [name for name in observed if name not in allowed]
+    if unknown:
+        raise IngestError(
+            f"{label} has values that are not among its categories: {shorten_list(unknown)}. Drop "
+            "their rows, or make them missing and pass missing='keep', which leaves them in no "
+            "category"
+        )
 
 
 def _list_categories(column: ColumnSummary, name: str) -> list[Any]:

@@ -43,7 +43,9 @@ def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
 
     All formats go into one JSON string, because pandas copies ``attrs`` in most operations.
     """
-    unusual = {name: asdict(each) for name, each in notations.items() if each != Notation()}
+    unusual = {
+        name: asdict(notation) for name, notation in notations.items() if notation != Notation()
+    }
     return {ATTRIBUTE: json.dumps(unusual)} if unusual else {}
 
 
@@ -64,9 +66,13 @@ def get_notations(table: Any) -> dict[str, Notation]:
     for text in filter(None, recorded):
         for name, fields in json.loads(text).items():
             notations.setdefault(name, set()).add(Notation(**fields))
-    return {name: own.pop() for name, own in notations.items() if len(own) == 1}
+    return {name: variants.pop() for name, variants in notations.items() if len(variants) == 1}
 
 
-def get_decimals(table: Any) -> dict[str, str]:
+def get_decimals(table: object) -> dict[str, str]:
     """Return the recorded decimal mark of each column that has one."""
-    return {name: each.decimal for name, each in get_notations(table).items() if each.decimal}
+    return {
+        name: notation.decimal
+        for name, notation in get_notations(table).items()
+        if notation.decimal
+    }

@@ -46,7 +46,7 @@ def split_file(file: File, metadata: pq.FileMetaData, schema: pa.Schema) -> list
     for group, group_bytes in enumerate(estimate_decoded_bytes(metadata, types).tolist()):
         if part_bytes and part_bytes + group_bytes > PART_BYTES:
             parts.append(ParquetPart(file, range(start, group), first_row, part_bytes))
-            first_row += sum(metadata.row_group(each).num_rows for each in range(start, group))
+            first_row += sum(metadata.row_group(i).num_rows for i in range(start, group))
             start = group
             part_bytes = 0
         part_bytes += group_bytes
@@ -76,7 +76,8 @@ def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> 
 
     n_values: int = chunk.num_values
     if types.is_primitive(dtype) or types.is_dictionary(dtype):
-        return 0 if types.is_null(dtype) else n_values * max(int(dtype.bit_width) // 8, 1)
+        value_bytes = 0 if types.is_null(dtype) else max(int(dtype.bit_width) // 8, 1)
+        return n_values * value_bytes
     if not chunk.physical_type.endswith("BYTE_ARRAY"):
         return n_values * _PHYSICAL_BYTES.get(chunk.physical_type, 8)
     text_bytes: int = chunk.total_uncompressed_size

@@ -75,7 +75,8 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
     for frame in frames:
         # Optimizing takes time, but only then do we know which columns and files are read.
         if _select_large(_measure_frame(frame)):
-            _check(_measure_frame(freeze_partitions(frame)[0].simplify()))
+            (frozen,) = freeze_partitions(frame)
+            _check(_measure_frame(frozen.simplify()))
 
 
 def check_parts_fit(
@@ -110,7 +111,7 @@ def _select_large(partitions: Iterator[_Partition]) -> list[_Partition]:
     large = []
     # The client may be unable to open what the workers can. A damaged file fails when it is read.
     with suppress(OSError, zlib.error, IngestError):
-        large = [each for each in partitions if each.peak_bytes > _ORDINARY_READ_BYTES]
+        large = [part for part in partitions if part.peak_bytes > _ORDINARY_READ_BYTES]
     return large
 
 
@@ -139,11 +140,15 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_Partition]:
 
 
 def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_Partition]:
-    if of_parquet := [part for part in parts if isinstance(part, ParquetPart)]:
-        largest = max(of_parquet, key=lambda part: part.decoded_bytes)
+    """Yield the largest Parquet part, and the largest CSV file that must be read at once."""
+    parquet_parts = [part for part in parts if isinstance(part, ParquetPart)]
+    if parquet_parts:
+        largest = max(parquet_parts, key=lambda part: part.decoded_bytes)
         if _PARQUET_COPIES * largest.decoded_bytes > _ORDINARY_READ_BYTES:
             yield _measure_row_groups(largest.file, largest.row_groups, columns=columns)
-    if unsplit := [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]:
+
+    unsplit = [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]
+    if unsplit:
         whole = max(unsplit, key=lambda part: part.file_bytes)
         file = whole.file
         text_bytes = _estimate_text_bytes(
@@ -156,7 +161,7 @@ def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterato
 @lru_cache(maxsize=16)
 def _measure_dask_parquet(read: ParquetRead) -> _Partition:
     path, _ = _select_largest_file(read.filesystem, [path for path, _ in read.pieces])
-    file = File(read.filesystem, path, path)
+    file = File(read.filesystem, path, url=path)
     pieces = [row_groups for other, row_groups in read.pieces if other == path]
     partition = _measure_row_groups(file, *pieces, columns=read.columns)
     return partition._replace(is_filtered=read.is_filtered)
@@ -188,13 +193,14 @@ def _estimate_rows_per_byte(read: CsvRead, path: str, text_bytes: int) -> float:
             text = stream.read(_PROBE_BYTES)
             # Line breaks between quotes end no row, but only the start shows which quotes open.
             unquoted = b"".join(text.split(b'"')[::2]) if probe == 0 else text
-            densities.append(sum(map(bool, unquoted.splitlines())) / _PROBE_BYTES)
+            n_rows = sum(1 for line in unquoted.splitlines() if line)
+            densities.append(n_rows / _PROBE_BYTES)
     return min(densities)
 
 
 def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -> tuple[str, int]:
     """Return the path and the size in bytes of the largest file."""
-    distinct = sorted({*paths})
+    distinct = sorted(set(paths))
     sizes_bytes = [size or 0 for size in filesystem.sizes(distinct)]
     return max(zip(distinct, sizes_bytes, strict=True), key=lambda pair: pair[1])
 
@@ -207,8 +213,10 @@ def _measure_row_groups(
         reader = arrow("parquet").ParquetFile(stream)
         types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
         peaks_bytes = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
-    listed = [[*(piece or range(len(peaks_bytes)))] for piece in pieces]
-    groups = max(listed, key=lambda each: peaks_bytes[each].sum())
+    all_groups = range(len(peaks_bytes))
+    candidates = [list(piece or all_groups) for piece in pieces]
+    groups = max(candidates, key=lambda candidate: peaks_bytes[candidate].sum())
+
     name = without_secrets(file.url)
     if len(groups) == 1:
         name = f"row group {groups[0]} of {name}"
@@ -231,7 +239,7 @@ def _estimate_text_bytes(
     """Estimate the size of a file after decompression."""
     if compression is None:
         return file_bytes
-    with File(filesystem, path, path).open() as raw, compr[compression](raw, mode="rb") as text:
+    with File(filesystem, path, url=path).open() as raw, compr[compression](raw, mode="rb") as text:
         sample_bytes = len(text.read(_SAMPLE_BYTES))
         if sample_bytes < _SAMPLE_BYTES:
             return sample_bytes

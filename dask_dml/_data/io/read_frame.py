@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from operator import add
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import fsspec
 import pandas as pd
@@ -35,6 +35,7 @@ from dask_dml._data.io.file_schema import (
     choose_types,
     convert_column,
     describe_files,
+    is_glob,
     keep_verbatim,
     list_files,
     plain_suffix,
@@ -47,6 +48,12 @@ from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IngestError, StoreExistsError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+    import pyarrow as pa
+
+Scan = TypeVar("Scan")
 
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
 
@@ -64,7 +71,7 @@ class OpenedTable(NamedTuple):
     read_verbatim: Callable[..., pd.DataFrame]
 
 
-def are_table_files(source: Any) -> bool:
+def are_table_files(source: object) -> bool:
     """Return whether a source refers to CSV or Parquet files (as paths, a glob or a directory).
 
     A Zarr dataset does not count.
@@ -78,11 +85,11 @@ def are_table_files(source: Any) -> bool:
     if suffix in (*_TABLES, ".zarr"):
         return suffix != ".zarr"
     filesystem, path = fsspec.core.url_to_fs(url)
-    if any(c in path for c in "*?["):
+    if is_glob(path):
         return True
     is_folder = filesystem.isdir(path) and not filesystem.exists(f"{path}/zarr.json")
-    known = (*_TABLES, *COMPRESSIONS)
-    return is_folder and any(p.lower().endswith(known) for p in filesystem.find(path))
+    suffixes = (*_TABLES, *COMPRESSIONS)
+    return is_folder and any(name.lower().endswith(suffixes) for name in filesystem.find(path))
 
 
 def read_frame(
@@ -145,14 +152,17 @@ def read_frame(
     >>> frame["price"].tolist()
     [1.5, 2.25]
     """
-    kind, files = list_files(source, None, storage_options)
-    options = CsvOptions(sep, decimal, thousands, encoding, na_values)
+    kind, files = list_files(source, given=None, storage_options=storage_options)
+    options = CsvOptions(
+        sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
+    )
     return open_tables(kind, files, options, dtype).frame
 
 
-def open_for_model(model: Any, source: Any) -> OpenedTable:
+def open_for_model(model: object, source: object) -> OpenedTable:
     """Open files for a fitted model, parsing them in the same way as its training data."""
-    return open_tables(*list_files(source, None), get_csv_options(model))
+    file_format, files = list_files(source, given=None)
+    return open_tables(file_format, files, get_csv_options(model))
 
 
 def get_csv_options(model: Any) -> CsvOptions:
@@ -172,7 +182,7 @@ def get_csv_options(model: Any) -> CsvOptions:
 
 
 def open_tables(
-    kind: Format, files: Sequence[File], options: CsvOptions, dtype: Any = None
+    kind: Format, files: Sequence[File], options: CsvOptions, dtype: object = None
 ) -> OpenedTable:
     """Open CSV or Parquet files; `read_frame` explains the arguments."""
     if kind == "svmlight":
@@ -190,64 +200,88 @@ def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list
     Columns that come from Hive partition directories are included.
     """
     names: list[str] = []
-    for file, own in zip(files, columns, strict=True):
-        actual = list(dict.fromkeys([*own, *file.folders]))
-        names = names or actual
-        missing = [name for name in names if name not in actual]
-        extra = [name for name in actual if name not in names]
-        if missing or extra:
-            parts = [f"lacks {', '.join(missing)}"] if missing else []
-            parts += [f"has {', '.join(extra)} besides"] if extra else []
+    for file, stored in zip(files, columns, strict=True):
+        actual = list(dict.fromkeys([*stored, *file.folders]))
+        if not names:
+            names = actual
+        differences = []
+        if missing := [name for name in names if name not in actual]:
+            differences.append(f"lacks {', '.join(missing)}")
+        if extra := [name for name in actual if name not in names]:
+            differences.append(f"has {', '.join(extra)} besides")
+        if differences:
             raise IngestError(
-                f"columns differ: {file.url} {' and '.join(parts)}, compared with {files[0].url}"
+                f"columns differ: {file.url} {' and '.join(differences)}, compared with "
+                f"{files[0].url}"
             )
     return names
 
 
 def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
+    """Summarize the value that a file's Hive partition directory gives to a column."""
     return summarize_text(blank_missing(arrow().array([file.folders[name]]), missing))
 
 
-def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedTable:
+def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> OpenedTable:
     import dask.dataframe as dd
 
     heads = [csv_files.read_head(file, options) for file in files]
-    if note := next((head.note for head in heads if head.note), ""):
-        warn_of_data(f"{describe_files(files)}: lines before the names are left out: {note!r}")
+    notes = [head.note for head in heads if head.note]
+    if notes:
+        warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
     names = _common_columns(files, [head.columns for head in heads])
+
+    given = _collect_given_dtypes(dtype, names, options)
+    types = {name: _make_column_type(wanted, options) for name, wanted in given.items()}
+    untyped = [name for name in names if name not in types]
+    if untyped:
+        parts, inferred = _scan_csv(heads, untyped, options)
+        types |= inferred
+    else:
+        parts = [part for head in heads for part in csv_files.split_file(head)]
+
+    meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
+    meta.attrs.update(as_attrs({name: column.notation for name, column in types.items()}))
+    frame = dd.from_map(
+        csv_files.read_part, parts, columns=names, types=types, attrs=meta.attrs, meta=meta
+    )
+    # Dtypes such as "category" are read as text, and converted afterwards.
+    conversions = {
+        name: wanted
+        for name, wanted in given.items()
+        if types[name].kind == "O" and wanted not in (str, "str", object, "object")
+    }
+    if conversions:
+        frame = frame.astype(conversions)
+    verbatim_types = {name: keep_verbatim(types[name]) for name in names}
+    return OpenedTable(frame, parts, partial(csv_files.read_part, types=verbatim_types, attrs={}))
+
+
+def _collect_given_dtypes(
+    dtype: object, names: list[str], options: CsvOptions
+) -> dict[str, object]:
+    """Return the dtype of each column for which the caller has chosen one."""
     given = dict(dtype) if isinstance(dtype, Mapping) else dict.fromkeys(names, dtype)
     unknown = [name for name in given if name not in names]
     if unknown:
         raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     given |= {name: str for name in options.as_text if name in names}
-    given = {name: wanted for name, wanted in given.items() if wanted is not None}
-    text = ColumnType("str", options.missing)
-    form = NumberFormat(options.decimals[0])
-    marks = options.missing | MISSING_MARKS
-    is_plain = form.decimal == "."
-    notation = Notation("" if is_plain else form.decimal)
-    types = {
-        name: text
-        if ColumnType(wanted).kind == "O"
-        else ColumnType(wanted, marks, form, is_plain=is_plain, notation=notation)
-        for name, wanted in given.items()
-    }
-    if len(types) < len(names):
-        parts, inferred = _scan_csv(heads, [name for name in names if name not in types], options)
-        types |= inferred
-    else:
-        parts = [part for head in heads for part in csv_files.split_file(head)]
-    meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
-    meta.attrs.update(as_attrs({name: each.notation for name, each in types.items()}))
-    read = csv_files.read_part
-    frame = dd.from_map(read, parts, columns=names, types=types, attrs=meta.attrs, meta=meta)
-    others = {
-        name: wanted
-        for name, wanted in given.items()
-        if types[name] is text and wanted not in (str, "str", object, "object")
-    }
-    verbatim = partial(read, types={name: keep_verbatim(types[name]) for name in names}, attrs={})
-    return OpenedTable(frame.astype(others) if others else frame, parts, verbatim)
+    return {name: wanted for name, wanted in given.items() if wanted is not None}
+
+
+def _make_column_type(dtype: object, options: CsvOptions) -> ColumnType:
+    """Return how to parse a column whose dtype is given, and whose values are not scanned."""
+    if ColumnType(dtype).kind == "O":
+        return ColumnType("str", marks=options.missing)
+    decimal = options.decimals[0]
+    is_plain = decimal == "."
+    return ColumnType(
+        dtype,
+        marks=options.missing | MISSING_MARKS,
+        number=NumberFormat(decimal),
+        is_plain=is_plain,
+        notation=Notation("" if is_plain else decimal),
+    )
 
 
 @dataclass(frozen=True)
@@ -258,7 +292,9 @@ class _CsvScan:
     summaries: dict[str, TextSummary]
 
     def __add__(self, other: _CsvScan) -> _CsvScan:
-        summaries = {name: each + other.summaries[name] for name, each in self.summaries.items()}
+        summaries = {
+            name: summary + other.summaries[name] for name, summary in self.summaries.items()
+        }
         return _CsvScan(self.parts + other.parts, summaries)
 
 
@@ -303,9 +339,9 @@ class _ParquetSchema:
     - ``attrs``: the decimal marks and date formats of the CSV files that the data came from.
     """
 
-    types: Any
+    types: pa.Schema
     with_nulls: frozenset[str]
-    index: Any
+    index: str | dict[str, Any] | None
     attrs: Mapping[str, str]
 
     @property
@@ -317,31 +353,17 @@ class _ParquetSchema:
 def _open_parquet(files: Sequence[File]) -> OpenedTable:
     import dask.dataframe as dd
 
-    pa = arrow()
     scans = scan_files(scan_parquet, files)
+    parts = [part for file_parts, _ in scans for part in file_parts]
     schemas = [schema for _, schema in scans]
     names = _common_columns(files, [schema.columns for schema in schemas])
-    try:
-        types = pa.unify_schemas([each.types for each in schemas], promote_options="permissive")
-    except (pa.ArrowTypeError, pa.ArrowInvalid) as error:
-        raise IngestError(
-            f"a column of {describe_files(files)} has types that do not go together: {error}. "
-            "Write it with the same type in all files"
-        ) from error
-    with_nulls = frozenset().union(*(each.with_nulls for each in schemas))
-    schema = _ParquetSchema(types, with_nulls, schemas[0].index, schemas[0].attrs)
-    options = CsvOptions(decimal=".")
-    in_folders = {
-        name: reduce(add, (_summarize_folder(file, name, options.missing) for file in files))
-        for name in names
-        if name not in schema.columns
-    }
-    of_folders, _ = choose_types(in_folders, options, are_commas_separators=False)
-    parts = [part for file_parts, _ in scans for part in file_parts]
-    verbatim = partial(_read_parquet_verbatim, schema=schema, of_folders=of_folders)
-    is_decimal = arrow("types").is_decimal
-    fields = [each.with_type(pa.float64()) if is_decimal(each.type) else each for each in types]
-    schema = replace(schema, types=pa.schema(fields))
+    exact_schema = _unify_schemas(schemas, files)
+    of_folders = _infer_folder_types(
+        files, [name for name in names if name not in exact_schema.columns]
+    )
+    verbatim = partial(_read_parquet_verbatim, schema=exact_schema, of_folders=of_folders)
+
+    schema = _with_decimals_as_floats(exact_schema)
     no_rows = replace(parts[0], row_groups=range(0))
     meta = clear_known_categories(_read_parquet(no_rows, names, schema, of_folders))
     frame = dd.from_map(
@@ -350,30 +372,63 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     return OpenedTable(frame, parts, verbatim)
 
 
+def _unify_schemas(schemas: Sequence[_ParquetSchema], files: Sequence[File]) -> _ParquetSchema:
+    """Return a schema for the values of all files, with the index and attrs of the first."""
+    pa = arrow()
+    try:
+        types = pa.unify_schemas([schema.types for schema in schemas], promote_options="permissive")
+    except (pa.ArrowTypeError, pa.ArrowInvalid) as error:
+        raise IngestError(
+            f"a column of {describe_files(files)} has types that do not go together: {error}. "
+            "Write it with the same type in all files"
+        ) from error
+    with_nulls = frozenset(name for schema in schemas for name in schema.with_nulls)
+    return replace(schemas[0], types=types, with_nulls=with_nulls)
+
+
+def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str, ColumnType]:
+    """Infer the types of the columns that come from Hive partition directories."""
+    options = CsvOptions(decimal=".")
+    summaries = {
+        name: reduce(add, (_summarize_folder(file, name, options.missing) for file in files))
+        for name in names
+    }
+    types, _ = choose_types(summaries, options, are_commas_separators=False)
+    return types
+
+
+def _with_decimals_as_floats(schema: _ParquetSchema) -> _ParquetSchema:
+    pa = arrow()
+    is_decimal = arrow("types").is_decimal
+    fields = [
+        field.with_type(pa.float64()) if is_decimal(field.type) else field for field in schema.types
+    ]
+    return replace(schema, types=pa.schema(fields))
+
+
 def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
     """Read a Parquet file's footer, and return a list of partitions and the file's schema."""
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         schema = reader.schema_arrow
         metadata = reader.metadata
-    groups = [metadata.row_group(i) for i in range(metadata.num_row_groups)]
-    with_nulls = {
-        column.path_in_schema.partition(".")[0]
-        for group in groups
-        if group.num_rows
-        for column in map(group.column, range(group.num_columns))
-        if column.statistics is None or column.statistics.null_count != 0
-    }
-    of_pandas = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
-    index = of_pandas.get("index_columns", ())
-    attrs = {
-        name: text for name, text in of_pandas.get("attributes", {}).items() if name == ATTRIBUTE
-    }
+
+    with_nulls = set()
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        if group.num_rows == 0:
+            continue
+        for column in map(group.column, range(group.num_columns)):
+            if column.statistics is None or column.statistics.null_count != 0:
+                with_nulls.add(column.path_in_schema.partition(".")[0])
+
+    pandas_metadata = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
+    index = pandas_metadata.get("index_columns", ())
+    attrs = pandas_metadata.get("attributes", {})
     return split_file(file, metadata, schema), _ParquetSchema(
-        schema.remove_metadata(),
-        frozenset(with_nulls),
-        index[0] if len(index) == 1 else None,
-        attrs,
+        types=schema.remove_metadata(),
+        with_nulls=frozenset(with_nulls),
+        index=index[0] if len(index) == 1 else None,
+        attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
     )
 
 
@@ -387,16 +442,32 @@ def _read_parquet(
 
     ``of_folders`` has the types of the columns that come from Hive partition directories.
     """
-    pa = arrow()
-    types = arrow("types")
     index = schema.index
     names = [name for name in columns if name not in of_folders]
-    names += [index] if isinstance(index, str) else []
+    if isinstance(index, str):
+        names.append(index)
     file = part.file
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         table = reader.read_row_groups(part.row_groups, columns=names, use_threads=False)
-    # All parts must get the same dtypes, whether or not this particular part contains nulls.
+    frame = _convert_table(table, names, schema)
+
+    for name in of_folders.keys() & columns:
+        text = arrow().repeat(file.folders[name], table.num_rows)
+        frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
+    if isinstance(index, str):
+        frame = frame.set_index(index)
+    elif index is not None:
+        first = index["start"] + part.first_row * index["step"]
+        stop = first + len(frame) * index["step"]
+        frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
+    frame.attrs.update(schema.attrs)
+    return frame[list(columns)]
+
+
+def _convert_table(table: pa.Table, names: list[str], schema: _ParquetSchema) -> pd.DataFrame:
+    """Convert columns to pandas, with the same dtypes whether or not this part contains nulls."""
+    types = arrow("types")
     fields = []
     categorical = {}
     nullable = []
@@ -409,21 +480,12 @@ def _read_parquet(
         elif needs_mask and field.name in schema.with_nulls:
             nullable.append(field.name)
         fields.append(field.with_type(dtype))
-    plain = table.select(names).cast(pa.schema(fields))
+
+    plain = table.select(names).cast(arrow().schema(fields))
     others = plain.drop_columns(nullable).to_pandas(integer_object_nulls=True).astype(categorical)
     masked = plain.select(nullable).to_pandas(types_mapper=_get_nullable_dtype)
     frame: pd.DataFrame = pd.concat([others, masked], axis=1)
-    for name in of_folders.keys() & columns:
-        text = pa.repeat(file.folders[name], table.num_rows)
-        frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
-    if isinstance(index, str):
-        frame = frame.set_index(index)
-    elif index is not None:
-        first = index["start"] + part.first_row * index["step"]
-        stop = first + len(frame) * index["step"]
-        frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
-    frame.attrs.update(schema.attrs)
-    return frame[list(columns)]
+    return frame
 
 
 def _get_nullable_dtype(arrow_type: object) -> object:
@@ -442,19 +504,18 @@ def _read_parquet_verbatim(
 
     Each column gets the same dtype in all partitions.
     """
-    kept = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
-    frame = _read_parquet(part, columns, schema, kept)
-    for name in {*columns} - kept.keys():
+    folder_types = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
+    frame = _read_parquet(part, columns, schema, folder_types)
+    for name in set(columns) - folder_types.keys():
+        arrow_type = schema.types.field(name).type
         if isinstance(frame[name].dtype, pd.CategoricalDtype):
-            frame[name] = frame[name].astype(
-                pd.ArrowDtype(schema.types.field(name).type.value_type)
-            )
+            frame[name] = frame[name].astype(pd.ArrowDtype(arrow_type.value_type))
         elif frame[name].dtype == object:  # such as decimals, dates and bytes
-            frame[name] = frame[name].astype(pd.ArrowDtype(schema.types.field(name).type))
+            frame[name] = frame[name].astype(pd.ArrowDtype(arrow_type))
     return frame
 
 
-def scan_files(scan: Callable[[File], Any], files: Iterable[File]) -> list[Any]:
+def scan_files(scan: Callable[[File], Scan], files: Iterable[File]) -> list[Scan]:
     """Return ``scan(file)`` for each file, computed in one task each."""
     return compute_tasks([_plan_scan(file, partial(scan, file)) for file in files], is_local=False)
 
@@ -466,7 +527,7 @@ def _plan_scan(file: File, scan: Callable[[], object]) -> Delayed:
 
 
 def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
-    """Raise StoreExistsError if a folder exists and must be kept, as one with a store always is."""
+    """Raise StoreExistsError if a folder holds a store, or exists and may not be overwritten."""
     # Imported here because zarr is slow to import.
     from dask_dml._data.zarr.overwrite import check_no_store
 
@@ -476,7 +537,7 @@ def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
         raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
 
 
-def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
+def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: bool) -> None:
     """Write a Dask DataFrame as Parquet files, one per partition; see `check_frame_free`."""
     check_frame_free(folder, overwrite)
     with using_cluster():

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import dask
 import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import delayed
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
 from dask_dml._data.chunking import BlockGrid, Layout, make_grid
@@ -37,7 +37,7 @@ from dask_dml._data.dtypes import (
     is_sparse,
     object_block,
 )
-from dask_dml._data.integer_features import choose_integer_type, integer_block
+from dask_dml._data.integer_features import IntegerType, choose_integer_type, integer_block
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
     CategoricalFeatures,
@@ -59,7 +59,7 @@ from dask_dml._data.zarr.store import (
     write_whole,
 )
 from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes
-from dask_dml._matrix.operations import as_csr, as_dense, empty_csr, row_counts
+from dask_dml._matrix.operations import BlockMatrix, as_csr, as_dense, empty_csr, row_counts
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml._supervision.client import cluster_client
 from dask_dml._supervision.scope import using_cluster
@@ -68,6 +68,9 @@ from dask_dml.errors import DataError, IncompatibleError
 # Each dataset stores a random sample of its rows, by default of at most this many bytes. It is kept
 # small because every process that uses the sample reads all of it.
 _SAMPLE_BYTES = 16_000_000
+# Within that limit, the sample has this many rows, or this many for each column if that is more.
+_SAMPLE_ROWS = 10_000
+_SAMPLE_ROWS_PER_COLUMN = 40
 # The maximum number of distinct labels in y.
 MAX_LABELS = 10_000
 # The distinct values of an integer y are recorded as classes only if there are at most this many.
@@ -185,15 +188,27 @@ def write_dataset(
             "X is None, and an array or DataFrame is needed: for a party without columns, pass "
             "np.empty((n_rows, 0))"
         )
-    columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
+
     if feature_names is None:
         feature_names = read_coordinates(X)
     matrix, sample_shape = _as_matrix(X)
-    rows = read_rows(matrix, "X", feature_names, chunks, layout, keeps_integers=True, **columns)
+    rows = read_rows(
+        matrix,
+        feature_names=feature_names,
+        chunks=chunks,
+        layout=layout,
+        keeps_integers=True,
+        y=y,
+        sample_weight=sample_weight,
+        ids=ids,
+    )
     rows = replace(rows, sample_shape=sample_shape)
+    if target is not None:
+        rows = replace(rows, target_name=target)
+    stored_target = None if y is None else describe_target(rows.columns["y"], rows.is_local)
     return write_rows(
-        rows if target is None else replace(rows, target_name=target),
-        None if y is None else describe_target(rows.columns["y"], rows.is_local),
+        rows,
+        stored_target,
         location,
         layout=layout,
         chunks=chunks,
@@ -238,11 +253,11 @@ def read_rows(
     X: Any,
     argument: str = "X",
     feature_names: Sequence[str] | None = None,
-    chunks: Any = "auto",
+    chunks: object = "auto",
     layout: Layout = "horizontal",
     *,
     keeps_integers: bool = False,
-    **columns: Any,
+    **columns: object,
 ) -> InputRows:
     """Convert X and its accompanying ``columns`` (y, sample_weight, ids) to Dask arrays.
 
@@ -256,10 +271,13 @@ def read_rows(
     if feature_names is None:
         feature_names = read_coordinates(X, argument)
     X = unwrap_array(X, argument)
-    given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
+    given = {
+        name: unwrap_array(values, name) for name, values in columns.items() if values is not None
+    }
     is_local = not any(map(is_dask_collection, (X, *given.values())))
     if not (is_dask_collection(X) or is_frame(X) or issparse(X)):
         X = np.asarray(X)
+
     integer_type = choose_integer_type(X) if keeps_integers else None
     blocks = X if is_dask_collection(X) else _cut_local(X, argument, chunks, layout)
     if integer_type is not None and is_dask_frame(X):
@@ -267,48 +285,72 @@ def read_rows(
     arrays = lazy_arrays(X=blocks, **given)
     arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
     blocks = arrays.pop("X")
+
     _check_shape(blocks, argument)
     if blocks.shape[1] == 0 and "ids" not in arrays:
         raise DataError(
             f"{argument} has shape {blocks.shape}: it needs a column. Only a party's store, which "
             "is written with ids=... and joined to others, may have none"
         )
-    for name, column in arrays.items():
-        if column.ndim == 2 and column.shape[1] == 1:
-            arrays[name] = column = column[:, 0]
-        if column.ndim != 1:
-            raise DataError(f"{name} must have 1 dimension, found shape {column.shape}")
-        if len(column) != len(blocks):
-            raise DataError(f"{name} has {len(column)} values and X has {len(blocks)} rows")
-    dtype = block_dtype(blocks.dtype, argument)
-    form: Any = partial(frame_block, dtype=dtype) if is_frame(X) else dense_block
-    meta: Any = np.empty((0, 0), dtype)
-    if issparse(blocks._meta):
-        form = partial(as_csr, dtype=dtype)
-        meta = empty_csr(blocks.shape[1], dtype)
-    elif integer_type is not None:
-        dtype = integer_type
-        form = partial(integer_block, dtype=dtype)
-        meta = np.empty((0, 0), dtype)
-    y = given.get("y")  # the target is named after a Series or a single-column DataFrame
-    name = getattr(y, "columns", [getattr(y, "name", None)])[0]
+    checked = {name: _check_column(column, name, len(blocks)) for name, column in arrays.items()}
     return InputRows(
-        blocks.map_blocks(form, dtype=dtype, meta=meta),
-        _choose_names(feature_names, X, blocks.shape[1]),
-        arrays,
-        name if isinstance(name, str) and not isinstance(y, da.Array) else None,
-        is_local,
+        X=_convert_blocks(blocks, argument, integer_type, are_frames=is_frame(X)),
+        names=_choose_names(feature_names, X, blocks.shape[1]),
+        columns=checked,
+        target_name=_get_target_name(given.get("y")),
+        is_local=is_local,
     )
 
 
-def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
+def _check_column(column: da.Array, name: str, n_rows: int) -> da.Array:
+    """Return y, weights or ids with shape (n_rows,), or raise DataError."""
+    if column.ndim == 2 and column.shape[1] == 1:
+        column = column[:, 0]
+    if column.ndim != 1:
+        raise DataError(f"{name} must have 1 dimension, found shape {column.shape}")
+    if len(column) != n_rows:
+        raise DataError(f"{name} has {len(column)} values and X has {n_rows} rows")
+    return column
+
+
+def _convert_blocks(
+    blocks: da.Array, argument: str, integer_type: IntegerType | None, are_frames: bool
+) -> da.Array:
+    """Lazily convert the blocks of X to what is stored: CSR, dense integers or dense floats."""
+    dtype = block_dtype(blocks.dtype, argument)
+    meta = np.empty((0, 0), dtype)
+    convert: Callable[..., object]
+    if issparse(blocks._meta):
+        convert = partial(as_csr, dtype=dtype)
+        meta = empty_csr(blocks.shape[1], dtype)
+    elif integer_type is not None:
+        convert = partial(integer_block, dtype=integer_type)
+        meta = np.empty((0, 0), integer_type)
+    elif are_frames:
+        convert = partial(frame_block, dtype=dtype)
+    else:
+        convert = dense_block
+    return cast(da.Array, blocks.map_blocks(convert, dtype=meta.dtype, meta=meta))
+
+
+def _get_target_name(y: object) -> str | None:
+    """Return the name of a Series, or that of the single column of a DataFrame."""
+    if isinstance(y, da.Array):  # Its name is that of its tasks.
+        return None
+    name = y.columns[0] if hasattr(y, "columns") else getattr(y, "name", None)
+    return name if isinstance(name, str) else None
+
+
+def _cut_local(X: Any, argument: str, chunks: object, layout: Layout) -> da.Array:
     """Split in-memory features into the blocks of a Dask array."""
     if is_frame(X):
         check_numeric(X)
         dtype = float_type(X.dtypes)
-        X = frame_block(X, dtype, is_sparse=True) if is_sparse(X.dtypes) else X
+        if is_sparse(X.dtypes):
+            X = frame_block(X, dtype, is_sparse=True)
     else:
-        X = object_block(X) if X.dtype == object and X.ndim == 2 else X
+        if X.dtype == object and X.ndim == 2:
+            X = object_block(X)
         dtype = block_dtype(X.dtype, argument)
     _check_shape(X, argument)
     n_rows, n_columns = X.shape
@@ -318,10 +360,10 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
         X = as_csr(X, dtype)
         meta = empty_csr(n_columns, dtype)
         value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / max(n_rows * n_columns, 1)
-    grid = make_grid(n_rows, n_columns, value_nbytes, chunks, layout)
-    cut = (grid.row_chunks, grid.column_chunks)
+    grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
+    sizes = (grid.row_chunks, grid.column_chunks)
     rows = Sliced(X, dtype)
-    return cast(da.Array, da.from_array(rows, cut, name=False, asarray=False, meta=meta))
+    return cast(da.Array, da.from_array(rows, sizes, name=False, asarray=False, meta=meta))
 
 
 def _check_shape(X: Any, argument: str) -> None:
@@ -332,7 +374,7 @@ def _check_shape(X: Any, argument: str) -> None:
         raise DataError(f"{argument} has shape {X.shape}: it needs a row")
 
 
-def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
+def block_dtype(dtype: np.dtype[Any], argument: str) -> np.dtype[Any]:
     """Return the float dtype to which values of ``dtype`` are converted.
 
     float32 and float64 are kept, float16 becomes float32, and all other real numbers become
@@ -352,10 +394,11 @@ def dense_block(block: Any) -> NDArray[Any]:
     return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))
 
 
-def _choose_names(given: Sequence[str] | None, X: Any, n_columns: int) -> list[str]:
+def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> list[str]:
     """Return validated feature names: the given ones, else the columns of X, else x0, x1, ..."""
-    own = map(str, getattr(X, "columns", default_names(n_columns)))
-    names: list[Any] = [*(own if given is None else given)]
+    if given is None:
+        given = [str(name) for name in getattr(X, "columns", default_names(n_columns))]
+    names = list(given)
     if len(names) != n_columns:
         raise DataError(f"feature_names has {len(names)} names and X has {n_columns} columns")
     invalid = [name for name in names if not isinstance(name, str)]
@@ -382,6 +425,7 @@ class Target:
     @classmethod
     def of_labels(cls, labels: NDArray[Any]) -> Target:
         """Return a `Target` that stores indices into ``labels``, in the smallest possible dtype."""
+        # A negative number makes NumPy choose a signed dtype.
         return cls(np.min_scalar_type(-max(len(labels), 1)), labels)
 
     @property
@@ -406,14 +450,15 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
     import pandas as pd
 
     kind = y.dtype.kind
-    if kind in "fiu":
-        return Target(block_dtype(y.dtype, "y") if kind == "f" else y.dtype.newbyteorder("="))
+    if kind == "f":
+        return Target(block_dtype(y.dtype, "y"))
+    if kind in "iu":
+        return Target(y.dtype.newbyteorder("="))
     if kind == "b":
         return Target.of_labels(np.array([False, True]))
-    parts = compute_tasks(
-        [delayed(_distinct_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local
-    )
-    labels = pd.unique(np.concatenate(parts))
+
+    tasks = [delayed(_distinct_labels)(block, i) for i, block in enumerate(y.to_delayed())]
+    labels = pd.unique(np.concatenate(compute_tasks(tasks, is_local)))
     if len(labels) > MAX_LABELS:
         raise DataError(
             f"y has more than {MAX_LABELS:,} distinct labels: is it the column to predict?"
@@ -429,7 +474,7 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
     return Target.of_labels(np.sort(labels).astype(str if kind == "U" else object))
 
 
-def _distinct_labels(block: Any, index: int) -> NDArray[Any]:
+def _distinct_labels(block: ArrayLike, index: int) -> NDArray[Any]:
     """Return the distinct values in a block of y, but at most ``MAX_LABELS + 1`` of them.
 
     The one extra value lets the caller detect that there are too many labels.
@@ -452,7 +497,7 @@ def _distinct_integers(values: NDArray[Any]) -> list[int]:
     return distinct
 
 
-def _check_weights(values: Any, index: int) -> NDArray[Any]:
+def _check_weights(values: NDArray[Any], index: int) -> NDArray[Any]:
     """Convert a block of sample weights to floats, rejecting NaN, infinite and negative values."""
     weights = np.asarray(values, block_dtype(values.dtype, "sample_weight"))
     bad = np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))
@@ -464,16 +509,31 @@ def _check_weights(values: Any, index: int) -> NDArray[Any]:
     return weights
 
 
-def _check_ids(values: Any, index: int) -> NDArray[Any]:
+def _check_ids(values: ArrayLike, index: int) -> NDArray[Any]:
     """Return a block of row ids, or raise DataError unless they are all integers or all strings."""
     ids = np.asarray(values)
     if ids.dtype.kind in "iu":
         return ids
-    odd = [(row, value) for row, value in enumerate(ids.tolist()) if not isinstance(value, str)]
-    if odd:
-        row, value = odd[0]
-        raise DataError(f"ids must be strings, found {value!r} in row {row} of block {index}")
+    for row, value in enumerate(ids.tolist()):
+        if not isinstance(value, str):
+            raise DataError(f"ids must be strings, found {value!r} in row {row} of block {index}")
     return ids.astype(object)
+
+
+class _RowChunk(NamedTuple):
+    """The blocks of one row chunk, which may be Delayed."""
+
+    number: int
+    blocks: list[object]  # those of X, from left to right
+    columns: dict[str, object]  # those of y, sample_weight and ids
+
+
+class _WrittenChunk(NamedTuple):
+    """What is kept of a row chunk once it is written."""
+
+    sampled_blocks: list[BlockMatrix]  # the sampled rows of each block of X
+    sampled_columns: dict[str, NDArray[Any]]  # the sampled rows of y, sample_weight and ids
+    distinct_integers: list[int]  # the distinct values of y; empty unless they are integers
 
 
 def write_rows(
@@ -482,7 +542,7 @@ def write_rows(
     location: StoreLocation,
     *,
     layout: Layout,
-    chunks: Any,
+    chunks: object,
     overwrite: bool,
     sample_rows: int | Literal["auto"] = "auto",
     seed: int = 0,
@@ -494,39 +554,24 @@ def write_rows(
     """
     features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
     n_sample = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
-    row_blocks = _cut_rows(rows, features, grid)
-    dtypes: dict[str, Any] = {} if target is None else {"y": target.dtype}
-    if "sample_weight" in rows.columns:
-        dtypes["sample_weight"] = np.dtype(np.float64)
-    if "ids" in rows.columns:
-        dtypes["ids"] = dtype = rows.columns["ids"].dtype.newbyteorder("=")
-        if dtype.kind not in "iuOUT":
-            raise DataError(f"ids must be integers or strings, found {dtype}")
+    row_chunks = _cut_rows(rows, features, grid)
+    dtypes = _choose_column_dtypes(rows, target)
     with staged_write(location, overwrite) as group:
         arrays = features.create(group, grid)
         for name, dtype in dtypes.items():
-            arrays[name] = create_array(group, name, (grid.n_rows,), dtype, grid.row_chunks[:1])
+            arrays[name] = create_array(
+                group, name, shape=(grid.n_rows,), dtype=dtype, chunks=grid.row_chunks[:1]
+            )
         drawn = draw_sample(grid.row_chunks, n_sample, seed)
-        write = partial(_plan_row_block, arrays, grid, features, target)
-        if is_process_local(location.store) and not rows.is_local and cluster_client() is not None:
-            # The store lives in this process's memory, so workers would only write to their own
-            # copies. We therefore compute each row chunk on the cluster, and write it here.
-            written = []
-            for sampled, row_block in zip(drawn, row_blocks, strict=True):
-                with using_cluster():
-                    computed = dask.compute(*row_block)
-                written += compute_tasks([write(sampled, computed)], is_local=True)
-        else:
-            written = compute_tasks([*map(write, drawn, row_blocks)], rows.is_local)
+        plan = partial(_plan_row_chunk, arrays, grid, features, target, drawn)
+        written = _write_row_chunks(row_chunks, plan, location, rows.is_local)
         check_all_chunks_arrived(arrays, location)
-        starts = np.cumsum((0, *grid.row_chunks))
-        numbers = [start + own for start, own in zip(starts, drawn, strict=False)]
-        samples = _write_sample(group, features, np.concatenate(numbers), written)
+
+        starts = np.cumsum((0, *grid.row_chunks[:-1]))
+        sampled_rows = [start + positions for start, positions in zip(starts, drawn, strict=True)]
+        samples = _write_sample(group, features, np.concatenate(sampled_rows), written)
+
         labels = None if target is None else target.labels
-        classes = None if labels is None else labels.tolist()
-        if target is not None and target.is_integer:
-            integers = {value for _, _, distinct in written for value in distinct}
-            classes = sorted(integers) if len(integers) <= _MAX_INTEGER_CLASSES else None
         manifest = {
             "layout": layout,
             "n_rows": grid.n_rows,
@@ -536,7 +581,7 @@ def write_rows(
             "feature_names": rows.names,
             "target": rows.target_name,
             "labels": None if labels is None else labels.dtype.kind,
-            "classes": classes,
+            "classes": None if target is None else _list_classes(target, written),
             "sample": {"rows": n_sample, "seed": seed},
         }
         if rows.sample_shape is not None:
@@ -545,16 +590,63 @@ def write_rows(
     return open_single_dataset(location)
 
 
+def _choose_column_dtypes(rows: InputRows, target: Target | None) -> dict[str, np.dtype[Any]]:
+    """Return the dtypes in which y, sample_weight and ids are stored, as far as they are given."""
+    dtypes = {}
+    if target is not None:
+        dtypes["y"] = target.dtype
+    if "sample_weight" in rows.columns:
+        dtypes["sample_weight"] = np.dtype(np.float64)
+    if "ids" in rows.columns:
+        dtypes["ids"] = rows.columns["ids"].dtype.newbyteorder("=")
+        if dtypes["ids"].kind not in "iuOUT":
+            raise DataError(f"ids must be integers or strings, found {dtypes['ids']}")
+    return dtypes
+
+
+def _write_row_chunks(
+    row_chunks: Sequence[_RowChunk],
+    plan: Callable[[_RowChunk], list[object]],
+    location: StoreLocation,
+    is_local: bool,
+) -> list[_WrittenChunk]:
+    """Run the tasks that ``plan`` returns for each row chunk; see `_plan_row_chunk`."""
+    if is_process_local(location.store) and not is_local and cluster_client() is not None:
+        # The store lives in this process's memory, so workers would only write to their own
+        # copies. We therefore compute each row chunk on the cluster, and write it here.
+        results = []
+        for chunk in row_chunks:
+            with using_cluster():
+                blocks, columns = dask.compute(chunk.blocks, chunk.columns)
+            computed = _RowChunk(chunk.number, blocks, columns)
+            results += compute_tasks([plan(computed)], is_local=True)
+    else:
+        results = compute_tasks([plan(chunk) for chunk in row_chunks], is_local)
+    return [_WrittenChunk(*fields) for fields in results]
+
+
+def _list_classes(target: Target, written: Sequence[_WrittenChunk]) -> Sequence[object] | None:
+    """Return the labels of y or its distinct integers, or None if y has no classes."""
+    if target.labels is not None:
+        labels: list[object] = target.labels.tolist()
+        return labels
+    if not target.is_integer:
+        return None
+    integers = {value for chunk in written for value in chunk.distinct_integers}
+    return sorted(integers) if len(integers) <= _MAX_INTEGER_CLASSES else None
+
+
 def _plan_features(
-    rows: InputRows, chunks: Any, layout: Layout
+    rows: InputRows, chunks: object, layout: Layout
 ) -> tuple[Features, BlockGrid, float]:
     """Return the storage format of the features, their block grid and the mean bytes per value."""
     n_rows, n_columns = rows.X.shape
     dtype = rows.X.dtype
     if n_columns == 0:
-        return NoFeatures(dtype), make_grid(n_rows, 0, 0.0, chunks, layout), 0.0
+        grid = make_grid(n_rows, n_columns, itemsize=0.0, chunks=chunks, layout=layout)
+        return NoFeatures(dtype), grid, 0.0
+
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
     is_sparse = issparse(rows.X._meta)
     if is_sparse:
         if layout != "horizontal":
@@ -564,10 +656,14 @@ def _plan_features(
                 "X.map_blocks(lambda block: block.toarray()))"
             )
         blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
-        counts = np.concatenate(compute_tasks([*map(delayed(row_counts), blocks)], rows.is_local))
+        tasks = [delayed(row_counts)(block) for block in blocks]
+        counts = np.concatenate(compute_tasks(tasks, rows.is_local))
         nbytes = sparse_nbytes(int(counts.sum()), n_rows, dtype)
+    else:
+        nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
     mean_nbytes = nbytes / (n_rows * n_columns)
-    grid = make_grid(n_rows, n_columns, mean_nbytes, chunks, layout)
+    grid = make_grid(n_rows, n_columns, mean_nbytes, chunks=chunks, layout=layout)
+
     if is_sparse:
         return SparseFeatures.of_rows(dtype, counts, grid), grid, mean_nbytes
     if rows.categories:
@@ -575,24 +671,18 @@ def _plan_features(
     return Features(dtype), grid, mean_nbytes
 
 
-def _sample_size(asked: Any, n_rows: int, n_columns: int, itemsize: float) -> int:
+def _sample_size(asked: object, n_rows: int, n_columns: int, itemsize: float) -> int:
     """Return the number of rows in the sample; see ``sample_rows`` of `write_dataset`."""
     if asked == "auto":
         limit = max(1, int(_SAMPLE_BYTES / max(n_columns * itemsize, 1)))
-        return min(n_rows, max(10_000, 40 * n_columns), limit)
+        return min(n_rows, max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * n_columns), limit)
     if not isinstance(asked, int | np.integer) or not 1 <= asked <= n_rows:
         raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {asked!r}")
     return int(asked)
 
 
-def _cut_rows(
-    rows: InputRows, features: Features, grid: BlockGrid
-) -> list[tuple[int, list[Any], dict[str, Any]]]:
-    """Rechunk the data to ``grid``, and return one tuple of Delayed blocks per row chunk.
-
-    Each tuple holds the index of the row chunk, its blocks of X from left to right, and a dict of
-    its blocks of y, sample_weight and ids.
-    """
+def _cut_rows(rows: InputRows, features: Features, grid: BlockGrid) -> list[_RowChunk]:
+    """Rechunk the data to ``grid``, and return the Delayed blocks of each row chunk."""
     arrays = dict(rows.columns)
     if isinstance(features, CategoricalFeatures):
         # Dask cannot concatenate `CategoricalBlock`s, so rechunk the numbers and codes separately.
@@ -611,58 +701,59 @@ def _cut_rows(
     else:
         blocks = lazy.pop("X").tolist()
     return [
-        (i, row, {name: each[i] for name, each in lazy.items()}) for i, row in enumerate(blocks)
+        _RowChunk(i, row, columns={name: chunks[i] for name, chunks in lazy.items()})
+        for i, row in enumerate(blocks)
     ]
 
 
-def _plan_row_block(
+def _plan_row_chunk(
     arrays: Mapping[str, ZarrArray],
     grid: BlockGrid,
     features: Features,
     target: Target | None,
-    drawn: NDArray[np.int64],
-    row_block: tuple[int, list[Any], dict[str, Any]],
-) -> list[Any]:
-    """Return the tasks that write one row chunk. ``row_block`` is an item from `_cut_rows`.
+    drawn: Sequence[NDArray[np.int64]],
+    chunk: _RowChunk,
+) -> list[object]:
+    """Return the tasks that write one row chunk, and compute to the fields of `_WrittenChunk`.
 
-    ``drawn`` holds the positions of the rows that go into the dataset's random sample. The result
-    is a list of three lazy items, which compute to:
-
-    - the sampled rows of each block of X;
-    - the sampled rows of y, sample_weight and ids, by name;
-    - the distinct values of y if they are integers, and otherwise None.
+    ``drawn`` has, for each row chunk, the positions of the rows that go into the random sample.
     """
-    i, blocks, columns = row_block
-    call = partial(delayed, pure=False)
-    own = {name: arrays[name] for name in features.names}
-    write = call(features.write)
-    X = [write(own, grid, (i, j), block, drawn) for j, block in enumerate(blocks)]
-    integers = None
+    i, blocks, columns = chunk
+    task = partial(delayed, pure=False)
+    feature_arrays = {name: arrays[name] for name in features.names}
+    write = task(features.write)
+    sampled_blocks = [
+        write(feature_arrays, grid, (i, j), block, rows=drawn[i]) for j, block in enumerate(blocks)
+    ]
+
+    distinct_integers = []
     values = {}
     if target is not None:
-        values["y"] = call(target.encode)(columns["y"])
-        integers = call(_distinct_integers)(values["y"]) if target.is_integer else None
+        values["y"] = task(target.encode)(columns["y"])
+        if target.is_integer:
+            distinct_integers = task(_distinct_integers)(values["y"])
     if "sample_weight" in columns:
-        values["sample_weight"] = call(_check_weights)(columns["sample_weight"], i)
+        values["sample_weight"] = task(_check_weights)(columns["sample_weight"], i)
     if "ids" in columns:
-        values["ids"] = call(_check_ids)(columns["ids"], i)
-    sampled = {
-        name: call(write_chunk)(arrays[name], (i,), each, drawn) for name, each in values.items()
+        values["ids"] = task(_check_ids)(columns["ids"], i)
+    sampled_columns = {
+        name: task(write_chunk)(arrays[name], (i,), column, drawn[i])
+        for name, column in values.items()
     }
-    return [X, sampled, integers]
+    return [sampled_blocks, sampled_columns, distinct_integers]
 
 
 def _write_sample(
-    group: Group, features: Features, numbers: NDArray[np.int64], written: list[Any]
+    group: Group, features: Features, numbers: NDArray[np.int64], written: Sequence[_WrittenChunk]
 ) -> list[str]:
     """Write the dataset's random sample, and return the names of the Zarr arrays that hold it.
 
     ``numbers`` holds the indices of the sampled rows in the whole dataset.
     """
-    features.write_sample(group, [X for X, _, _ in written])
+    features.write_sample(group, [chunk.sampled_blocks for chunk in written])
     sample = {"index": numbers}
-    for name in {"y", "sample_weight"} & written[0][1].keys():
-        sample[name] = np.concatenate([sampled[name] for _, sampled, _ in written])
+    for name in {"y", "sample_weight"} & written[0].sampled_columns.keys():
+        sample[name] = np.concatenate([chunk.sampled_columns[name] for chunk in written])
     for name, values in sample.items():
         write_whole(group, f"sample/{name}", values)
     return [f"sample/{name}" for name in (*features.names, *sample)]
