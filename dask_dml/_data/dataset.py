@@ -242,7 +242,7 @@ class Dataset(BaseDataset):
 
         if self.owner is not None:
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
-        is_same_store = storage_options is None and self._location.is_url(store)
+        is_same_store = storage_options is None and self._location.has_url(store)
         location = self._location if is_same_store else resolve_location(store, storage_options)
         itemsize = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
         grid = make_grid(self.n_rows, self.n_columns, itemsize, chunks, layout)

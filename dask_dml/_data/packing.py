@@ -48,7 +48,7 @@ def packed_function(function: Callable[..., Any]) -> bytes:
     return pickle.dumps(CallOnLoad(operator.getitem, [*modules, function], -1))
 
 
-class _Packer(cloudpickle.Pickler):
+class _TaskPickler(cloudpickle.Pickler):
     """A pickler that writes an index in place of each reference to another task's result.
 
     The references themselves are collected in ``references``.
@@ -66,8 +66,8 @@ class _Packer(cloudpickle.Pickler):
         return index
 
 
-class _Unpacker(pickle.Unpickler):
-    """An unpickler that replaces the indices written by `_Packer` with the tasks' results."""
+class _TaskUnpickler(pickle.Unpickler):
+    """An unpickler that replaces the indices written by `_TaskPickler` with the tasks' results."""
 
     def __init__(self, packed: bytes, values: Sequence[object]) -> None:
         super().__init__(io.BytesIO(packed))
@@ -79,7 +79,7 @@ class _Unpacker(pickle.Unpickler):
 
 def call_packed(packed: bytes, values: Sequence[object]) -> Any:
     """Unpickle and call a function on a worker, given the results of the tasks it refers to."""
-    function, arguments = _Unpacker(packed, values).load()
+    function, arguments = _TaskUnpickler(packed, values).load()
     return function(*arguments)
 
 
@@ -101,7 +101,7 @@ def pack_call(
     ``caller`` is the `packed_function` that makes the call on the worker, like `call_packed`.
     """
     file = io.BytesIO()
-    packer = _Packer(file, reference_type)
+    packer = _TaskPickler(file, reference_type)
     packer.dump((function, arguments))
     references = [reference for _, reference in packer.references.values()]
     return operator.call, Task(None, pickle.loads, caller), file.getvalue(), references

@@ -66,7 +66,7 @@ def pack_chunk(values: Sequence[object]) -> PackedChunk:
 
 
 def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
-    """Return the description from which `_Reader` rebuilds a value, and collect its arrays."""
+    """Describe a value so that `_BlockFileReader` can rebuild it, and collect its arrays."""
 
     def describe_all(*parts: object) -> list[object]:
         return [_describe(part, arrays) for part in parts]
@@ -104,13 +104,13 @@ def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
     return labels, np.array(codes, np.int32).reshape(values.shape)
 
 
-def read_chunk(path: Path, pool: BufferPool) -> list[Any]:
+def read_block_file(path: Path, pool: BufferPool) -> list[Any]:
     """Return the values in a file. Raises OSError if it is missing or damaged."""
     with path.open("rb") as file:
         header_bytes = int.from_bytes(file.read(LENGTH.size), "little")
         if header_bytes > path.stat().st_size:
             raise DamagedFileError(f"{path} is shorter than its header")
-        reader = _Reader(file, path)
+        reader = _BlockFileReader(file, path)
         X, *columns = json.loads(reader.read_array((header_bytes,), "u1").tobytes())
         reader.allocate = pool.empty
         features = reader.rebuild(X)
@@ -119,7 +119,7 @@ def read_chunk(path: Path, pool: BufferPool) -> list[Any]:
         return [features, *map(reader.rebuild, columns)]
 
 
-class _Reader:
+class _BlockFileReader:
     """Reads the arrays of a file in order, and verifies each before it is used."""
 
     def __init__(self, file: BufferedIOBase, path: Path) -> None:

@@ -24,7 +24,7 @@ import psutil
 from dask.sizeof import sizeof
 from dask.utils import parse_bytes
 
-from dask_dml._data.cache.block_file import PackedChunk, pack_chunk, read_chunk
+from dask_dml._data.cache.block_file import PackedChunk, pack_chunk, read_block_file
 from dask_dml._matrix.buffer_pool import BufferPool
 from dask_dml._matrix.operations import is_csr, matrix_nbytes
 from dask_dml._utils.config import read_setting
@@ -184,7 +184,7 @@ class BlockStore:
 
     def _read_file(self, path: Path) -> Sequence[Any] | None:
         try:
-            return read_chunk(path, self._pool)
+            return read_block_file(path, self._pool)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:

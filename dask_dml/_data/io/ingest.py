@@ -54,7 +54,13 @@ from dask_dml._data.io.file_schema import (
     unique_names,
 )
 from dask_dml._data.io.read_frame import open_tables
-from dask_dml._data.io.write_dataset import MAX_LABELS, InputRows, Target, write_dataset, write_rows
+from dask_dml._data.io.write_dataset import (
+    MAX_LABELS,
+    InputRows,
+    StoredTarget,
+    write_dataset,
+    write_rows,
+)
 from dask_dml._data.zarr.locations import check_options, options_of, resolve_location
 from dask_dml._data.zarr.overwrite import check_free
 from dask_dml.errors import DataError, IncompatibleError, IngestError
@@ -566,11 +572,11 @@ def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
     return categories
 
 
-def _choose_target(column: ColumnSummary, name: str) -> Target:
+def _choose_target(column: ColumnSummary, name: str) -> StoredTarget:
     """Choose whether the target is stored as numbers or as indices into its sorted labels."""
     if column.type == "text":
-        return Target.of_labels(np.array(_list_categories(column, name), dtype=object))
+        return StoredTarget.of_labels(np.array(_list_categories(column, name), dtype=object))
     if column.type == "bool":
-        return Target.of_labels(np.array([False, True]))
+        return StoredTarget.of_labels(np.array([False, True]))
     dtypes = {"integer": np.int64, "single": np.float32}
-    return Target(np.dtype(dtypes.get(column.type, np.float64)))
+    return StoredTarget(np.dtype(dtypes.get(column.type, np.float64)))

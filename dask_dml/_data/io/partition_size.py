@@ -51,7 +51,7 @@ _PARSED_COPIES = 2
 _SPLIT_TEXT = "Split it into files of at most 50 MB of text, or store it as uncompressed UTF-8"
 
 
-class _Partition(NamedTuple):
+class _ReadEstimate(NamedTuple):
     """A part of a file that is read at once, and the memory that reading it takes.
 
     ``is_filtered`` is True if rows are dropped during the read, which may then take far less.
@@ -94,7 +94,7 @@ def _has_cluster() -> bool:
     return False
 
 
-def _check(partitions: Iterator[_Partition]) -> None:
+def _check(partitions: Iterator[_ReadEstimate]) -> None:
     for partition in _select_large(partitions):
         needed_bytes = _IDLE_WORKER_BYTES + partition.peak_bytes
         limit_bytes = _fetch_enforced_limit_bytes()
@@ -107,7 +107,7 @@ def _check(partitions: Iterator[_Partition]) -> None:
         record_large_input(partition.name, partition.explain())
 
 
-def _select_large(partitions: Iterator[_Partition]) -> list[_Partition]:
+def _select_large(partitions: Iterator[_ReadEstimate]) -> list[_ReadEstimate]:
     large = []
     # The client may be unable to open what the workers can. A damaged file fails when it is read.
     with suppress(OSError, zlib.error, IngestError):
@@ -126,7 +126,7 @@ def _fetch_enforced_limit_bytes() -> float:
     return max((float(worker["memory_limit"]) for worker in workers), default=math.inf)
 
 
-def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_Partition]:
+def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
     """Yield the largest partition of each set of files that a frame reads."""
     from dask_dml._compat.dask_readers import CsvRead, ParquetRead, list_reads
 
@@ -139,7 +139,7 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_Partition]:
             yield from _measure_parts(read.parts, read.columns)
 
 
-def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_Partition]:
+def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_ReadEstimate]:
     """Yield the largest Parquet part, and the largest CSV file that must be read at once."""
     parquet_parts = [part for part in parts if isinstance(part, ParquetPart)]
     if parquet_parts:
@@ -154,12 +154,12 @@ def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterato
         text_bytes = _estimate_text_bytes(
             file.filesystem, file.path, infer_compression(file.path), whole.file_bytes
         )
-        yield _Partition(_CSV_COPIES * text_bytes, without_secrets(file.url), _SPLIT_TEXT)
+        yield _ReadEstimate(_CSV_COPIES * text_bytes, without_secrets(file.url), _SPLIT_TEXT)
 
 
 # A fit asks several times. The reads include Dask's checksum of the files, so no entry gets stale.
 @lru_cache(maxsize=16)
-def _measure_dask_parquet(read: ParquetRead) -> _Partition:
+def _measure_dask_parquet(read: ParquetRead) -> _ReadEstimate:
     path, _ = _select_largest_file(read.filesystem, [path for path, _ in read.pieces])
     file = File(read.filesystem, path, url=path)
     pieces = [row_groups for other, row_groups in read.pieces if other == path]
@@ -168,14 +168,14 @@ def _measure_dask_parquet(read: ParquetRead) -> _Partition:
 
 
 # This is not cached, since Dask's name for the read misses a change at the end of a file.
-def _measure_dask_csv(read: CsvRead) -> _Partition:
+def _measure_dask_csv(read: CsvRead) -> _ReadEstimate:
     path, file_bytes = _select_largest_file(read.filesystem, read.paths)
     text_bytes = _estimate_text_bytes(read.filesystem, path, read.compression, file_bytes)
     block_bytes = min(text_bytes, read.block_bytes or text_bytes)
     n_rows = block_bytes * _estimate_rows_per_byte(read, path, text_bytes)
     # Short values take far more room once they are parsed.
     parsed_bytes = max(block_bytes * read.column_fraction, _PARSED_COPIES * n_rows * read.row_bytes)
-    return _Partition(
+    return _ReadEstimate(
         peak_bytes=int(block_bytes + parsed_bytes),
         name=without_secrets(path),
         remedy=_SPLIT_TEXT if read.compression else "Pass blocksize='24MB' to read_csv",
@@ -207,7 +207,7 @@ def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -
 
 def _measure_row_groups(
     file: File, *pieces: Sequence[int] | None, columns: Collection[str]
-) -> _Partition:
+) -> _ReadEstimate:
     """Measure the largest of some pieces of a file. Each lists row groups, or is None for all."""
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
@@ -229,7 +229,7 @@ def _measure_row_groups(
             "Select fewer columns, or write it with smaller row groups, as in to_parquet(..., "
             f"row_group_size={advised_rows}), and open it with dask_dml.read_frame"
         )
-    return _Partition(peak_bytes, name, remedy)
+    return _ReadEstimate(peak_bytes, name, remedy)
 
 
 @lru_cache(maxsize=16)

@@ -41,7 +41,7 @@ from dask_dml._data.integer_features import IntegerType, choose_integer_type, in
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
     CategoricalFeatures,
-    Features,
+    FeatureFormat,
     NoFeatures,
     SparseFeatures,
     sparse_nbytes,
@@ -413,7 +413,7 @@ def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> lis
 
 
 @dataclass(frozen=True)
-class Target:
+class StoredTarget:
     """Describes how y is stored: as numbers, or as indices into the sorted ``labels``.
 
     ``dtype`` is the dtype of the stored numbers or indices.
@@ -423,8 +423,8 @@ class Target:
     labels: NDArray[Any] | None = None
 
     @classmethod
-    def of_labels(cls, labels: NDArray[Any]) -> Target:
-        """Return a `Target` that stores indices into ``labels``, in the smallest possible dtype."""
+    def of_labels(cls, labels: NDArray[Any]) -> StoredTarget:
+        """Return a `StoredTarget` that stores indices into ``labels``, in the smallest dtype."""
         # A negative number makes NumPy choose a signed dtype.
         return cls(np.min_scalar_type(-max(len(labels), 1)), labels)
 
@@ -442,7 +442,7 @@ class Target:
         return np.asarray(pd.Index(self.labels).get_indexer(block)).astype(self.dtype)
 
 
-def describe_target(y: da.Array, is_local: bool) -> Target:
+def describe_target(y: da.Array, is_local: bool) -> StoredTarget:
     """Decide how y is stored. If y is not numeric, this computes it to collect its labels.
 
     Raises `DataError` if labels are missing, have mixed types or are too numerous.
@@ -451,11 +451,11 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
 
     kind = y.dtype.kind
     if kind == "f":
-        return Target(block_dtype(y.dtype, "y"))
+        return StoredTarget(block_dtype(y.dtype, "y"))
     if kind in "iu":
-        return Target(y.dtype.newbyteorder("="))
+        return StoredTarget(y.dtype.newbyteorder("="))
     if kind == "b":
-        return Target.of_labels(np.array([False, True]))
+        return StoredTarget.of_labels(np.array([False, True]))
 
     tasks = [delayed(_distinct_labels)(block, i) for i, block in enumerate(y.to_delayed())]
     labels = pd.unique(np.concatenate(compute_tasks(tasks, is_local)))
@@ -465,13 +465,13 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
         )
     inferred = pd.api.types.infer_dtype(labels)
     if inferred == "boolean":
-        return Target.of_labels(np.array([False, True]))
+        return StoredTarget.of_labels(np.array([False, True]))
     if inferred in ("integer", "floating", "mixed-integer-float"):
-        return Target(np.dtype(np.int64 if inferred == "integer" else np.float64))
+        return StoredTarget(np.dtype(np.int64 if inferred == "integer" else np.float64))
     if inferred != "string":
         types = ", ".join(sorted({type(label).__name__ for label in labels}))
         raise DataError(f"y mixes or holds values of type {types}: use only numbers, or only str")
-    return Target.of_labels(np.sort(labels).astype(str if kind == "U" else object))
+    return StoredTarget.of_labels(np.sort(labels).astype(str if kind == "U" else object))
 
 
 def _distinct_labels(block: ArrayLike, index: int) -> NDArray[Any]:
@@ -538,7 +538,7 @@ class _WrittenChunk(NamedTuple):
 
 def write_rows(
     rows: InputRows,
-    target: Target | None,
+    target: StoredTarget | None,
     location: StoreLocation,
     *,
     layout: Layout,
@@ -590,7 +590,7 @@ def write_rows(
     return open_single_dataset(location)
 
 
-def _choose_column_dtypes(rows: InputRows, target: Target | None) -> dict[str, np.dtype[Any]]:
+def _choose_column_dtypes(rows: InputRows, target: StoredTarget | None) -> dict[str, np.dtype[Any]]:
     """Return the dtypes in which y, sample_weight and ids are stored, as far as they are given."""
     dtypes = {}
     if target is not None:
@@ -625,7 +625,9 @@ def _write_row_chunks(
     return [_WrittenChunk(*fields) for fields in results]
 
 
-def _list_classes(target: Target, written: Sequence[_WrittenChunk]) -> Sequence[object] | None:
+def _list_classes(
+    target: StoredTarget, written: Sequence[_WrittenChunk]
+) -> Sequence[object] | None:
     """Return the labels of y or its distinct integers, or None if y has no classes."""
     if target.labels is not None:
         labels: list[object] = target.labels.tolist()
@@ -638,7 +640,7 @@ def _list_classes(target: Target, written: Sequence[_WrittenChunk]) -> Sequence[
 
 def _plan_features(
     rows: InputRows, chunks: object, layout: Layout
-) -> tuple[Features, BlockGrid, float]:
+) -> tuple[FeatureFormat, BlockGrid, float]:
     """Return the storage format of the features, their block grid and the mean bytes per value."""
     n_rows, n_columns = rows.X.shape
     dtype = rows.X.dtype
@@ -668,7 +670,7 @@ def _plan_features(
         return SparseFeatures.of_rows(dtype, counts, grid), grid, mean_nbytes
     if rows.categories:
         return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, mean_nbytes
-    return Features(dtype), grid, mean_nbytes
+    return FeatureFormat(dtype), grid, mean_nbytes
 
 
 def _sample_size(asked: object, n_rows: int, n_columns: int, itemsize: float) -> int:
@@ -681,7 +683,7 @@ def _sample_size(asked: object, n_rows: int, n_columns: int, itemsize: float) ->
     return int(asked)
 
 
-def _cut_rows(rows: InputRows, features: Features, grid: BlockGrid) -> list[_RowChunk]:
+def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list[_RowChunk]:
     """Rechunk the data to ``grid``, and return the Delayed blocks of each row chunk."""
     arrays = dict(rows.columns)
     if isinstance(features, CategoricalFeatures):
@@ -709,8 +711,8 @@ def _cut_rows(rows: InputRows, features: Features, grid: BlockGrid) -> list[_Row
 def _plan_row_chunk(
     arrays: Mapping[str, ZarrArray],
     grid: BlockGrid,
-    features: Features,
-    target: Target | None,
+    features: FeatureFormat,
+    target: StoredTarget | None,
     drawn: Sequence[NDArray[np.int64]],
     chunk: _RowChunk,
 ) -> list[object]:
@@ -744,7 +746,10 @@ def _plan_row_chunk(
 
 
 def _write_sample(
-    group: Group, features: Features, numbers: NDArray[np.int64], written: Sequence[_WrittenChunk]
+    group: Group,
+    features: FeatureFormat,
+    numbers: NDArray[np.int64],
+    written: Sequence[_WrittenChunk],
 ) -> list[str]:
     """Write the dataset's random sample, and return the names of the Zarr arrays that hold it.
 

@@ -32,7 +32,7 @@ def shuffle_through_cache(
     """Return a source whose chunks can be computed one by one. It must not be on a cluster."""
     loaders = make_graph_loaders(source.chunks())
     shared = select_shared_tasks(loaders)
-    reader = _Reader(
+    reader = _ShuffleReader(
         plan=plan,
         groups=plan.group_chunks(source.parts[0].chunks[0]),
         loaders=[loader.without(shared) for loader in loaders],
@@ -44,7 +44,7 @@ def shuffle_through_cache(
     keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
     for block, key in enumerate(keys):
         inputs = map(TaskRef, shared.keys)
-        tasks[key] = Task(key, _Reader.load, TaskRef(reader_key), block, get_store, *inputs)
+        tasks[key] = Task(key, _ShuffleReader.load, TaskRef(reader_key), block, get_store, *inputs)
     row_nbytes = sum(source.block_nbytes) / plan.n_rows
     largest_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
     shuffled = make_shuffled_source(source, plan, tasks, keys)
@@ -53,12 +53,12 @@ def shuffle_through_cache(
     return replace(shuffled, read_nbytes=read_nbytes)
 
 
-def _identity(reader: _Reader) -> _Reader:
+def _identity(reader: _ShuffleReader) -> _ShuffleReader:
     return reader
 
 
 @dataclass(frozen=True, eq=False)
-class _Reader:
+class _ShuffleReader:
     plan: ShufflePlan
     groups: Sequence[ChunkGroup]
     loaders: Sequence[GraphLoader]  # one for each chunk

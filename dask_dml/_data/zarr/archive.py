@@ -30,11 +30,17 @@ from dask_dml._data.zarr.locations import (
 from dask_dml._data.zarr.overwrite import (
     check_free,
     check_outside_stores,
-    is_ours,
+    is_our_store,
     list_unrelated_names,
 )
 from dask_dml._data.zarr.store import read_manifest
-from dask_dml._data.zarr.zip_members import PADDING_MEMBER, InflationError, Unpacker, is_json, pack
+from dask_dml._data.zarr.zip_members import (
+    PADDING_MEMBER,
+    InflationError,
+    Unpacker,
+    is_json,
+    pack_folder,
+)
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml.errors import StoreExistsError, StoreFormatError
 
@@ -143,7 +149,7 @@ def check_model_free(store: Any, overwrite: bool, storage_options: Options = Non
         raise StoreExistsError(
             f"{location.url} exists and is left alone, since {error}: choose another name"
         ) from None
-    if not is_ours(unpacked):
+    if not is_our_store(unpacked):
         raise StoreExistsError(
             f"{location.url} exists and is not a model, so it is left alone: choose another name"
         )
@@ -161,4 +167,4 @@ def new_archive(store: Any, overwrite: bool, storage_options: Options) -> Iterat
     with atomic_path(store, storage_options) as temporary, TemporaryDirectory() as scratch:
         folder = Path(scratch, "model")
         yield folder
-        pack(folder, temporary)
+        pack_folder(folder, temporary)

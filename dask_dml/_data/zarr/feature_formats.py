@@ -56,7 +56,7 @@ class ArraySpec(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Features:
+class FeatureFormat:
     """The dense format, which is also the base class of the other formats.
 
     A format stores the features in one or more Zarr arrays, listed in ``names``. `divide` splits a
@@ -154,7 +154,7 @@ class Features:
 
 
 @dataclass(frozen=True)
-class SparseFeatures(Features):
+class SparseFeatures(FeatureFormat):
     """The sparse format, in which each block is a CSR matrix that contains all columns.
 
     ``values`` holds the number of non-zeros in each block.
@@ -254,7 +254,7 @@ class SparseFeatures(Features):
 
 
 @dataclass(frozen=True)
-class CategoricalFeatures(Features):
+class CategoricalFeatures(FeatureFormat):
     """Numeric columns, followed by categorical columns that are stored as integer codes.
 
     ``categories`` maps each categorical column to its ordered list of categories. Models treat
@@ -306,7 +306,7 @@ class CategoricalFeatures(Features):
 
 
 @dataclass(frozen=True)
-class NoFeatures(Features):
+class NoFeatures(FeatureFormat):
     """The format of a party that has no columns. Its blocks are empty, and are not stored."""
 
     @property
@@ -331,7 +331,7 @@ class NoFeatures(Features):
         return array
 
 
-def features_of(manifest: dict[str, Any]) -> Features:
+def features_of(manifest: dict[str, Any]) -> FeatureFormat:
     """Return the storage format of a dataset's features, given the metadata of its store."""
     entries = manifest["features"]
     dtype = np.dtype(manifest["dtype"])
@@ -341,7 +341,7 @@ def features_of(manifest: dict[str, Any]) -> Features:
         return CategoricalFeatures(dtype, entries["numbers"], dict(entries["categories"]))
     if "values" in entries:
         return SparseFeatures(dtype, tuple(entries["values"]))
-    return Features(dtype)
+    return FeatureFormat(dtype)
 
 
 def working_type(dtype: np.dtype[Any]) -> np.dtype[Any]:

@@ -216,7 +216,7 @@ def _get_http_status(error: BaseException) -> int | None:
     return None
 
 
-def is_url(store: object) -> bool:
+def is_remote_url(store: object) -> bool:
     """Whether a store or file is given as a URL other than ``file://`` or ``local://``."""
     return (
         isinstance(store, str) and "://" in store and not store.startswith(("file://", "local://"))
@@ -227,7 +227,7 @@ def options_of(
     store: object, storage_options: Mapping[str, Any] | None
 ) -> Mapping[str, Any] | None:
     """Return ``storage_options`` if ``store`` is a URL, and otherwise None."""
-    return storage_options if is_url(store) else None
+    return storage_options if is_remote_url(store) else None
 
 
 def check_options(storage_options: Mapping[str, Any] | None, stores: object, name: str) -> None:
@@ -242,7 +242,7 @@ def check_options(storage_options: Mapping[str, Any] | None, stores: object, nam
             f"{type(storage_options).__name__}"
         )
     listed = stores if isinstance(stores, list | tuple) else [stores]
-    if storage_options and not any(map(is_url, listed)):
+    if storage_options and not any(map(is_remote_url, listed)):
         raise IncompatibleError(
             f"storage_options are for URLs such as s3://bucket/name.zarr, and {name} has none: "
             "leave them out, or give a URL"
@@ -420,9 +420,9 @@ class StoreLocation:
         assert isinstance(self.store, RemoteStore)
         return StoreLocation(self.store.at(name))
 
-    def is_url(self, store: Any) -> bool:
+    def has_url(self, store: Any) -> bool:
         """Whether ``store`` is the URL of this location, ignoring redundant slashes and secrets."""
-        return is_url(store) and without_secrets(_normalize(store)) == self.url
+        return is_remote_url(store) and without_secrets(_normalize(store)) == self.url
 
 
 def _normalize(url: str) -> str:
@@ -447,7 +447,7 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
     if isinstance(store, StorePath):
         path = store.path
         store = store.store
-    if is_url(store):
+    if is_remote_url(store):
         access = RetryingAccess(_normalize(store), storage_options)
 
         async def connect() -> FsspecStore:

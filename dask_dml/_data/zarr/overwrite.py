@@ -117,7 +117,7 @@ def _describe_obstacle(location: StoreLocation, kind: str) -> str | None:
     names = list_names(location)
     if not names:
         return None
-    if not is_ours(location):
+    if not is_our_store(location):
         if any(map(_is_metadata, names)):
             return "is a Zarr store that dask_dml did not write, or is damaged beyond recognition"
         return "exists and is not a Zarr store"
@@ -130,7 +130,7 @@ def _describe_obstacle(location: StoreLocation, kind: str) -> str | None:
     return None
 
 
-def is_ours(location: StoreLocation) -> bool:
+def is_our_store(location: StoreLocation) -> bool:
     """Whether a folder is recognizably a store that we wrote, even if damaged or half written."""
     content = _read(location, METADATA_FILE)
     root = _parse(content)

@@ -24,7 +24,7 @@ from tqdm import tqdm
 from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, ceil_divide, chunk_region
 from dask_dml._data.compute import Worker, compute_tasks, current_workers, is_cluster
 from dask_dml._data.zarr.atomic_write import staged_write
-from dask_dml._data.zarr.feature_formats import Features, SparseFeatures
+from dask_dml._data.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local
 from dask_dml._data.zarr.store import (
     MANAGED_KEYS,
@@ -76,7 +76,7 @@ _MAX_READ_RATIO = 1.25
 class Stored:
     """The Zarr arrays of a dataset, with their storage format and block grid."""
 
-    features: Features
+    features: FeatureFormat
     grid: BlockGrid
     arrays: dict[str, ZarrArray]
 
@@ -198,7 +198,7 @@ def plan_budget(
     return n_at_once, window_bytes
 
 
-class Task(NamedTuple):
+class CopyTask(NamedTuple):
     """A task that copies one group of chunks. ``call`` is a picklable function that runs it."""
 
     call: Callable[[], None]
@@ -207,7 +207,7 @@ class Task(NamedTuple):
 
 
 def _run(
-    tasks: Sequence[Task], n_batch: int, is_local: bool, callbacks: Sequence[ProgressCallback]
+    tasks: Sequence[CopyTask], n_batch: int, is_local: bool, callbacks: Sequence[ProgressCallback]
 ) -> None:
     """Run the remaining tasks in batches of ``n_batch``, and report progress."""
     remaining = [task for task in tasks if not task.is_done]
@@ -241,7 +241,7 @@ def _run(
             report(sum(task.nbytes for task in batch))
 
 
-def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int) -> list[Task]:
+def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int) -> list[CopyTask]:
     """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
     features = target.features
     # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
@@ -256,14 +256,14 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
     return tasks
 
 
-def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[Task]:
+def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[CopyTask]:
     itemsize = _ID_BYTES if source.dtype.kind == "T" else source.dtype.itemsize
     written = written_chunks(target)
     windows = plan_windows(
         source.shape, source.chunks, target.chunks, itemsize=itemsize, window_bytes=window_bytes
     )
     return [
-        Task(
+        CopyTask(
             call=partial(_copy_window, source, target, window),
             nbytes=itemsize * _count_elements(window),
             is_done=written.issuperset(chunks_within(target.chunks, window)),
@@ -272,7 +272,7 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
     ]
 
 
-def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[Task]:
+def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[CopyTask]:
     """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
     by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
     written = {(i,) for i, _ in set.intersection(*by_array)}
@@ -287,7 +287,7 @@ def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> lis
         window_bytes=window_bytes,
     )
     return [
-        Task(
+        CopyTask(
             call=partial(_copy_sparse_rows, source, target, window),
             nbytes=row_bytes * _count_elements(window),
             is_done=written.issuperset(chunks_within((height,), window)),

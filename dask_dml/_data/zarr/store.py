@@ -45,7 +45,7 @@ from dask_dml._data.zarr.locations import (
     is_version,
     list_names,
 )
-from dask_dml._data.zarr.overwrite import is_ours, iter_array_paths
+from dask_dml._data.zarr.overwrite import is_our_store, iter_array_paths
 from dask_dml._data.zarr.owned_store import OwnedStore
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
@@ -178,7 +178,7 @@ def _explain_absence(location: StoreLocation) -> str:
     names = list_names(location)
     if any(name in METADATA_FILES for name in names):
         return _explain_foreign_store(location)
-    if is_ours(location):
+    if is_our_store(location):
         return f"{location.url} {_HALF_WRITTEN}"
     return f"{location.url} is not a Zarr store" if names else f"there is nothing at {location.url}"
 

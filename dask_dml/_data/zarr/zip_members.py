@@ -92,7 +92,7 @@ class Unpacker:
             )
 
 
-def pack(folder: Path, path: Path) -> None:
+def pack_folder(folder: Path, path: Path) -> None:
     """Write the files in a folder to an archive that is large enough for `Unpacker` to accept."""
     files = sorted(filter(Path.is_file, folder.rglob("*")))
     needed_bytes = _estimate_unpacked_bytes(files)
