@@ -54,7 +54,7 @@ def assert_blocks(source, X, y, weight):
 
 
 @pytest.mark.parametrize("weighted", [False, True])
-def test_blocks_of_arrays_are_their_rows_uncopied(rows, weighted):
+def test_blocks_of_arrays_are_views_of_their_rows(rows, weighted):
     X, y, weight = rows
     weight = weight if weighted else None
     source = ArraySource(X, y, weight, ("a", "b", "c"), CHUNKS)
@@ -75,7 +75,7 @@ def test_blocks_of_sparse_rows(rows):
 
 
 @pytest.mark.parametrize("weighted", [False, True])
-def test_dask_arrays_cut_otherwise_are_cut_like_x(rows, weighted):
+def test_dask_arrays_with_other_chunks_are_rechunked_like_x(rows, weighted):
     X, y, weight = rows
     source = dask_source(
         lazy(X).rechunk({1: (2, 1)}),
@@ -92,7 +92,7 @@ def test_dask_arrays_cut_otherwise_are_cut_like_x(rows, weighted):
 
 
 @pytest.mark.parametrize("is_recut", [False, True])
-def test_columns_that_are_apart_are_brought_together(rows, is_recut):
+def test_column_chunks_are_combined(rows, is_recut):
     X, y, weight = rows
     apart = dask_source(lazy(X).rechunk({1: (2, 1)}), lazy(y), lazy(weight), None)
     source = merge_column_blocks(apart, is_recut)
@@ -201,7 +201,7 @@ def test_large_chunks_are_several_blocks(rows, kind):
 
 
 @pytest.mark.usefixtures("split")
-def test_what_is_split_does_not_depend_on_what_the_rows_are(rows):
+def test_splitting_chunks_does_not_depend_on_their_values(rows):
     X, y, _ = rows
     source = dask_source(lazy(X), lazy(y), None, None)
     persisted = dask_source(lazy(2 * X).persist(), lazy(y).persist(), None, None)

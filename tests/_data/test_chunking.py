@@ -56,7 +56,7 @@ def test_chosen_blocks_keep_to_their_limits(n, p, itemsize, layout, memory_bytes
     ("n_rows", "n_blocks"),
     [(1_000, 1), (285_000, 1), (290_000, 8), (4_000_000, 16), (11_000_000, 40)],
 )
-def test_horizontal_block_counts_share_evenly_among_workers(n_rows: int, n_blocks: int) -> None:
+def test_horizontal_blocks_divide_evenly_among_workers(n_rows: int, n_blocks: int) -> None:
     grid = choose_grid(n_rows, 28, 4)
     assert grid.shape == (n_blocks, 1)
     if n_blocks > 1:
@@ -108,7 +108,7 @@ def test_unknown_layout_is_refused() -> None:
 @given(
     st.lists(st.tuples(st.integers(0, 10**7), st.floats(1.0, 4e4)), min_size=1, max_size=12),
 )
-def test_large_chunks_are_split_into_as_few_equal_parts_as_share_evenly(given) -> None:
+def test_large_chunks_are_split_into_the_fewest_equal_parts_that_balance_the_load(given) -> None:
     rows = [n for n, _ in given]
     nbytes = [n * row_nbytes for n, row_nbytes in given]
     limit = min(max(sum(nbytes) / MIN_PARTS + 1, SMALL_BLOCK_BYTES), PART_BYTES)

@@ -95,7 +95,7 @@ def test_dask_arrays_of_unknown_chunks_and_other_chunks(tmp_path, flights):
     assert np.isnan(unknown.shape[0]), "the caller's array was changed"
 
 
-def test_ids_and_weights_stand_beside_the_rows():
+def test_ids_and_weights_are_stored_with_the_rows():
     dataset = write_dataset(
         MemoryStore(),
         np.eye(5),
@@ -114,7 +114,7 @@ def test_ids_and_weights_stand_beside_the_rows():
 
 
 @pytest.mark.slow
-def test_the_sample_is_rows_of_the_data_whatever_the_blocks(flights):
+def test_the_sample_holds_rows_of_the_data_for_any_chunks(flights):
     X, y = flights
     dataset = write_dataset(MemoryStore(), X, y, "hybrid", (100, 3), sample_rows=50, seed=3)
     sample = dataset.sample
@@ -227,7 +227,7 @@ def test_bad_input_is_named_and_leaves_nothing(tmp_path, changes, message):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_graph_that_lies_about_its_chunks_is_found_out(tmp_path):
+def test_a_graph_with_other_chunks_than_it_declares_is_refused(tmp_path):
     X = da.zeros((40, 2), chunks=(10, 2)).map_blocks(lambda block: block[:1], dtype=float)
     with pytest.raises(DataError, match="its dask chunks say"):
         write_dataset(tmp_path / "d.zarr", X, np.zeros(40), chunks=(10, -1))

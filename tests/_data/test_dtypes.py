@@ -60,12 +60,12 @@ def test_times_as_text_are_read_like_times(values):
 
 
 @pytest.mark.parametrize("dtype", ["int64", "float64", "Int64", "int64[pyarrow]", "object", "str"])
-def test_a_level_has_the_same_code_in_every_type(dtype):
+def test_a_category_has_the_same_code_in_every_dtype(dtype):
     column = pd.Series([3, 4, 5]).astype(dtype)
     np.testing.assert_array_equal(read_codes(column, {"3": 0, "4": 1}, 7, 8), [0, 1, 7])
 
 
-def test_missing_values_and_new_levels_have_codes_of_their_own():
+def test_missing_values_and_new_categories_have_codes_of_their_own():
     column = pd.Series(["a", None, "new"])
     np.testing.assert_array_equal(read_codes(column, {"a": 0}, -1, 2), [0, 2, -1])
 
@@ -131,7 +131,7 @@ def test_the_other_dates_of_a_column_tell_the_day_from_the_month():
     assert found.astype("M8[D]").astype(str).tolist() == ["2024-04-03", "2024-04-13"]
 
 
-def test_times_are_those_of_the_zone():
+def test_times_are_converted_to_the_time_zone():
     times = pd.Series(pd.date_range("2024-07-01 12:00", periods=2, freq="D", tz="UTC"))
     local = read_times(times, "Europe/Berlin")
     np.testing.assert_array_equal(local.astype("M8[h]").astype(int) % 24, [14, 14])
@@ -173,5 +173,5 @@ def test_the_type_of_a_column_says_how_it_is_read(values, kind):
         ("nan", "nan"),
     ],
 )
-def test_numbers_have_one_name(value, name):
+def test_equal_numbers_have_the_same_category_name(value, name):
     assert plain_name(category_name(value)) == name or value == 1e300

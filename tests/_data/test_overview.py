@@ -95,7 +95,7 @@ def test_advice_begins_at_its_threshold(grid, workers, said):
 
 @pytest.mark.parametrize(("largest", "is_uneven"), [(1_500, False), (1_501, True)])
 @pytest.mark.parametrize("side", ["rows", "columns"])
-def test_uneven_sides(largest, is_uneven, side):
+def test_unequal_row_or_column_chunks_get_advice(largest, is_uneven, side):
     """Beside three of 1,166 and two thirds, 1,500 are 1.2 times the mean."""
     chunks = tuple(2 * n for n in (largest, 1_167, 1_167, 1_166))
     grid = BlockGrid(chunks, (4,)) if side == "rows" else BlockGrid((4,), chunks)
@@ -131,7 +131,7 @@ def test_wide_and_narrow_data(layout, n, p, said):
 
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(1, 8))
-def test_shares_add_up_and_are_within_a_block_of_each_other(sizes, n_workers):
+def test_worker_loads_add_up_and_are_within_a_block_of_each_other(sizes, n_workers):
     found = balanced_loads(sizes, n_workers)
     assert len(found) == n_workers
     assert sum(found) == sum(sizes)
@@ -143,7 +143,7 @@ def test_sizes_of_blocks():
     assert block_sizes(grid, [80, 40]) == [60, 20, 30, 10]
 
 
-def test_weights(tmp_path):
+def test_the_overview_reports_sizes_in_bytes(tmp_path):
     dataset = write_dataset(tmp_path / "a.zarr", np.eye(40), np.arange(40), "hybrid", (30, 15))
     found = dataset.overview()
     assert (found.n_blocks, found.block_bytes, found.total_bytes) == (6, 30 * 15 * 8, 40 * 40 * 8)
@@ -151,14 +151,14 @@ def test_weights(tmp_path):
     assert "in this process" in found.lines()["bytes a worker"]
 
 
-def test_weights_on_workers():
+def test_the_overview_reports_bytes_per_worker():
     grid = BlockGrid((10, 10, 10), (1,))
     found = Overview.of_blocks(grid, "horizontal", nbytes(grid), fleet(2))
     assert (found.workers, found.worker_bytes) == (2, (80, 160))
     assert found.lines()["bytes a worker"] == "80 B to 160 B on each of 2 workers"
 
 
-def test_who_computes(client):
+def test_current_workers_describes_the_cluster(client):
     found = current_workers()
     assert is_cluster(found)
     assert [worker.n_threads for worker in found] == [1, 1]

@@ -44,7 +44,9 @@ def make_sources(chunks, is_sparse=False):
     n_machines=st.integers(1, 3),
     is_sparse=st.booleans(),
 )
-def test_all_ways_give_the_same_blocks_with_every_row_once(chunks, n_blocks, n_machines, is_sparse):
+def test_all_shuffle_methods_give_the_same_blocks_with_every_row_once(
+    chunks, n_blocks, n_machines, is_sparse
+):
     in_memory, lazy = make_sources(chunks, is_sparse)
     plan = ShufflePlan(sum(chunks), min(n_blocks, sum(chunks)), seed=3)
     expected = [load() for load in shuffle_in_memory(in_memory, plan).loaders()]
@@ -62,7 +64,7 @@ def test_all_ways_give_the_same_blocks_with_every_row_once(chunks, n_blocks, n_m
 
 
 @pytest.mark.parametrize("period", [2, 8, 16, 40_000])
-def test_every_block_has_its_share_of_any_pattern(period):
+def test_every_block_is_a_stratified_sample_of_the_stored_order(period):
     blocks = ShufflePlan(40_000, 8, seed=0).assign(0, 40_000)
     is_marked = np.arange(40_000) % period < period / 2
     np.testing.assert_allclose(np.bincount(blocks, is_marked) / 5_000, 0.5, atol=0.03)

@@ -47,7 +47,7 @@ def read(path, **options):
         "no last line break", "blanks after commas", "byte order mark", "UTF-16",
     ],
 )  # fmt: skip
-def test_the_first_rows_tell_the_form(tmp_path, text, encoding, expected):
+def test_the_format_is_detected_from_the_first_rows(tmp_path, text, encoding, expected):
     (tmp_path / "a.csv").write_bytes(text.encode(encoding))
     names, X, y = read(tmp_path / "a.csv", missing="keep")
     assert names == ["a", "b"]
@@ -55,12 +55,12 @@ def test_the_first_rows_tell_the_form(tmp_path, text, encoding, expected):
     np.testing.assert_array_equal(y, [0, 1])
 
 
-def test_text_of_windows_needs_no_encoding(tmp_path):
+def test_the_windows_encoding_is_detected(tmp_path):
     (tmp_path / "a.csv").write_bytes("größe,preis in €,y\n1,2,0\n3,4,1\n".encode("cp1252"))
     assert read(tmp_path / "a.csv")[0] == ["größe", "preis in €"]
 
 
-def test_other_marks_of_missing_values_are_given(tmp_path):
+def test_na_values_adds_missing_value_markers(tmp_path):
     (tmp_path / "a.csv").write_text("a,y\nunknown,0\n2,1\n")
     with pytest.raises(IngestError, match="such as 'unknown'"):
         read(tmp_path / "a.csv", missing="keep")
@@ -111,7 +111,7 @@ def test_text_stays_as_it_is_written_unless_all_of_it_is_numbers(tmp_path):
     assert frame["article"].tolist() == ["1.200", "1.200-B", "x"]
 
 
-def test_hours_with_a_zero_before_them_are_numbers(tmp_path):
+def test_hours_with_a_leading_zero_are_numbers(tmp_path):
     (tmp_path / "a.csv").write_text("hour,n\n00,1\n07,2\n23,00\n")
     assert read_frame(tmp_path / "a.csv").compute().sum().tolist() == [30, 3]
 
@@ -219,7 +219,7 @@ def test_text_that_is_nearly_numbers_or_dates_is_named_once(tmp_path, cells, rea
 )
 @pytest.mark.parametrize("is_packed", [False, True])
 @pytest.mark.parametrize("dtype", [None, str])
-def test_files_of_other_programs_are_read_whole(tmp_path, content, is_packed, dtype):
+def test_files_of_other_programs_are_read_completely(tmp_path, content, is_packed, dtype):
     path = tmp_path / ("a.csv.gz" if is_packed else "a.csv")
     path.write_bytes(gzip.compress(content) if is_packed else content)
     found = read_frame(path, dtype=dtype).compute()
@@ -227,7 +227,7 @@ def test_files_of_other_programs_are_read_whole(tmp_path, content, is_packed, dt
 
 
 @pytest.mark.parametrize("notes", ["Sales\n\n", "Sales;;\n;;\n", "# by Ann\n# for Bob\n"])
-def test_lines_before_the_names_are_left_out_with_a_warning(tmp_path, notes):
+def test_lines_before_the_header_are_skipped_with_a_warning(tmp_path, notes):
     (tmp_path / "a.csv").write_text(f"{notes}city;2023;2024\nRome;1,5;2\nParis;3;4\n")
     with pytest.warns(UserWarning, match="lines before the names are left out: '(Sales|# by Ann)"):
         found = read_frame(tmp_path / "a.csv").compute()
@@ -237,7 +237,7 @@ def test_lines_before_the_names_are_left_out_with_a_warning(tmp_path, notes):
 @pytest.mark.parametrize(
     "text", [",name,city\nr1,Ann,Rome\n", "name,city,\nAnn,Rome,x\n", "k;x\n1;Jan 5, 2024\n"]
 )
-def test_names_are_no_note_if_some_are_empty(tmp_path, text):
+def test_a_header_with_empty_names_is_not_taken_for_a_preamble(tmp_path, text):
     (tmp_path / "a.csv").write_text(text)
     assert len(read_frame(tmp_path / "a.csv")) == 1
 

@@ -112,7 +112,7 @@ def test_every_source_gives_the_same_dataset_in_the_same_order(tmp_path, kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pandas", "dask"])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
-def test_other_layouts(tmp_path, kind, layout):
+def test_ingest_writes_other_layouts(tmp_path, kind, layout):
     chunks = {"vertical": (-1, 3), "hybrid": (100, 3)}[layout]
     dataset = ingest(
         make_source(kind, tmp_path), MemoryStore(), **{**USE, "layout": layout, "chunks": chunks}
@@ -246,7 +246,7 @@ def test_a_parquet_dictionary_and_decimal_columns(tmp_path):
     np.testing.assert_array_equal(dataset.X.compute(), [[1, 0, 1], [0, 1, 2], [1, 0, 3]])
 
 
-def test_svmlight(tmp_path):
+def test_svmlight_files_are_ingested(tmp_path):
     from sklearn.datasets import dump_svmlight_file
 
     rng = np.random.default_rng(0)
@@ -375,7 +375,7 @@ def test_a_csv_cut_off_in_mid_row_is_named(tmp_path):
     assert not (tmp_path / "d.zarr").exists()
 
 
-def test_a_compressed_csv_that_is_cut_off(tmp_path):
+def test_a_truncated_compressed_csv_is_refused(tmp_path):
     whole = gzip.compress(FRAME.to_csv(index=False).encode())
     (tmp_path / "a.csv.gz").write_bytes(whole[:-200])
     with pytest.raises(IngestError, match=r"a\.csv\.gz cannot be read, it may be cut off"):
@@ -455,7 +455,7 @@ def test_missing_values_in_every_row_are_refused():
         ingest(frame, MemoryStore(), "late", missing="drop")
 
 
-def test_too_many_categories():
+def test_too_many_categories_are_refused():
     frame = pd.DataFrame({"a": [f"{i}" for i in range(10_001)], "late": 0})
     with pytest.raises(IngestError, match="'a' has more than 10,000 distinct values"):
         ingest(frame, MemoryStore(), "late", one_hot=["a"])

@@ -66,7 +66,7 @@ def common(rows):
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("key", [None, "secret"])
-def test_joined_rows_are_those_that_all_owners_have(tmp_path, rows, key):
+def test_joined_rows_are_those_that_all_parties_have(tmp_path, rows, key):
     joined = dml.open_dataset(write_all(tmp_path, rows), join="id", key=key)
     expected = common(rows)
     np.testing.assert_array_equal(joined.X.compute(), X[expected])
@@ -140,7 +140,7 @@ def test_a_joined_block_is_one_task(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_order_is_that_of_the_owner_of_the_target(tmp_path):
+def test_rows_are_ordered_as_at_the_party_with_the_target(tmp_path):
     at = SHUFFLED["shop"]
     stores = [
         write(tmp_path, "bank"),
@@ -172,7 +172,7 @@ def test_stores_in_every_layout_are_joined(tmp_path, layout, chunks, expected, d
     np.testing.assert_array_equal(joined.X.compute(), X)
 
 
-def test_row_chunks_follow_the_owner_with_the_smallest_blocks(tmp_path):
+def test_row_chunks_follow_the_party_with_the_smallest_blocks(tmp_path):
     bank = write(tmp_path, "bank", y=Y, chunks=(-1, -1))
     shop = write(tmp_path, "shop", chunks=(7, -1))
     joined = dml.open_dataset([bank, shop], join="id")
@@ -209,7 +209,7 @@ def test_joined_blocks_stay_sparse_or_categorical(tmp_path, rows):
 
 
 @pytest.mark.slow
-def test_default_names_are_numbered_over_all_owners(tmp_path):
+def test_default_names_are_numbered_over_all_parties(tmp_path):
     unnamed = {"feature_names": None}
     bank = write(tmp_path, "bank", y=Y, **unnamed)
     shop = write(tmp_path, "shop", **unnamed)
@@ -219,7 +219,7 @@ def test_default_names_are_numbered_over_all_owners(tmp_path):
 
 
 @pytest.mark.slow
-def test_owners_are_named_after_their_stores(tmp_path):
+def test_parties_are_named_after_their_stores(tmp_path):
     first, second = (write(tmp_path / year, "shop", y=Y) for year in ("2012", "2013"))
     unnamed = write(tmp_path, "bank", feature_names=None)
     joined = dml.open_dataset([first, unnamed], join="id")
@@ -230,7 +230,7 @@ def test_owners_are_named_after_their_stores(tmp_path):
     assert [owner.name for owner in joined.owners] == ["shop", "shop-2"]
 
 
-def test_named_owners_are_pinned_also_without_a_cluster(tmp_path):
+def test_named_parties_are_pinned_even_without_a_cluster(tmp_path):
     joined = dml.open_dataset(write_all(tmp_path, SHUFFLED), join="id", owners=["a", "b", "c"])
     assert [owner.name for owner in joined.owners] == ["a", "b", "c"]
     assert all(owner.is_pinned for owner in joined.owners)
@@ -238,7 +238,7 @@ def test_named_owners_are_pinned_also_without_a_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_it_is_shown_pickled_and_tokenized(tmp_path):
+def test_a_joined_dataset_is_shown_pickled_and_tokenized(tmp_path):
     stores = write_all(tmp_path, INCOMPLETE)
     joined = dml.open_dataset(stores, join="id")
     shown = repr(joined)
@@ -259,7 +259,7 @@ def test_it_is_shown_pickled_and_tokenized(tmp_path):
 # -- targets ---------------------------------------------------------------------------------------
 
 
-def test_several_owners_may_have_the_same_target(tmp_path):
+def test_several_parties_may_have_the_same_target(tmp_path):
     order = SHUFFLED["shop"]
     late = (Y == "late").astype(np.int8)
     bank = write(tmp_path, "bank", y=late)
@@ -269,7 +269,7 @@ def test_several_owners_may_have_the_same_target(tmp_path):
     np.testing.assert_array_equal(joined.y.compute(), late)
 
 
-def test_owners_who_disagree_on_the_target_are_named(tmp_path):
+def test_parties_who_disagree_on_the_target_are_named(tmp_path):
     order = SHUFFLED["shop"]
     other = np.where(np.arange(N) == 50, "early" if Y[50] == "late" else "late", Y)
     bank = write(tmp_path, "bank", y=Y, target="late")
@@ -295,7 +295,7 @@ def test_targets_of_dropped_rows_may_differ(tmp_path):
     np.testing.assert_array_equal(joined.y.compute(), Y[:40])
 
 
-def test_only_weights_of_the_targets_owner_are_used(tmp_path, caplog):
+def test_only_the_weights_of_the_party_with_the_target_are_used(tmp_path, caplog):
     bank = write(tmp_path, "bank", y=Y)
     shop = write(tmp_path, "shop", sample_weight=WEIGHT)
     joined = dml.open_dataset([bank, shop], join="id")
@@ -306,7 +306,7 @@ def test_only_weights_of_the_targets_owner_are_used(tmp_path, caplog):
 # -- bad input -------------------------------------------------------------------------------------
 
 
-def test_an_owner_without_ids_is_named(tmp_path):
+def test_a_party_without_ids_is_named(tmp_path):
     bank = write(tmp_path, "bank", y=Y)
     shop = tmp_path / "shop.zarr"
     write_dataset(shop, X[:, 4:7], Y)
@@ -324,7 +324,7 @@ def test_ids_of_different_kinds_are_refused_before_they_are_read(tmp_path):
             dml.open_dataset([bank, shop], join="id", key=key)
 
 
-def test_an_id_that_an_owner_has_twice_is_named(tmp_path):
+def test_an_id_that_a_party_has_twice_is_named(tmp_path):
     bank = write(tmp_path, "bank", y=Y)
     shop = write(tmp_path, "shop", ids=[*IDS[:-1], IDS[3]])
     message = f"party 'shop' has 1 ids more than once: '{IDS[3]}' occurs 2 times, in rows 3, 59"
@@ -427,7 +427,7 @@ def test_a_key_that_cannot_be_used_is_refused_first(key):
         ("my-bank", {}, False),
     ],
 )
-def test_workers_belong_to_an_owner_by_resource_or_name(name, resources, is_owned):
+def test_workers_belong_to_a_party_by_resource_or_name(name, resources, is_owned):
     workers = {
         "tcp://a": {"name": name, "resources": resources},
         "tcp://b": {"name": "shop-0"},

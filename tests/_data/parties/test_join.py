@@ -60,7 +60,7 @@ def test_hashes_match_the_same_rows(ids, key):
 
 
 @given(owners(TEXT, object), st.data())
-def test_rows_have_the_order_of_the_chosen_owner(ids, data):
+def test_rows_have_the_order_of_the_chosen_party(ids, data):
     first = data.draw(st.sampled_from(list(ids)))
     common = set.intersection(*(set(values) for values in ids.values()))
     assume(common)

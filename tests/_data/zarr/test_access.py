@@ -97,13 +97,13 @@ def boto_error(status):
         (ValueError("b"), "other"),
     ],
 )  # fmt: skip
-def test_errors_are_told_apart(error, expected):
+def test_transient_errors_are_told_from_denied_access(error, expected):
     found = "refused" if is_refused(error) else "transient" if is_transient(error) else "other"
     assert found == expected
 
 
 @pytest.mark.parametrize("n_away", [1, 5])
-def test_a_store_that_is_transient_for_a_while_is_waited_for(vault, caplog, n_away):
+def test_transient_failures_of_a_store_are_retried(vault, caplog, n_away):
     model = Ridge().fit(X, X[:, 0])
     steps = [
         lambda: dml.write_dataset(f"{vault}/d.zarr", X, X[:, 0], storage_options=KEY),
@@ -136,7 +136,7 @@ def test_a_filesystem_that_connects_late_is_waited_for(vault):
     assert dml.open_dataset("late://lab/d.zarr").n_rows == 20
 
 
-def test_a_store_that_stays_away_is_given_up_once_for_all_calls(vault):
+def test_all_requests_to_an_unresponsive_store_share_one_deadline(vault):
     with dask.config.set({"dml.store-wait": "10 ms"}):
         access = RetryingAccess(vault)
     n_calls = []
@@ -208,7 +208,7 @@ def test_an_option_that_the_filesystem_does_not_know_is_a_store_error():
         asyncio.run(RetryingAccess("s3://b", {"kee": "sesame"}).request(call))
 
 
-def test_options_for_what_is_no_url_are_an_error(tmp_path):
+def test_storage_options_without_a_url_are_an_error(tmp_path):
     folder = tmp_path / "d.zarr"
     given = {"storage_options": KEY}
     for call in (
@@ -227,7 +227,7 @@ def test_options_for_what_is_no_url_are_an_error(tmp_path):
 
 
 @pytest.mark.slow
-def test_one_dict_is_for_all_urls_of_a_call(vault, tmp_path):
+def test_storage_options_apply_to_all_urls_of_a_call(vault, tmp_path):
     fsspec.filesystem("vault", **KEY).pipe(f"{vault}/t.csv", b"id,a,b\n1,2,3\n2,3,4\n3,5,4\n")
     given = {"ids": "id", "storage_options": KEY}
     dml.ingest(f"{vault}/t.csv", tmp_path / "a.zarr", target="b", **given)

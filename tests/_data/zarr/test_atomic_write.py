@@ -148,7 +148,7 @@ def assert_nothing_else(store) -> None:
 
 
 @pytest.mark.slow
-def test_the_old_or_the_new_one_is_there_wherever_a_writer_is_stopped(faults, store):
+def test_an_interrupted_writer_leaves_the_old_or_the_new_store(faults, store):
     save_arrays(store, {"coef": np.zeros(3)}, {"number": 0})
 
     def write():
@@ -284,7 +284,7 @@ def test_a_symbolic_link_leads_to_the_same_store(tmp_path, monkeypatch):
     assert_nothing_else(tmp_path / "disk" / "d.zarr")
 
 
-def test_a_writer_is_told_from_others_of_the_same_number():
+def test_a_writer_is_told_from_other_processes_with_the_same_pid():
     with staged_write(resolve_location(url()), overwrite=False, kind="model", job={}) as group:
         writer = group.attrs["dask_dml"]["writer"]
         mark_complete(group, "model", [], {})

@@ -94,7 +94,7 @@ GRIDS = st.tuples(st.integers(1, 25), st.integers(1, 12))
     dtype=st.sampled_from(["f4", "f8"]),
     memory_bytes=st.sampled_from([10_000, None]),
 )
-def test_any_chain_of_grids_keeps_all_bits(shape, chain, dtype, memory_bytes):
+def test_any_chain_of_repartitions_keeps_the_values_identical(shape, chain, dtype, memory_bytes):
     n, p = shape
     first = write(MemoryStore(), "hybrid", chain[0], n, p, dtype)
     dataset = first
@@ -143,7 +143,7 @@ def categorical(store) -> Dataset:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("rows", [7, 60, 300])
-def test_rows_that_are_whole_keep_all_bits(tmp_path, make, rows):
+def test_sparse_and_categorical_rows_keep_identical_values(tmp_path, make, rows):
     first = make(tmp_path / "a.zarr")
     for memory_bytes in (10**6, None):
         second = first.repartition(
@@ -161,7 +161,7 @@ def test_rows_that_are_whole_keep_all_bits(tmp_path, make, rows):
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
-def test_rows_that_are_whole_are_not_cut(tmp_path, make, layout):
+def test_sparse_and_categorical_rows_are_not_split_by_columns(tmp_path, make, layout):
     first = make(tmp_path / "a.zarr")
     with pytest.raises(IncompatibleError, match=f"stay whole, and layout='{layout}' cuts them"):
         first.repartition(tmp_path / "b.zarr", layout)
@@ -188,7 +188,7 @@ def stopping_after(n):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", "memory"])
-def test_it_goes_on_wherever_it_was_stopped(tmp_path, place):
+def test_a_copy_resumes_wherever_it_was_interrupted(tmp_path, place):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     store = MemoryStore() if place == "memory" else tmp_path / "b.zarr"
     arguments = (store, "horizontal", (10, -1))
@@ -226,7 +226,7 @@ open_dataset(sys.argv[1]).repartition(
 
 
 @pytest.mark.slow
-def test_it_goes_on_after_sigkill(tmp_path):
+def test_a_copy_resumes_after_sigkill(tmp_path):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     arguments = [str(tmp_path / "a.zarr"), str(tmp_path / "b.zarr")]
     done = subprocess.run([sys.executable, "-c", SCRIPT, *arguments], check=False)
@@ -246,7 +246,7 @@ def test_it_goes_on_after_sigkill(tmp_path):
 
 
 @pytest.mark.slow
-def test_it_goes_on_after_the_last_block_too(tmp_path, monkeypatch):
+def test_a_copy_resumes_after_its_last_block(tmp_path, monkeypatch):
     """Killed between sealing the draft and moving it."""
     first = write(tmp_path / "a.zarr")
 
@@ -268,7 +268,7 @@ def stopped(first, store, *arguments, **keywords):
 
 
 @pytest.mark.slow
-def test_other_arguments_are_refused_or_begin_anew(tmp_path):
+def test_resuming_with_other_arguments_is_refused_or_starts_over(tmp_path):
     first = write(tmp_path / "a.zarr")
     stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4))
     with pytest.raises(StoreExistsError, match=r"other arguments.*overwrite=True to start over"):
@@ -279,7 +279,7 @@ def test_other_arguments_are_refused_or_begin_anew(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", "memory"])
-def test_a_source_that_changed_is_not_mixed_with_what_it_was(tmp_path, place):
+def test_a_copy_does_not_resume_from_a_source_that_has_changed(tmp_path, place):
     store = MemoryStore() if place == "memory" else tmp_path / "b.zarr"
     stopped(write(tmp_path / "a.zarr"), store, "vertical", (-1, 4))
     shutil.rmtree(tmp_path / "a.zarr")
@@ -290,7 +290,7 @@ def test_a_source_that_changed_is_not_mixed_with_what_it_was(tmp_path, place):
 
 
 @pytest.mark.slow
-def test_overwriting_goes_on_too_and_the_old_store_stays_until_then(tmp_path):
+def test_an_overwriting_copy_resumes_and_keeps_the_old_store_until_it_ends(tmp_path):
     first = write(tmp_path / "a.zarr")
     old = write(tmp_path / "b.zarr", seed=1)
     uid = old.uid
@@ -305,7 +305,7 @@ def test_overwriting_goes_on_too_and_the_old_store_stays_until_then(tmp_path):
 
 
 @pytest.mark.slow
-def test_other_memory_keeps_the_blocks_that_are_written(tmp_path):
+def test_resuming_with_another_memory_budget_keeps_the_written_blocks(tmp_path):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     arguments = (tmp_path / "b.zarr", "horizontal", (10, -1))
     with pytest.raises(StopError):
@@ -320,7 +320,7 @@ def test_other_memory_keeps_the_blocks_that_are_written(tmp_path):
 
 
 @pytest.mark.slow
-def test_workers_copy(tmp_path, client):
+def test_workers_copy_the_blocks(tmp_path, client):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     second = first.repartition(tmp_path / "b.zarr", "horizontal", (50, -1))
     same(second, first)
@@ -329,7 +329,7 @@ def test_workers_copy(tmp_path, client):
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_killed_in_the_middle(tmp_path, client):
+def test_a_copy_survives_a_killed_worker(tmp_path, client):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     pids = list(client.run(os.getpid).values())
     events = []
@@ -355,7 +355,7 @@ def test_a_store_in_memory_is_filled_by_this_process(tmp_path, client):
 
 
 @pytest.mark.slow
-def test_on_an_object_store(tmp_path, s3):
+def test_a_dataset_is_repartitioned_on_an_object_store(tmp_path, s3):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 8))
     stopped(first, f"{s3}/b.zarr", "hybrid", (100, 20))
     second = first.repartition(f"{s3}/b.zarr", "hybrid", (100, 20))
@@ -373,20 +373,20 @@ HERE = [Worker("this process", 4, 1_000 * MB)]
 @pytest.mark.parametrize(
     ("memory_bytes", "n_tasks"), [(40 * MB, 1), (79 * MB, 1), (80 * MB, 2), (None, 4)]
 )
-def test_threads_share_memory_as_far_as_it_goes(memory_bytes, n_tasks):
+def test_the_memory_budget_limits_the_number_of_threads(memory_bytes, n_tasks):
     found, window_bytes = plan_budget(HERE, True, memory_bytes, 10 * MB)
     assert found == n_tasks
     assert window_bytes >= 10 * MB
     assert (window_bytes + 3 * 10 * MB) * n_tasks <= (memory_bytes or 500 * MB)
 
 
-def test_workers_share_the_smallest_limit():
+def test_the_smallest_worker_sets_the_memory_budget():
     workers = [Worker("a", 2, 1_000 * MB), Worker("b", 4, 2_000 * MB)]
     assert plan_budget(workers, False, None, 10 * MB) == (6, 300 * MB // 4 - 30 * MB)
 
 
 @pytest.mark.parametrize("memory_bytes", [0, -1, 40 * MB - 1, True, "500MB", 1e9])
-def test_memory_that_makes_no_sense(memory_bytes):
+def test_an_invalid_memory_budget_is_refused(memory_bytes):
     with pytest.raises(DataError, match="memory_bytes"):
         plan_budget(HERE, True, memory_bytes, 10 * MB)
 
@@ -412,7 +412,7 @@ def test_bad_arguments_are_named_and_leave_nothing(tmp_path, arguments, error, m
     assert [path.name for path in tmp_path.iterdir()] == ["a.zarr"]
 
 
-def test_a_target_that_cannot_be_written(tmp_path):
+def test_an_unwritable_destination_is_an_error(tmp_path):
     first = write(tmp_path / "a.zarr")
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match="could not be written"):
@@ -432,7 +432,7 @@ def test_a_source_that_disappears_in_the_middle(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_full_disk_and_then_more_room(tmp_path):
+def test_a_copy_resumes_after_the_disk_was_full(tmp_path):
     first = write(tmp_path / "a.zarr")
     usual = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, usual[1]))
@@ -449,7 +449,7 @@ def test_a_full_disk_and_then_more_room(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shown", [True, False])
-def test_a_bar_on_stderr_where_it_is_wanted(tmp_path, capfd, monkeypatch, shown):
+def test_the_progress_bar_is_on_stderr_if_enabled(tmp_path, capfd, monkeypatch, shown):
     monkeypatch.setattr("dask_dml._data.zarr.rechunk.DELAY_S", 0.0)
     first = write(tmp_path / "a.zarr")
     with dask.config.set({"dml.progress": shown}):

@@ -104,7 +104,7 @@ def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(tmp_path, name):
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("size", [0, 1, 4, 5, 30])
-def test_a_cut_chunk_is_an_error(tmp_path, size):
+def test_a_truncated_chunk_is_an_error(tmp_path, size):
     write(tmp_path / "d.zarr")
     file = tmp_path / "d.zarr" / CHUNKS["X"]
     file.write_bytes(file.read_bytes()[:size])
@@ -133,7 +133,7 @@ def test_every_chunk_ends_with_its_crc32c_by_the_zarr_specification(tmp_path):
 # what does not open
 
 
-def test_nothing_there(tmp_path):
+def test_a_missing_store_is_an_error(tmp_path):
     with pytest.raises(StoreFormatError, match=r"there is nothing at .*no\.zarr"):
         open_dataset(tmp_path / "no.zarr")
     with pytest.raises(StoreFormatError, match="there is nothing at"):
@@ -176,7 +176,7 @@ def test_an_older_format_without_checksums_names_the_version_that_wrote_it():
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("content", ["{", "[]", '{"zarr_format": 3}'])
-def test_unreadable_metadata(tmp_path, content):
+def test_unreadable_metadata_is_an_error(tmp_path, content):
     write(tmp_path / "d.zarr")
     (tmp_path / "d.zarr" / "zarr.json").write_text(content)
     with pytest.raises(StoreFormatError, match=r"d\.zarr"):
@@ -399,7 +399,7 @@ def test_a_writer_to_s3_that_is_killed_leaves_no_dataset_that_opens(tmp_path, s3
     assert len(list_names(resolve_location(f"{s3}/d.zarr"))) == 2
 
 
-def test_a_late_task_does_not_bring_a_draft_back(tmp_path):
+def test_a_late_task_does_not_recreate_a_staging_copy(tmp_path):
     from dask_dml._data.zarr.store import create_array, write_chunk
 
     group = zarr.create_group(LocalStore(tmp_path / "draft"))
@@ -541,7 +541,7 @@ def test_s3_objects_that_are_not_zarr_are_left_alone(s3):
 
 
 @pytest.mark.parametrize("store", ["folder", "memory"])
-def test_arrays_and_attributes_come_back_to_the_bit(tmp_path, store):
+def test_arrays_and_attributes_round_trip_exactly(tmp_path, store):
     place = tmp_path / "m.zarr" if store == "folder" else MemoryStore()
     arrays = {
         "coef": np.array([[1.5, np.nan, -0.0, np.inf]]),

@@ -42,7 +42,7 @@ def test_overlaps_put_an_array_together(shape, chunks, other):
         np.testing.assert_array_equal(values, X[tuple(slice(*bounds) for bounds in window)])
 
 
-def test_with_enough_memory_rows_become_columns_in_one_reading():
+def test_with_enough_memory_each_chunk_is_read_once():
     """200 MB in 8 blocks: each window has half the rows and all columns."""
     shape = (500_000, 100)
     rows = (62_500, 100)
