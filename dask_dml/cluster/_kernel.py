@@ -35,7 +35,7 @@ class _Centers(NamedTuple):
     half_squares: NDArray[np.float32]
 
 
-class _Assignment(NamedTuple):
+class _AssignmentArrays(NamedTuple):
     """The arrays that a kernel fills when it assigns n samples to k clusters."""
 
     weights: Array  # total sample weight of each cluster, shape (k,)
@@ -44,8 +44,8 @@ class _Assignment(NamedTuple):
     distance2: Array  # squared distance from each sample to that center, shape (n,)
 
 
-_ASSIGNMENT = record(
-    _Assignment,
+_ASSIGNMENT_ARRAYS = record(
+    _AssignmentArrays,
     weights=writable(1),
     sums=writable(2),
     labels=writable(1, types.int32),
@@ -89,7 +89,7 @@ def assign_rows(
     sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
-        out = _Assignment(weights, sums, labels[rows], distance2[rows])
+        out = _AssignmentArrays(weights, sums, labels[rows], distance2[rows])
         _kernel(piece.dtype)(piece, piece_weight, padded_origin, prepared, out)
     return weights, sums[:, :p].copy()
 
@@ -104,10 +104,14 @@ def _kernel(dtype: Any) -> Any:
         half_squares=read_only(1, np.float32),
     )
     vector = read_only(1)
-    return compiled(_assign, types.void(read_only(2, dtype), vector, vector, centers, _ASSIGNMENT))
+    return compiled(
+        _assign, types.void(read_only(2, dtype), vector, vector, centers, _ASSIGNMENT_ARRAYS)
+    )
 
 
-def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assignment) -> None:
+def _assign(
+    X: Any, weight: Array, origin: Array, prepared: _Centers, out: _AssignmentArrays
+) -> None:
     """Find the nearest centers in float32, and check close calls in float64.
 
     We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, and call the last two terms the score.
@@ -195,7 +199,7 @@ def assign_sparse_rows(
     sums = np.zeros(centers.shape)
     rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
-    kernel(*rows, shift, by_feature, _Assignment(weights, sums, labels, distance2))
+    kernel(*rows, shift, by_feature, _AssignmentArrays(weights, sums, labels, distance2))
     for cluster_weight, cluster_sum in zip(weights, sums, strict=True):
         cluster_sum -= cluster_weight * unshifted
     return weights, sums
@@ -204,7 +208,9 @@ def assign_sparse_rows(
 @functools.cache
 def _sparse_kernel(value: Any, index: Any) -> Any:
     rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1)
-    return compiled(_assign_sparse, types.void(*rows, read_only(1), read_only(2), _ASSIGNMENT))
+    return compiled(
+        _assign_sparse, types.void(*rows, read_only(1), read_only(2), _ASSIGNMENT_ARRAYS)
+    )
 
 
 def _assign_sparse(
@@ -214,7 +220,7 @@ def _assign_sparse(
     weight: Array,
     shift: Array,
     centers: Array,
-    out: _Assignment,
+    out: _AssignmentArrays,
 ) -> None:
     weights = out.weights
     sums = out.sums

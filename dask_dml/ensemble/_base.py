@@ -55,7 +55,7 @@ from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
     Binner,
-    SampledRows,
+    BinningSample,
     SampleRows,
     bin_source,
 )
@@ -74,7 +74,7 @@ _MAX_TARGET = float(np.finfo(np.float32).max)
 _OFFSET_COLUMN = "__offset__"
 
 
-class Training(NamedTuple):
+class TrainedEnsemble(NamedTuple):
     """A finished run of the solver, and the binned data that it ran on."""
 
     solver: EnsembleSolver
@@ -223,7 +223,9 @@ class TreeEstimator(RunParameters, Estimator):
             check_coordinates(self, X)
         return open_rows(X, y, sample_weight)
 
-    def _grow(self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]) -> Training:
+    def _grow(
+        self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]
+    ) -> TrainedEnsemble:
         """Grow the trees, and set the fitted attributes that all ensembles share."""
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
@@ -260,7 +262,7 @@ class TreeEstimator(RunParameters, Estimator):
         self._fitted_link = self._link
         if to_bin is not raw:
             binned = bin_source(raw, initial.binner)  # Lazy attributes outlive the cache.
-        return Training(solver, state, binned)
+        return TrainedEnsemble(solver, state, binned)
 
     def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
         """Return the data with codes for its categories; ``previous`` is that of a warm start."""
@@ -331,7 +333,7 @@ class TreeEstimator(RunParameters, Estimator):
         is_category = self.is_categorical_
         categories = () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
         query = SampleRows((sum(source.row_chunks),), categories, seed)
-        sample: SampledRows
+        sample: BinningSample
         if isinstance(source, ArraySource):
             sample = query(Block(0, source.X, None, source.sample_weight))
         else:

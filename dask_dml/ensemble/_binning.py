@@ -66,7 +66,7 @@ ROW_BYTES = 33
 
 
 @dataclass(frozen=True, slots=True)
-class SampledRows:
+class BinningSample:
     """A subsample of shape (m, p), and all the categories of each categorical feature."""
 
     rows: Any  # a float array, or a CSR array for sparse data
@@ -87,7 +87,7 @@ class SampledRows:
 
 
 @dataclass(frozen=True, slots=True)
-class SampleRows(Query[SampledRows]):
+class SampleRows(Query[BinningSample]):
     """Draws the subsample from which bin thresholds are computed.
 
     Whether a row is drawn depends only on the seed and on its index in the whole dataset. Rows of
@@ -101,7 +101,7 @@ class SampleRows(Query[SampledRows]):
     reads = frozenset({"X", "sample_weight"})
     is_bulky = True
 
-    def __call__(self, block: Block) -> SampledRows:
+    def __call__(self, block: Block) -> BinningSample:
         X = _check_sparse(block.X)
         weight = block.sample_weight
         n_rows, n_columns = block.X.shape
@@ -114,9 +114,9 @@ class SampleRows(Query[SampledRows]):
         has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
         categories = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
         rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
-        return SampledRows(rows, categories, int(np.count_nonzero(has_weight)))
+        return BinningSample(rows, categories, int(np.count_nonzero(has_weight)))
 
-    def finish(self, total: SampledRows) -> SampledRows:
+    def finish(self, total: BinningSample) -> BinningSample:
         check_sampled_rows(total.rows)
         return total
 
@@ -203,7 +203,7 @@ class Binner:
     @classmethod
     def learn(
         cls,
-        sample: SampledRows,
+        sample: BinningSample,
         categories: Collection[int],
         max_bins: int,
         names: Sequence[str],

@@ -97,7 +97,7 @@ class InitBlockState(Step):
         return self.kind(samples, self.layout)
 
 
-class Objective(Protocol):
+class EnsembleObjective(Protocol):
     """What a kind of ensemble tells its blocks about the next batch of trees."""
 
     @property
@@ -112,7 +112,7 @@ class StartTrees(Query[Any]):
     The result has the losses of the ensemble so far; see `TreeBlockState._begin_trees`.
     """
 
-    objective: Objective
+    objective: EnsembleObjective
     n_finished: int  # number of finished trees
     # All finished trees. This is None in the incremental form of the query (`delta`), because a
     # block that is up to date needs only `last`.

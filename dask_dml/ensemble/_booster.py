@@ -20,9 +20,9 @@ from dask_dml.ensemble._block_state import InitBlockState, StartTrees
 from dask_dml.ensemble._early_stopping import EarlyStopping
 from dask_dml.ensemble._gradients import (
     BoostingObjective,
+    BoostingSums,
     BuildHistograms,
     BuildResidualHistograms,
-    LossSums,
 )
 from dask_dml.ensemble._grower import TreeGrower, TreeParameters
 from dask_dml.ensemble._kernels.histograms import (
@@ -170,7 +170,7 @@ class BoostingSolver(EnsembleSolver):
         return BuildResidualHistograms(*arguments, self._search.upper)
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
-        if isinstance(result, LossSums):
+        if isinstance(result, BoostingSums):
             return self._start_trees(state, self._add_validation_set(query, result))
         grower = self._grower
         assert grower is not None
@@ -187,12 +187,12 @@ class BoostingSolver(EnsembleSolver):
             self._search = QuantileSearch(self._quantile, grower.leaves)
         return state if state.is_between else replace(state, is_between=True)
 
-    def _add_validation_set(self, query: Query[LossSums], sums: LossSums) -> LossSums:
+    def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
         for block in self._validation_blocks:
             sums += replace(query(block), magnitudes=sums.magnitudes[:0])
         return sums
 
-    def _start_trees(self, state: EnsembleState, sums: LossSums) -> EnsembleState:
+    def _start_trees(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
         """Record the losses after the latest trees, decide whether to stop, and start the next."""
         self._scales, self._dtype = sums.choose_scales(self._packed_dtype)
         if not self._objective.loss.has_value and sums.stats[0].total_hessian <= 0.0:
@@ -321,7 +321,7 @@ class BoostingSolver(EnsembleSolver):
             mask &= np.bincount([*reachable], minlength=n_columns) > 0
         return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
 
-    def describe_difference(self, state: EnsembleState, result: LossSums) -> str:
+    def describe_difference(self, state: EnsembleState, result: BoostingSums) -> str:
         sums = self._add_validation_set(self.recall(state), result)
         if not np.array_equal(sums.means, state.curve[-1, :2], equal_nan=True):
             loss = float(sums.means[TRAINING])

@@ -40,7 +40,7 @@ from dask_dml.ensemble._bagging import (
     TargetRange,
     predict_out_of_bag,
 )
-from dask_dml.ensemble._base import Training, TreeClassifier, TreeEstimator, TreeRegressor
+from dask_dml.ensemble._base import TrainedEnsemble, TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._block_state import InitBlockState
 from dask_dml.ensemble._booster import round_mantissa
 from dask_dml.ensemble._kernels.impurity import ImpuritySettings
@@ -226,7 +226,7 @@ class BaseForest(TreeEstimator):
             setup, parameters, init_step, self._max_iter, objective, n_features, prior
         )
 
-    def _keep_out_of_bag_predictions(self, training: Training) -> None:
+    def _keep_out_of_bag_predictions(self, training: TrainedEnsemble) -> None:
         """Set the attribute with the out-of-bag predictions, which is lazy for lazy data."""
         solver, state, source = training
         query = replace(solver.recall(state), last=None)
@@ -266,7 +266,7 @@ class BaseForest(TreeEstimator):
             predicted = self.classes_[predicted.argmax(axis=1)] if n_classes else predicted
             self.oob_score_ = float(self.oob_score(y[has_votes], predicted[has_votes]))
 
-    def _check_warm_start_rows(self, training: Training) -> None:
+    def _check_warm_start_rows(self, training: TrainedEnsemble) -> None:
         """Warn if the earlier trees had other rows, which shows in their out-of-bag loss."""
         assert isinstance(training.solver, ForestSolver)
         sums = training.solver.initial_sums
@@ -280,7 +280,7 @@ class BaseForest(TreeEstimator):
                 UserWarning,
             )
 
-    def _check_bootstrap(self, training: Training) -> None:
+    def _check_bootstrap(self, training: TrainedEnsemble) -> None:
         """Warn if a few samples have so much weight that the others are hardly ever drawn."""
         trees = training.state.trees
         n_rows = sum(training.source.row_chunks)

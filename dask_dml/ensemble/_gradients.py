@@ -50,7 +50,7 @@ class BoostingObjective(NamedTuple):
 
 
 @dataclass(frozen=True)
-class LossSums:
+class BoostingSums:
     """The loss of the current ensemble, and statistics of its gradients; see `store_gradients`."""
 
     # Both arrays have two entries: the sum over the training set, then over the validation set.
@@ -131,7 +131,7 @@ class BoostingBlockState(TreeBlockState):
 
     def _begin_trees(
         self, objective: BoostingObjective, n_finished: int
-    ) -> tuple[LossSums, NDArray[np.bool_]]:
+    ) -> tuple[BoostingSums, NDArray[np.bool_]]:
         from dask_dml._loss.kernels import make_loss_evaluator
 
         samples = self.samples
@@ -163,7 +163,7 @@ class BoostingBlockState(TreeBlockState):
         scorer = objective.scorer
         magnitudes = self._sample_magnitudes(objective.loss)
         scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
-        return LossSums(totals[0], totals[1], stats, magnitudes, scores), is_drawn[None]
+        return BoostingSums(totals[0], totals[1], stats, magnitudes, scores), is_drawn[None]
 
     def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:
         """Return the sizes of the gradients and hessians of evenly spaced samples."""

@@ -23,7 +23,7 @@ from dask_dml.ensemble._kernels.nodes import (
     flatten_trees,
     split_best_nodes,
 )
-from dask_dml.ensemble._kernels.splits import Features
+from dask_dml.ensemble._kernels.splits import FeatureInfo
 from dask_dml.ensemble._predictor import Trees
 
 _MAX_INITIAL_NODES_PER_TREE = 2**15
@@ -42,10 +42,10 @@ class TreeParameters:
     min_samples_leaf: int
 
     @property
-    def features(self) -> Features:
+    def features(self) -> FeatureInfo:
         """The description of the features that the kernels take."""
         layout = self.layout
-        return Features(layout.offsets, layout.zero_bins, layout.is_category, self.monotonic_cst)
+        return FeatureInfo(layout.offsets, layout.zero_bins, layout.is_category, self.monotonic_cst)
 
     def get_limits(self, typical_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
         """Return the limits for one batch of trees; see `GrowthLimits` for the arguments."""

@@ -15,7 +15,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, Binner
 
 if TYPE_CHECKING:
-    from dask_dml.ensemble._kernels.predictions import Moves, TreeArrays
+    from dask_dml.ensemble._kernels.predictions import MoveTable, TreeArrays
 
 # Samples are predicted in batches of this size, so that each batch stays in the CPU cache.
 _PIECE_ROWS = 4096
@@ -173,13 +173,13 @@ class Trees:
         )
 
     @cached_property
-    def _moves(self) -> Moves:
+    def _moves(self) -> MoveTable:
         """The trees in the format of the SIMD prediction kernel.
 
         Each split becomes one or more "moves". A move sends the node's samples to the left child if
         their bin lies in a given range.
         """
-        from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, Moves, build_moves
+        from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, MoveTable, build_moves
 
         # The splits' bitsets are stored end to end, so each ends where the next one starts.
         firsts = np.append(np.unique(self.rules), len(self.words))
@@ -187,7 +187,7 @@ class Trees:
         # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
         n_ranges = np.bitwise_count(self.words & ~(self.words << np.uint64(1)))
         before = np.append(0, np.cumsum(n_ranges, dtype=np.int64))
-        moves = Moves(
+        moves = MoveTable(
             moves=np.empty((before[ends] - before[self.rules])[self.is_split].sum(), MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), MAX_SLOTS), np.int64),

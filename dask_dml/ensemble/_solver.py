@@ -18,7 +18,7 @@ from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import InitBlockState, Objective, StartTrees
+from dask_dml.ensemble._block_state import EnsembleObjective, InitBlockState, StartTrees
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
 from dask_dml.ensemble._predictor import Ensemble, Trees
 
@@ -99,7 +99,7 @@ class EnsembleSolver(Solver[EnsembleState]):
             return self._start
         return self._ask_for_histograms(self._start, self._grower)
 
-    def _get_objective(self, state: EnsembleState) -> Objective:
+    def _get_objective(self, state: EnsembleState) -> EnsembleObjective:
         """Return what the blocks need to know about the next batch of trees."""
         raise NotImplementedError
 

@@ -36,12 +36,12 @@ from dask_dml.recommendation._interactions import (
     Ids,
     Schema,
     as_delayed,
+    filter_by_ids,
     find_positions,
-    open_table,
-    select_rows,
+    open_interactions,
 )
 from dask_dml.recommendation._ranking import check_k, find_best
-from dask_dml.recommendation._solver import ALSSolver, FixedSide, Objective, RowMoments
+from dask_dml.recommendation._solver import ALSObjective, ALSSolver, FixedSide, RowMoments
 
 _CHUNK_ENTRIES = 1_000_000  # entries in each chunk of the training matrix
 # A partition of the recommendations computes at most this many scores, and returns this many rows.
@@ -141,7 +141,7 @@ class ALS(RunParameters, Estimator):
         if y is not None and self.value is None:
             raise IncompatibleError("ALS.fit takes no y: name a column of X, as in ALS(value=...)")
         schema = self._layout
-        frame = open_table(X, schema.columns)
+        frame = open_interactions(X, schema.columns)
         if not (ids := schema.find_ids(frame)).n_rows:
             raise DataError("X has no rows: pass at least one interaction")
         n_users = len(ids.users)
@@ -183,7 +183,7 @@ class ALS(RunParameters, Estimator):
         ndarray of float64 and shape (n,), or a dask Series that is aligned with X
         """
         score = partial(self._make_scorer().predict, self._index_users())
-        frame = open_table(X, [self.user, self.item])
+        frame = open_interactions(X, [self.user, self.item])
         if not is_dask_frame(frame):
             return score(frame).to_numpy()
         predict = as_partition_argument(sent_once_if_large(score))
@@ -229,9 +229,9 @@ class ALS(RunParameters, Estimator):
         vectors = known.get_vectors(ids.to_series(name="users"))
         schema = replace(self._layout, value=None)
         pairs = pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
-        pairs = open_table(pairs, schema.columns, "exclude")
+        pairs = open_interactions(pairs, schema.columns, "exclude")
         if users is not None and not is_dask_frame(pairs):
-            pairs = select_rows(pairs, self.user, ids)  # The others need not go to the cluster.
+            pairs = filter_by_ids(pairs, self.user, ids)  # The others need not go to the cluster.
         edges, seen = scorer.shuffle(schema, pairs, ids, k)
         shared = as_delayed(scorer)
         rank = delayed(_Scorer.rank, pure=False)
@@ -271,7 +271,7 @@ class ALS(RunParameters, Estimator):
         scorer = self._make_scorer().restrict_to(items)
         k = check_k(k)
         schema = self._layout
-        frame = open_table(X, schema.columns)
+        frame = open_interactions(X, schema.columns)
         ids = _as_index(schema.find_ids(frame).users)
         if not is_dask_frame(frame):
             entries = schema.encode(frame, ids, scorer.items)
@@ -352,7 +352,7 @@ class ALS(RunParameters, Estimator):
         scheduler = "threads" if is_here else None if client in (None, "local") else client
         return Rows(*dask.persist(X, y, scheduler=scheduler, optimize_graph=False))
 
-    def _choose_objective(self, counts: Any, sums: Any, squares: Any) -> Objective:
+    def _choose_objective(self, counts: Any, sums: Any, squares: Any) -> ALSObjective:
         if not (n_pairs := int(counts.sum())):
             raise DataError(f"column {self.value!r} is 0 in every row: pass positive counts")
         mean = 0.0 if self.implicit else float(sums.sum() / n_pairs)
@@ -362,13 +362,13 @@ class ALS(RunParameters, Estimator):
             spread = math.sqrt(max(squares.sum() / n_pairs - mean**2, 0.0)) or 1.0
             default = min(12.0, 0.05 * math.sqrt(n_pairs)) * spread
         penalty = float(self.regularization or default)
-        return Objective(bool(self.implicit), float(self.confidence), penalty, mean)
+        return ALSObjective(bool(self.implicit), float(self.confidence), penalty, mean)
 
     def _make_scorer(self) -> _Scorer:
         check_is_fitted(self)
         return _Scorer(
             schema=self._layout,
-            objective=Objective(
+            objective=ALSObjective(
                 bool(self.implicit), float(self.confidence), self.regularization_, self.mean_
             ),
             items=_as_index(self.item_ids_),
@@ -452,7 +452,7 @@ class _Scorer:
     """
 
     schema: Schema
-    objective: Objective
+    objective: ALSObjective
     items: pd.Index
     item_vectors: NDArray[np.float32]
     average_user: NDArray[np.float32]

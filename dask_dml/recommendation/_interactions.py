@@ -35,7 +35,7 @@ class Entries(NamedTuple):
     values: NDArray[Any]
 
 
-def open_table(table: Any, columns: Sequence[str], argument: str = "X") -> Any:
+def open_interactions(table: Any, columns: Sequence[str], argument: str = "X") -> Any:
     """Return some columns of a table or of table files, as a pandas or Dask DataFrame."""
     frame = open_rows(table, argument=argument, reads_files=True).X
     if not (is_frame(frame) or is_dask_frame(frame)) or frame.ndim != 2:
@@ -88,7 +88,7 @@ def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
     return np.array([*positions, -1], np.intp).take(codes)  # A missing value has the code -1.
 
 
-def select_rows(frame: pd.DataFrame, column: str, ids: pd.Index) -> pd.DataFrame:
+def filter_by_ids(frame: pd.DataFrame, column: str, ids: pd.Index) -> pd.DataFrame:
     """Return the rows that have one of ``ids`` in a column."""
     if frame[column].dtype == ids.dtype:  # `isin` makes no Python object for each string.
         return frame[frame[column].isin(ids)]

@@ -16,7 +16,7 @@ from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml.errors import DataError
-from dask_dml.recommendation._interactions import open_table
+from dask_dml.recommendation._interactions import open_interactions
 
 # Scores are computed in tiles of this many users and items, which fit into the CPU's cache.
 _TILE_USERS = 256
@@ -115,8 +115,8 @@ def ranking_metrics(
     """
     k = None if k is None else check_k(k)
     best, relevant = _match_ids(
-        open_table(recommended, [user, item, "rank"], "recommended"),
-        open_table(test, [user, item], "test").dropna(),
+        open_interactions(recommended, [user, item, "rank"], "recommended"),
+        open_interactions(test, [user, item], "test").dropna(),
     )
     relevant = relevant.drop_duplicates()
     counts = relevant.groupby("user").size().rename("n_relevant").reset_index()

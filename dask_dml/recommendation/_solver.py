@@ -27,7 +27,7 @@ _BIAS_PENALTY = 5.0
 _PADDING = 8  # the kernel's vectors have this many lanes
 
 
-class Objective(NamedTuple):
+class ALSObjective(NamedTuple):
     """The constants of the loss function."""
 
     is_implicit: bool
@@ -50,14 +50,14 @@ class FixedSide:
     least-squares problem. For ratings, a column of ones takes the place of the biases.
     """
 
-    objective: Objective
+    objective: ALSObjective
     columns: NDArray[np.float32]  # shape (n, k), padded with zeros to a multiple of `_PADDING`
     squares: Array  # the sum of squares of each of these columns
     biases: NDArray[np.float32]  # shape (n,), or empty for implicit feedback
     rotation: NDArray[np.float32]  # orthogonal, shape (k, k)
 
     @classmethod
-    def of(cls, factors: NDArray[np.float32], objective: Objective) -> Self:
+    def of(cls, factors: NDArray[np.float32], objective: ALSObjective) -> Self:
         """Prepare factors of shape (n, k)."""
         n_rows, width = factors.shape
         n_biases = int(not objective.is_implicit)
@@ -94,7 +94,7 @@ class FixedSide:
             weights = np.ones(len(targets))
             at_zero = targets**2
         factors = np.empty((n_rows, len(diagonal)), np.float32)
-        losses = sum_rows(matrix, at_zero)
+        losses = sum_per_row(matrix, at_zero)
         mean_square = self.squares / len(self.columns)
         solve_rows(
             indptr, indices, weights, targets, self.columns, diagonal, mean_square, factors, losses
@@ -102,7 +102,7 @@ class FixedSide:
         return factors[:, :width], losses
 
 
-def sum_rows(matrix: Any, values: Array) -> Array:
+def sum_per_row(matrix: Any, values: Array) -> Array:
     """Sum one value per entry of a CSR matrix over each row."""
     rows = np.repeat(np.arange(matrix.shape[0]), np.diff(matrix.indptr))
     return np.asarray(np.bincount(rows, values, matrix.shape[0]), np.float64)
@@ -139,8 +139,8 @@ class RowMoments(SideQuery):
     def evaluate(self, matrix: Any) -> tuple[Any, ...]:
         return (
             np.diff(matrix.indptr),
-            sum_rows(matrix, matrix.data),
-            sum_rows(matrix, matrix.data**2),
+            sum_per_row(matrix, matrix.data),
+            sum_per_row(matrix, matrix.data**2),
         )
 
 
@@ -171,7 +171,7 @@ class ALSState(State):
 class ALSSolver(Solver[ALSState]):
     """Solves for the users and the items in turn, beginning and ending with the users."""
 
-    objective: Objective
+    objective: ALSObjective
     n_users: int
     n_items: int
     n_factors: int

@@ -24,7 +24,7 @@ from dask_dml.ensemble._kernels.nodes import (
     send_left_up_to,
 )
 from dask_dml.ensemble._kernels.sparse_histograms import KEY_AND_COUNT, TARGET, WEIGHT, CellFormat
-from dask_dml.ensemble._kernels.splits import FEATURES, Features
+from dask_dml.ensemble._kernels.splits import FEATURE_INFO, FeatureInfo
 from dask_dml.errors import FitError
 
 WRONG_HISTOGRAMS = (
@@ -80,7 +80,7 @@ class _Totals(NamedTuple):
     read_only(1, np.int64),
     types.int64,
     NODE_TABLE,
-    FEATURES,
+    FEATURE_INFO,
     read_only(1, np.int32),
     record(CellFormat),
     record(ImpuritySettings),
@@ -91,7 +91,7 @@ def find_purest_splits(
     examined: NDArray[np.int64],
     first_child: int,
     table: NodeTable,
-    features: Features,
+    features: FeatureInfo,
     feature_of_bin: NDArray[np.int32],
     cell_format: CellFormat,
     settings: ImpuritySettings,

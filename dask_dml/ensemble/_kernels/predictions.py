@@ -67,7 +67,7 @@ MOVE = np.dtype(
 )
 
 
-class Moves(NamedTuple):
+class MoveTable(NamedTuple):
     """A sequence of trees, translated into `MOVE` rules that SIMD code can apply to samples."""
 
     moves: NDArray[Any]  # the rules of all trees, with dtype `MOVE`
@@ -80,13 +80,13 @@ class Moves(NamedTuple):
     TREE_ARRAYS,
     _INDICES,
     record(
-        Moves,
+        MoveTable,
         moves=writable(1, MOVE),
         starts=writable(1, types.int64),
         nodes=writable(2, types.int64),
     ),
 )
-def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -> None:
+def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTable) -> None:
     """Translate each tree's splits into `MOVE` rules, which send samples to the left child.
 
     Splits are translated in node order, up to ``MAX_SLOTS - 1`` of them per tree. The bins that go
@@ -139,14 +139,14 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -
     read_only(2, np.uint8),
     types.int64,
     TREE_ARRAYS,
-    record(Moves, moves=read_only(1, MOVE), starts=_INDICES, nodes=read_only(2, np.int64)),
+    record(MoveTable, moves=read_only(1, MOVE), starts=_INDICES, nodes=read_only(2, np.int64)),
     writable(2),
 )
 def add_predictions(
     bins: NDArray[np.uint8],
     n_narrow: int,
     trees: TreeArrays,
-    translated: Moves,
+    translated: MoveTable,
     raw_predictions: Array,
 ) -> None:
     """Add each sample's leaf value in every tree to ``raw_predictions``, shape (K, n)."""

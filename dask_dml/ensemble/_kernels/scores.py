@@ -12,7 +12,7 @@ from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import GradientStats
 
-# Indices of the training set and the validation set in `LossSums.loss` and `LossSums.weight`.
+# Indices of the training set and the validation set in the losses and weights of `BoostingSums`.
 TRAINING, VALIDATION = range(2)
 
 

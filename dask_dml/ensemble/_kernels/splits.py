@@ -63,7 +63,7 @@ class SplitSettings(NamedTuple):
     min_gain: float
 
 
-class Features(NamedTuple):
+class FeatureInfo(NamedTuple):
     """What the search needs to know about each feature; see `BinLayout` and `TreeParameters`."""
 
     offsets: NDArray[np.int64]
@@ -72,8 +72,8 @@ class Features(NamedTuple):
     monotonic_cst: NDArray[np.int64]
 
 
-FEATURES = record(
-    Features,
+FEATURE_INFO = record(
+    FeatureInfo,
     offsets=read_only(1, np.int64),
     zero_bins=read_only(1, np.int64),
     is_category=read_only(1, np.uint8),
@@ -121,7 +121,7 @@ def _compute_leaf_value(
         types.int64,
         writable(3, dtype),
         NODE_TABLE,
-        FEATURES,
+        FEATURE_INFO,
         record(SplitSettings),
         read_only(1, GRADIENT_SCALE),
         read_only(2, np.bool_),
@@ -134,7 +134,7 @@ def find_best_splits(
     first_child: int,
     pool: Integers,
     table: NodeTable,
-    features: Features,
+    features: FeatureInfo,
     settings: SplitSettings,
     scales: NDArray[Any],
     is_allowed: NDArray[np.bool_],
