@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
@@ -13,22 +11,28 @@ from dask_dml._utils.typing import Array
 
 
 @inlined
-def get_bin(bins: Any, row: int, column: int, n_narrow: int) -> Any:
+def get_bin(bins: NDArray[np.uint8], row: int, column: int, n_narrow: int) -> np.int64:
     """Return one sample's bin for one feature.
 
     The first ``n_narrow`` features are stored in one byte each, and the others in two bytes.
     """
     if column < n_narrow:
         return np.int64(bins[row, column])
-    low = 2 * column - n_narrow
-    return np.int64(bins[row, low]) + 256 * np.int64(bins[row, low + 1])
+    low_byte = 2 * column - n_narrow
+    return np.int64(bins[row, low_byte]) + 256 * np.int64(bins[row, low_byte + 1])
 
 
 @borrowing
-def _descend(thresholds: Array, bits: np.uint64, step: np.uint64, value: float) -> Any:
-    """Append the next bit of a binary search. A conditional addition would cause a branch."""
+def _descend(thresholds: Array, bits: np.uint64, step: np.uint64, value: float) -> np.uint64:
+    """Take one step of a binary search for the number of thresholds below ``value``.
+
+    ``bits`` are the leading bits of that number, and ``step`` is the place value of the next bit.
+    That bit is the result of a comparison, which is appended without a branch.
+    """
     one = np.uint64(1)
-    return (bits << one) + np.uint64(thresholds[((bits << one) + one) * step - one] < value)
+    shifted = bits << one
+    pivot = thresholds[(shifted + one) * step - one]
+    return shifted + np.uint64(pivot < value)
 
 
 @lazy_jit(
@@ -57,8 +61,9 @@ def map_to_bins(
     the known categories, and any other value is treated as missing.
     """
     n_rows = len(values)
+    # The padding completes the last group of four samples.
     column = np.zeros(n_rows + 3)
-    below = np.empty(n_rows + 3, np.uint64)
+    n_below = np.empty(n_rows + 3, np.uint64)
     for c in range(len(columns)):
         thresholds = bin_thresholds[starts[c] : starts[c + 1]]
         for i in range(n_rows):
@@ -70,7 +75,10 @@ def map_to_bins(
             x1 = column[i + 1]
             x2 = column[i + 2]
             x3 = column[i + 3]
-            b0 = b1 = b2 = b3 = np.uint64(0)  # the leading bits of the number of thresholds below
+            b0 = np.uint64(0)
+            b1 = np.uint64(0)
+            b2 = np.uint64(0)
+            b3 = np.uint64(0)
             step = np.uint64((len(thresholds) + 1) // 2)
             while step > 0:
                 b0 = _descend(thresholds, b0, step, x0)
@@ -78,20 +86,21 @@ def map_to_bins(
                 b2 = _descend(thresholds, b2, step, x2)
                 b3 = _descend(thresholds, b3, step, x3)
                 step >>= np.uint64(1)
-            below[i] = b0
-            below[i + 1] = b1
-            below[i + 2] = b2
-            below[i + 3] = b3
+            n_below[i] = b0
+            n_below[i + 1] = b1
+            n_below[i + 2] = b2
+            n_below[i + 3] = b3
         for i in range(n_rows):
-            is_known = column[i] == column[i]
+            is_known = not np.isnan(column[i])
             if is_category[c]:
-                is_known = below[i] < len(thresholds) and thresholds[below[i]] == column[i]
-            bin_index = np.int64(below[i]) + 1 if is_known else 0
+                is_known = n_below[i] < len(thresholds) and thresholds[n_below[i]] == column[i]
+            bin_index = np.int64(n_below[i]) + 1 if is_known else 0
             if c < n_narrow:
                 bins[i, c] = bin_index
             else:
-                bins[i, 2 * c - n_narrow] = bin_index & 255
-                bins[i, 2 * c - n_narrow + 1] = bin_index >> 8
+                low_byte = 2 * c - n_narrow
+                bins[i, low_byte] = bin_index & 255
+                bins[i, low_byte + 1] = bin_index >> 8
 
 
 @lazy_jit(
@@ -115,12 +124,12 @@ def map_stored_values_to_bins(
         value = values[i]
         c = features[i]
         thresholds = bin_thresholds[starts[c] : starts[c + 1]]
-        below = np.uint64(0)
+        n_below = np.uint64(0)
         step = np.uint64((len(thresholds) + 1) // 2)
         while step > 0:
-            below = _descend(thresholds, below, step, value)
+            n_below = _descend(thresholds, n_below, step, value)
             step = step >> np.uint64(1)
-        is_known = value == value
+        is_known = not np.isnan(value)
         if is_category[c]:
-            is_known = below < len(thresholds) and thresholds[below] == value
-        bins[i] = np.int64(below) + 1 if is_known else 0
+            is_known = n_below < len(thresholds) and thresholds[n_below] == value
+        bins[i] = np.int64(n_below) + 1 if is_known else 0

@@ -34,6 +34,7 @@ from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUN
 
 _FLUSH_SAMPLES = 8191
 _COUNT_BITS = 13
+_COUNT_MASK = (1 << _COUNT_BITS) - 1
 # A sample's hessian is quantized to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
 # be used if all hessians are integers. One extra bit is reserved, because stochastic rounding may
 # round up.
@@ -45,11 +46,14 @@ _MAX_SAMPLES_FOR_INT32 = 2**27
 _MIN_QUANTIZATION_STEPS = 16
 # Gradients are packed only if those of a typical sample are at least this many quantization steps.
 _MIN_TYPICAL_STEPS = 8
-_DRAW = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
+_TO_UNIFORM = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
 # The histogram loop prefetches the data of the sample that it will reach this many steps later.
 _PREFETCH_DISTANCE = 48
 # Unsigned indices avoid numba's wraparound check for negative indices.
-_ONE, _TWO, _THREE, _BINS = map(np.uint64, (1, 2, 3, 256))
+_ONE = np.uint64(1)
+_TWO = np.uint64(2)
+_THREE = np.uint64(3)
+_BINS = np.uint64(256)
 # The loop over features is unrolled for up to this many features, which makes it faster.
 _UNROLLED = 32
 
@@ -76,15 +80,15 @@ class GradientStats(NamedTuple):
     max_hessian_fraction: Any  # largest fractional part, which is 0 if all hessians are integers
     signed_gradient: Any  # sum of the gradients with their signs
 
-    def merge(self, other: Self) -> Self:
+    def merge(self, other: Self) -> GradientStats:
         """Return the statistics of two sets of samples together."""
-        return type(self)(
-            np.maximum(self.max_gradient, other.max_gradient),
-            np.maximum(self.max_hessian, other.max_hessian),
-            self.total_gradient + other.total_gradient,
-            self.total_hessian + other.total_hessian,
-            np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
-            self.signed_gradient + other.signed_gradient,
+        return GradientStats(
+            max_gradient=np.maximum(self.max_gradient, other.max_gradient),
+            max_hessian=np.maximum(self.max_hessian, other.max_hessian),
+            total_gradient=self.total_gradient + other.total_gradient,
+            total_hessian=self.total_hessian + other.total_hessian,
+            max_hessian_fraction=np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
+            signed_gradient=self.signed_gradient + other.signed_gradient,
         )
 
 
@@ -105,13 +109,19 @@ class GradientScale(NamedTuple):
         """Return the finest scale at which the sums over all samples fit in 64 bits."""
         gradient = _compute_power_of_two(stats.total_gradient / 2.0**61)
         hessian = _compute_power_of_two(stats.total_hessian / 2.0**61)
-        return cls(gradient, hessian, 0, _MIN_QUANTIZATION_STEPS / hessian)
+        return cls(gradient, hessian, hessian_bits=0, min_hessian=_MIN_QUANTIZATION_STEPS / hessian)
 
     def resolves(self, gradient: float, hessian: float) -> bool:
-        """Whether this gradient and hessian keep enough precision. Zeros always do."""
-        is_exact = self.hessian_bits < _HESSIAN_BITS
-        steps = gradient * self.gradient, 0.0 if is_exact else hessian * self.hessian
-        return not any(0.0 < each < _MIN_TYPICAL_STEPS for each in steps)
+        """Whether this scale is fine enough for a gradient and a hessian of these sizes.
+
+        Each must come to at least `_MIN_TYPICAL_STEPS` integer steps, unless it is represented
+        exactly. That is the case for zeros, and for hessians that are all small integers.
+        """
+        if 0.0 < gradient * self.gradient < _MIN_TYPICAL_STEPS:
+            return False
+        has_exact_hessians = self.hessian_bits < _HESSIAN_BITS
+        is_hessian_coarse = 0.0 < hessian * self.hessian < _MIN_TYPICAL_STEPS
+        return has_exact_hessians or not is_hessian_coarse
 
     @classmethod
     def choose(cls, stats: GradientStats, dtype: np.dtype[Any]) -> Self:
@@ -119,24 +129,34 @@ class GradientScale(NamedTuple):
 
         ``dtype`` is the integer type of the histograms.
         """
-        largest = stats.max_hessian
-        total = stats.total_hessian
         sum_bits = np.iinfo(dtype).bits - 1
-        is_whole = stats.max_hessian_fraction == 0.0
-        is_exact = is_whole and largest < 2**_HESSIAN_BITS and total < 2**sum_bits
-        choices = list[Self]()
-        bits = range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
-        for n_bits in [max(int(largest).bit_length(), 1)] if is_exact else bits:
-            units = largest / (2.0**n_bits - 1.0), total / 2.0 ** (sum_bits - 1)
-            hessian = 1.0 if is_exact else _compute_power_of_two(*units)
+        are_hessians_small_integers = (
+            stats.max_hessian_fraction == 0.0
+            and stats.max_hessian < 2**_HESSIAN_BITS
+            and stats.total_hessian < 2**sum_bits
+        )
+        if are_hessians_small_integers:
+            n_bits = max(int(stats.max_hessian).bit_length(), 1)
             gradient = _scale_gradients(n_bits, sum_bits, stats.max_gradient, stats.total_gradient)
             # Integer hessians are represented exactly, so any positive sum of them is meaningful.
-            min_hessian = (0.5 if is_exact else _MIN_QUANTIZATION_STEPS) / hessian
-            choices.append(cls(gradient, hessian, n_bits, min_hessian))
-        return max(
-            choices,
-            key=lambda scale: min(scale.gradient * stats.total_gradient, scale.hessian * total),
-        )
+            return cls(gradient, hessian=1.0, hessian_bits=n_bits, min_hessian=0.5)
+
+        # Gradients and hessians compete for bits. We take the division that is best for the
+        # coarser of the two.
+        choices = []
+        for n_bits in range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1):
+            unit_for_sample = stats.max_hessian / (2.0**n_bits - 1.0)
+            unit_for_histogram = stats.total_hessian / 2.0 ** (sum_bits - 1)
+            hessian = _compute_power_of_two(unit_for_sample, unit_for_histogram)
+            gradient = _scale_gradients(n_bits, sum_bits, stats.max_gradient, stats.total_gradient)
+            choices.append(cls(gradient, hessian, n_bits, _MIN_QUANTIZATION_STEPS / hessian))
+
+        def count_steps(scale: GradientScale) -> float:
+            gradient_steps = scale.gradient * stats.total_gradient
+            hessian_steps = scale.hessian * stats.total_hessian
+            return float(min(gradient_steps, hessian_steps))
+
+        return max(choices, key=count_steps)
 
 
 GRADIENT_SCALE = record_dtype(GradientScale)
@@ -153,15 +173,19 @@ def _scale_gradients(hessian_bits: int, sum_bits: int, largest: float, total: fl
     """
     row_bits = 30 - hessian_bits
     packed_bits = 62 - 2 * _COUNT_BITS - hessian_bits
-    small_rows = largest / (2.0 ** (packed_bits - _COUNT_BITS) - 1.0)
-    small_sum = total / (2.0**packed_bits - 2.0**_COUNT_BITS)
-    units = largest / (2.0**row_bits - 1.0), total / 2.0 ** (sum_bits - 1)
-    return _compute_power_of_two(*units, min(small_rows, small_sum))
+    unit_for_sample = largest / (2.0**row_bits - 1.0)
+    unit_for_packed_sum = min(
+        largest / (2.0 ** (packed_bits - _COUNT_BITS) - 1.0),
+        total / (2.0**packed_bits - 2.0**_COUNT_BITS),
+    )
+    unit_for_histogram = total / 2.0 ** (sum_bits - 1)
+    return _compute_power_of_two(unit_for_sample, unit_for_histogram, unit_for_packed_sum)
 
 
 def _compute_power_of_two(*units: float) -> float:
     """Return the largest power of two, ``s``, such that ``s * unit < 1`` for all ``units``."""
-    return 2.0 ** -math.frexp(max(units))[1]
+    _, exponent = math.frexp(max(units))
+    return 2.0**-exponent
 
 
 @lazy_jit(writable(2, types.int32), types.int64, types.uint64, read_only(1, GRADIENT_SCALE))
@@ -178,17 +202,19 @@ def quantize_gradients(
     for t in range(len(memory)):
         packed = memory[t]
         derivatives = memory[t].view(np.float32)
-        to_gradient = scales[t].gradient
-        to_hessian = scales[t].hessian
+        gradient_scale = scales[t].gradient
+        hessian_scale = scales[t].hessian
         shift = scales[t].hessian_bits + 1
-        start = mix_bits(seed + np.uint64(t)) + np.uint64(first)
+        first_seed = mix_bits(seed + np.uint64(t)) + np.uint64(first)
         for i in range(len(packed) // 2):
-            draw = mix_bits(start + np.uint64(i))  # Its halves serve as independent random numbers.
-            up = np.int64(draw >> np.uint64(32))
-            down = np.int64(draw & np.uint64(0xFFFFFFFF))
-            high = np.floor(np.float64(derivatives[2 * i]) * to_gradient + up * _DRAW)
-            low = np.floor(np.float64(derivatives[2 * i + 1]) * to_hessian + down * _DRAW)
-            packed[i] = (np.int64(high) << shift) + np.int64(low)
+            draw = mix_bits(
+                first_seed + np.uint64(i)
+            )  # Its halves serve as independent random numbers.
+            gradient_noise = np.int64(draw >> np.uint64(32)) * _TO_UNIFORM
+            hessian_noise = np.int64(draw & np.uint64(0xFFFFFFFF)) * _TO_UNIFORM
+            gradient = np.floor(np.float64(derivatives[2 * i]) * gradient_scale + gradient_noise)
+            hessian = np.floor(np.float64(derivatives[2 * i + 1]) * hessian_scale + hessian_noise)
+            packed[i] = (np.int64(gradient) << shift) + np.int64(hessian)
 
 
 def _histogram_arguments(dtype: np.dtype[Any]) -> tuple[Any, ...]:
@@ -230,9 +256,11 @@ def build_packed_histograms(
     for s in range(len(nodes)):
         node = nodes[s, 0]
         tree = nodes[s, 1]
-        histograms[s], n_added, hessian_bits = 0, 0, scales[tree].hessian_bits
+        hessian_bits = scales[tree].hessian_bits
+        histograms[s] = 0
+        n_added = 0
         for block in blocks:
-            flat = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
+            row_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
             packed = carray(as_pointer(block.contributions), UNBOUNDED, np.int32)
             packed = packed[2 * tree * block.n_samples :]
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
@@ -241,21 +269,31 @@ def build_packed_histograms(
             stop = spans[node, IN_BAG, 1]
             while first < stop:
                 if n_added == _FLUSH_SAMPLES:
-                    _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
+                    _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
                     n_added = 0
                 last = min(first + _FLUSH_SAMPLES - n_added, stop)
-                rows = sample_indices[first:last]
-                layout = (width, n_narrow, n_unrolled)
-                _add_samples(flat, layout, packed, hessian_bits, rows, starts, scratch)
+                _add_samples(
+                    row_bins,
+                    width=width,
+                    n_narrow=n_narrow,
+                    n_unrolled=n_unrolled,
+                    packed=packed,
+                    hessian_bits=hessian_bits,
+                    rows=sample_indices[first:last],
+                    starts=starts,
+                    scratch=scratch,
+                )
                 n_added += last - first
                 first = last
-        _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
+        _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
 
 
 @inlined
 def _add_samples(
-    flat: NDArray[np.uint8],
-    layout: tuple[int, int, int],
+    row_bins: NDArray[np.uint8],
+    width: int,
+    n_narrow: int,
+    n_unrolled: int,
     packed: NDArray[np.int32],
     hessian_bits: int,
     rows: NDArray[np.int32],
@@ -267,43 +305,49 @@ def _add_samples(
     ``starts`` holds the index of each feature's first bin in ``scratch``.
     """
     last = len(rows) - 1
-    width, n_narrow, n_unrolled = layout
     for k in range(min(len(rows), _PREFETCH_DISTANCE)):
-        _prefetch_sample(flat, width, packed, rows[k])
+        _prefetch_sample(row_bins, width, packed, rows[k])
     for k in range(len(rows)):
-        _prefetch_sample(flat, width, packed, rows[np.uint64(min(k + _PREFETCH_DISTANCE, last))])
+        ahead = np.uint64(min(k + _PREFETCH_DISTANCE, last))
+        _prefetch_sample(row_bins, width, packed, rows[ahead])
         i = np.uint64(rows[k])
         value = _widen(packed[i], hessian_bits)
-        row = i * np.uint64(width)
+        row_start = i * np.uint64(width)
+
+        # The first one-byte features. The constant bound lets the compiler unroll this loop.
         for group in range(0, _UNROLLED, 4):
             if group >= n_unrolled:
                 break
             # We load all four bins before writing to `scratch`. Otherwise, the compiler must assume
             # that each write could change the bins that are still to be loaded.
-            at = row + np.uint64(group)
-            four = flat[at], flat[at + _ONE], flat[at + _TWO], flat[at + _THREE]
+            at = row_start + np.uint64(group)
+            bins = row_bins[at], row_bins[at + _ONE], row_bins[at + _TWO], row_bins[at + _THREE]
             for j in range(4):
-                scratch[np.uint64(256 * (group + j)) + np.uint64(four[j])] += value
+                scratch[np.uint64(256 * (group + j)) + np.uint64(bins[j])] += value
+
+        # The other one-byte features.
         for c in range(np.uint64(n_unrolled), np.uint64(n_narrow)):
-            scratch[c * _BINS + np.uint64(flat[row + c])] += value
-        low = row + np.uint64(n_narrow)
+            scratch[c * _BINS + np.uint64(row_bins[row_start + c])] += value
+
+        # The two-byte features.
+        low_byte = row_start + np.uint64(n_narrow)
         for c in range(n_narrow, len(starts) - 1):
-            b = np.uint64(flat[low]) + _BINS * np.uint64(flat[low + _ONE])
+            b = np.uint64(row_bins[low_byte]) + _BINS * np.uint64(row_bins[low_byte + _ONE])
             scratch[np.uint64(starts[c]) + b] += value
-            low += _TWO
+            low_byte += _TWO
 
 
 @inlined
 def _prefetch_sample(
-    flat: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int
+    row_bins: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int
 ) -> None:
     prefetch(packed, i)
-    prefetch(flat, i * width)
-    prefetch(flat, i * width + width - 1)
+    prefetch(row_bins, i * width)
+    prefetch(row_bins, i * width + width - 1)
 
 
 @inlined
-def _widen(packed: int, hessian_bits: int) -> Any:
+def _widen(packed: int, hessian_bits: int) -> np.int64:
     """Expand a sample's 32-bit gradient and hessian to 64 bits, and append a count of 1.
 
     Each of the three fields gets spare bits, so that many samples can be added without overflow.
@@ -311,7 +355,8 @@ def _widen(packed: int, hessian_bits: int) -> Any:
     value = np.int64(packed)
     bits = hessian_bits + 1
     hessian = value & ((1 << bits) - 1)
-    return ((value >> bits) << (bits + 2 * _COUNT_BITS)) + (hessian << _COUNT_BITS) + 1
+    gradient = value >> bits
+    return (gradient << (bits + 2 * _COUNT_BITS)) + (hessian << _COUNT_BITS) + 1
 
 
 @inlined
@@ -323,8 +368,8 @@ def _unpack(
     histogram: Integers,
 ) -> None:
     """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
-    shift = hessian_bits + 1 + 2 * _COUNT_BITS
-    mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
+    gradient_shift = hessian_bits + 1 + 2 * _COUNT_BITS
+    hessian_mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
     sum_gradients = histogram[GRADIENTS]
     sum_hessians = histogram[HESSIANS]
     counts = histogram[COUNTS]
@@ -334,9 +379,9 @@ def _unpack(
         for b in range(np.uint64(offsets[c + 1]) - offset):
             value = scratch[start + b]
             scratch[start + b] = 0
-            sum_gradients[offset + b] += value >> shift
-            sum_hessians[offset + b] += (value >> _COUNT_BITS) & mask
-            counts[offset + b] += value & _FLUSH_SAMPLES
+            sum_gradients[offset + b] += value >> gradient_shift
+            sum_hessians[offset + b] += (value >> _COUNT_BITS) & hessian_mask
+            counts[offset + b] += value & _COUNT_MASK
 
 
 @lazy_jit_by_dtype(
@@ -361,12 +406,19 @@ def build_histograms(
     for s in range(len(nodes)):
         node = nodes[s, 0]
         tree = nodes[s, 1]
-        histograms[s], scale, total_g, total_h, total_n = 0, scales[tree], 0, 0, 0
+        scale = scales[tree]
+        histograms[s] = 0
+        total_g = 0
+        total_h = 0
+        total_n = 0
         gradients = histograms[s, GRADIENTS]
         hessians = histograms[s, HESSIANS]
         counts = histograms[s, COUNTS]
+        is_packed = scale.hessian_bits != 0
         shift = scale.hessian_bits + 1
         for block in blocks:
+            is_sparse = block.row_starts != 0
+            # A tree has 8 bytes for each sample. Of each pair of views, only one is used.
             address = block.contributions + 8 * tree * block.n_samples
             packed = carray(as_pointer(address), UNBOUNDED, np.int32)
             floats = carray(as_pointer(address), UNBOUNDED, np.float32)
@@ -377,16 +429,16 @@ def build_histograms(
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
             for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
                 i = np.int64(sample_indices[k])
-                if scale.hessian_bits:
+                if is_packed:
                     g = np.int64(packed[i]) >> shift
                     h = np.int64(packed[i]) & ((1 << shift) - 1)
                 else:
                     g = np.int64(np.float64(floats[2 * i]) * scale.gradient)
                     h = np.int64(np.float64(floats[2 * i + 1]) * scale.hessian)
-                total_g = total_g + g
-                total_h = total_h + h
-                total_n = total_n + 1
-                if block.row_starts:
+                total_g += g
+                total_h += h
+                total_n += 1
+                if is_sparse:
                     for j in range(row_starts[i], row_starts[i + 1]):
                         gradients[stored[j]] += g
                         hessians[stored[j]] += h
@@ -402,14 +454,17 @@ def build_histograms(
                     hessians[b] += h
                     counts[b] += 1
                     at += _ONE
+
+        # The samples that store no value for a feature belong to its zero bin.
         for c in range(n_columns):
             g = total_g
             h = total_h
             n = total_n
             for j in range(np.uint64(offsets[c]), np.uint64(offsets[c + 1])):
-                g = g - gradients[j]
-                h = h - hessians[j]
-                n = n - counts[j]
-            gradients[offsets[c] + zero_bins[c]] += g
-            hessians[offsets[c] + zero_bins[c]] += h
-            counts[offsets[c] + zero_bins[c]] += n
+                g -= gradients[j]
+                h -= hessians[j]
+                n -= counts[j]
+            zero_bin = offsets[c] + zero_bins[c]
+            gradients[zero_bin] += g
+            hessians[zero_bin] += h
+            counts[zero_bin] += n

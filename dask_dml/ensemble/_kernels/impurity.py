@@ -42,6 +42,7 @@ _CATEGORY_DISCOUNT = 0.75
 # If all the features that a node has drawn are constant in it, their number is multiplied by this.
 _REDRAW_FACTOR = 4
 _ROUNDING = 1e-15
+_LOG_2 = 0.6931471805599453  # converts an entropy to bits
 # The gain of a split that does not reduce a node's impurity. It is positive, because the splits
 # below such a split may well reduce it.
 _NO_GAIN = 1e-200
@@ -105,160 +106,324 @@ def find_purest_splits(
     values = table.values
     bitsets = table.bitsets
     offsets = features.offsets
-    class_bits, count_bits = cell_format
+    n_features = len(offsets) - 1
     max_bins = 64 * bitsets.shape[1]
-    bin_shift = class_bits + count_bits
-    class_mask = (1 << class_bits) - 1
+    bin_shift = cell_format.class_bits + cell_format.count_bits
     # The cells of a feature's i-th occupied bin start at `groups[i]`. A candidate split sends the
     # first few of these bins to the left, in the sequence given by `order`.
     groups = np.empty(max_bins + 2, np.int64)
     order = np.empty(max_bins + 1, np.int64)
-    best_cells = np.empty((max_bins + 1, 2), np.int64)
     keys = np.empty(max_bins + 1)
-    class_totals = np.zeros(class_mask + 1, np.int64)
-    class_left = np.zeros(class_mask + 1, np.int64)
+    # The start and stop of each bin's cells, in the order of the best split so far.
+    best_cells = np.empty((max_bins + 1, 2), np.int64)
+    class_totals = np.zeros(1 << cell_format.class_bits, np.int64)
+    class_left = np.zeros(1 << cell_format.class_bits, np.int64)
+
     for s, node_id in enumerate(examined):
         node = nodes[node_id]
+        node.can_split = False
         at = starts[s]
         stop = starts[s + 1]
-        node.can_split = False
-        n_samples = 0
-        weight = 0
-        target = 0
-        impurity = 0.0
         if at == stop:  # The tree's bootstrap sample is empty.
             continue
-        # Every sample is in exactly one cell of the first feature, so those cells give the totals.
-        class_totals[:] = 0
-        end = offsets[_get_feature(feature_of_bin, cells[at, 0] >> bin_shift) + 1]
-        for k in range(at, stop):
-            if cells[k, KEY_AND_COUNT] >> bin_shift >= end:
-                break
-            n_samples += cells[k, KEY_AND_COUNT] & ((1 << count_bits) - 1)
-            weight += cells[k, WEIGHT]
-            class_totals[(cells[k, KEY_AND_COUNT] >> count_bits) & class_mask] += cells[k, WEIGHT]
-            target += 0 if class_bits else cells[k, TARGET]
-        for label in range(settings.n_classes):
-            impurity += _term(class_totals[label], settings.is_logarithmic)
-        totals = _Totals(n_samples, weight, class_totals[1] if class_bits else target, impurity)
+
+        # 1. Sum up the node. Every sample is in exactly one cell of the first feature.
+        first_feature = _get_feature(feature_of_bin, cells[at, KEY_AND_COUNT] >> bin_shift)
+        totals = _sum_node(
+            cells,
+            start=at,
+            stop=stop,
+            end_bin=offsets[first_feature + 1],
+            class_totals=class_totals,
+            cell_format=cell_format,
+            settings=settings,
+        )
         if node.depth == 0:
-            is_mixed = _set_value(nodes, values, node_id, totals, class_totals, settings)
-            if not is_mixed or n_samples < settings.min_samples_split:
+            is_mixed = _set_value(
+                nodes, values, node_id, sums=totals, class_weights=class_totals, settings=settings
+            )
+            if not is_mixed or totals.n_samples < settings.min_samples_split:
                 continue
+
+        # 2. Scan the bins of each drawn feature, in one or more orders.
         best_gain = 0.0
         best_rank = np.uint64(0)
-        n_best = 0
-        n_best_left = 0
+        # A plain 0 would make numba compile the helpers once more, for that constant.
+        n_best = np.int64(0)
+        n_best_left = np.int64(0)
         has_varied = False
         while at < stop:
-            c = _get_feature(feature_of_bin, cells[at, KEY_AND_COUNT] >> bin_shift)
-            n_groups = 0
-            previous = -1
-            end = offsets[c + 1]
-            # Bins that a faulty worker has sent out of order must not overflow `groups`.
-            while at < stop and previous <= cells[at, KEY_AND_COUNT] >> bin_shift < end:
-                b = cells[at, KEY_AND_COUNT] >> bin_shift
-                groups[n_groups] = at
-                n_groups = n_groups + (b != previous)
-                previous = b
-                at = at + 1
-            groups[n_groups] = at
+            first_bin = cells[at, KEY_AND_COUNT] >> bin_shift
+            column = _get_feature(feature_of_bin, first_bin)
+            n_groups = _group_by_bin(
+                cells,
+                start=at,
+                stop=stop,
+                end_bin=offsets[column + 1],
+                bin_shift=bin_shift,
+                groups=groups,
+            )
+            at = groups[n_groups]
             if n_groups < 2:
                 continue
             has_varied = True
-            is_category = features.is_category[c] > 0
-            has_missing = cells[groups[0], KEY_AND_COUNT] >> bin_shift == offsets[c]
-            n_orders = 2 if has_missing and n_groups > 2 else 1
-            if is_category:
-                is_multiclass = settings.n_classes > 2 and n_groups > 2
-                n_orders = min(_MAX_CLASS_ORDERS, settings.n_classes) if is_multiclass else 1
-            for variant in range(n_orders):
+            is_category = features.is_category[column] > 0
+            has_missing = first_bin == offsets[column]
+            for variant in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
-                shift = 1 if has_missing and variant == 0 and not is_category else 0
+                is_missing_last = has_missing and variant == 0 and not is_category
+                shift = 1 if is_missing_last else 0
                 for i in range(n_groups):
                     order[i] = i + shift if i + shift < n_groups else 0
                 if is_category and n_groups > 2:
                     label = _rank_class(class_totals, variant) if settings.n_classes > 2 else 1
-                    mean = (class_totals[label] if class_bits else target) / weight
-                    prior = _CATEGORY_SMOOTHING * weight / n_samples
-                    for i in range(n_groups):
-                        own_weight = 0
-                        own_target = 0
-                        for k in range(groups[i], groups[i + 1]):
-                            own_weight += cells[k, WEIGHT]
-                            if not class_bits:
-                                own_target += cells[k, TARGET]
-                            elif (cells[k, KEY_AND_COUNT] >> count_bits) & class_mask == label:
-                                own_target += cells[k, WEIGHT]
-                        keys[i] = (own_target - mean * own_weight) / (own_weight + prior)
+                    _score_categories(
+                        cells,
+                        groups=groups,
+                        n_groups=n_groups,
+                        totals=totals,
+                        class_totals=class_totals,
+                        label=np.int64(label),
+                        cell_format=cell_format,
+                        keys=keys,
+                    )
                     _sort_by_keys(order, keys, n_groups)
                 gain, n_left = _scan(
                     cells,
-                    groups,
-                    order,
-                    n_groups,
-                    totals,
-                    class_totals,
-                    class_left,
-                    features.monotonic_cst[c],
-                    cell_format,
-                    settings,
+                    groups=groups,
+                    order=order,
+                    n_groups=n_groups,
+                    totals=totals,
+                    class_totals=class_totals,
+                    class_left=class_left,
+                    monotonic_cst=features.monotonic_cst[column],
+                    cell_format=cell_format,
+                    settings=settings,
                 )
                 if is_category:
-                    gain /= 1.0 + _CATEGORY_DISCOUNT * (n_groups - 2) / np.sqrt(n_samples)
+                    gain /= 1.0 + _CATEGORY_DISCOUNT * (n_groups - 2) / np.sqrt(totals.n_samples)
                 # Ties are frequent in small nodes. Breaking them at random decorrelates the trees.
-                rank = mix_bits(node.path + np.uint64(3 + 2 * c + variant))
-                if gain > best_gain or (gain == best_gain > 0.0 and rank > best_rank):
+                rank = mix_bits(node.path + np.uint64(3 + 2 * column + variant))
+                wins_tie = gain == best_gain and gain > 0.0 and rank > best_rank
+                if gain > best_gain or wins_tie:
                     best_gain = gain
                     best_rank = rank
-                    node.column = c
-                    n_best = n_groups
+                    node.column = column
+                    n_best = np.int64(n_groups)
                     n_best_left = n_left
                     for i in range(n_groups):
-                        best_cells[i, 0], best_cells[i, 1] = groups[order[i]], groups[order[i] + 1]
-        if not has_varied and node.n_features < len(offsets) - 1:
+                        best_cells[i, 0] = groups[order[i]]
+                        best_cells[i, 1] = groups[order[i] + 1]
+        if not has_varied and node.n_features < n_features:
             node.can_split = True
-            node.n_features = min(_REDRAW_FACTOR * node.n_features, len(offsets) - 1)
+            node.n_features = min(_REDRAW_FACTOR * node.n_features, n_features)
         if best_gain == 0.0 or best_gain < settings.min_gain:
             continue
+
+        # 3. Add the children. The right one gets what the left one leaves of the totals.
         node.gain = best_gain
         node.children = first_child + 2 * s
-        class_left[:] = 0
-        n_samples = 0
-        weight = 0
-        target = 0
-        c = node.column
-        for i in range(n_best_left):
-            for k in range(best_cells[i, 0], best_cells[i, 1]):
-                n_samples += cells[k, KEY_AND_COUNT] & ((1 << count_bits) - 1)
-                weight += cells[k, WEIGHT]
-                class_left[(cells[k, KEY_AND_COUNT] >> count_bits) & class_mask] += cells[k, WEIGHT]
-                target += 0 if class_bits else cells[k, TARGET]
-        # Bins that have no samples here, such as that of missing values, go to the larger child.
-        is_left_larger = 2 * n_samples > totals.n_samples
+        sums = _sum_bins(
+            cells, best_cells, n_bins=n_best_left, class_weights=class_left, cell_format=cell_format
+        )
+        is_left_larger = 2 * sums.n_samples > totals.n_samples
         for child in range(node.children, node.children + 2):
-            sums = _Totals(n_samples, weight, class_left[1] if class_bits else target, 0.0)
-            nodes[child].can_split = _set_value(nodes, values, child, sums, class_left, settings)
-            n_samples = totals.n_samples - n_samples
-            weight = totals.weight - weight
-            target = totals.target - target
+            nodes[child].can_split = _set_value(
+                nodes, values, child, sums=sums, class_weights=class_left, settings=settings
+            )
+            sums = _Totals(
+                n_samples=totals.n_samples - sums.n_samples,
+                weight=totals.weight - sums.weight,
+                target=totals.target - sums.target,
+                impurity=0.0,
+            )
             for label in range(settings.n_classes):
                 class_left[label] = class_totals[label] - class_left[label]
+
+        # 4. Record which bins go left.
+        column = node.column
         for i in range(n_best):
-            order[i] = (cells[best_cells[i, 0], KEY_AND_COUNT] >> bin_shift) - offsets[c]
-        bitset = bitsets[node_id]
-        if features.is_category[c]:
-            bitset[:] = ALL_BITS if is_left_larger else np.uint64(0)
-            for i in range(n_best):
-                if (i < n_best_left) != is_left_larger:
-                    flip_bit(bitset, order[i])
-            continue
-        # The threshold goes in the middle of any empty bins, where new samples may fall.
-        below = order[n_best_left - 1]
-        above = order[n_best_left]
-        last = (below + above - 1) // 2 if above > 0 else offsets[c + 1] - offsets[c] - 1
-        is_missing_left = order[0] == 0 or (is_left_larger and order[n_best - 1] != 0)
-        send_left_up_to(bitset, last if below > 0 else 0, is_missing_left)
+            order[i] = (cells[best_cells[i, 0], KEY_AND_COUNT] >> bin_shift) - offsets[column]
+        _fill_bitset(
+            bitsets[node_id],
+            occupied=order,
+            n_occupied=n_best,
+            n_left=n_best_left,
+            n_bins=offsets[column + 1] - offsets[column],
+            is_category=features.is_category[column] > 0,
+            is_left_larger=is_left_larger,
+        )
+
+
+@borrowing
+def _sum_node(
+    cells: NDArray[np.int64],
+    start: int,
+    stop: int,
+    end_bin: int,
+    class_totals: NDArray[np.int64],
+    cell_format: CellFormat,
+    settings: ImpuritySettings,
+) -> _Totals:
+    """Sum those of ``cells[start:stop]`` that precede ``end_bin``, and fill ``class_totals``."""
+    class_bits, count_bits = cell_format
+    class_mask = (1 << class_bits) - 1
+    count_mask = (1 << count_bits) - 1
+    n_samples = 0
+    weight = 0
+    target = 0
+    class_totals[:] = 0
+    for k in range(start, stop):
+        key = cells[k, KEY_AND_COUNT] >> count_bits
+        if key >> class_bits >= end_bin:
+            break
+        n_samples += cells[k, KEY_AND_COUNT] & count_mask
+        weight += cells[k, WEIGHT]
+        class_totals[key & class_mask] += cells[k, WEIGHT]
+        if not class_bits:
+            target += cells[k, TARGET]
+    impurity = 0.0
+    for label in range(settings.n_classes):
+        impurity += _term(class_totals[label], settings.is_logarithmic)
+    return _Totals(n_samples, weight, class_totals[1] if class_bits else target, impurity)
+
+
+@borrowing
+def _sum_bins(
+    cells: NDArray[np.int64],
+    spans: NDArray[np.int64],
+    n_bins: int,
+    class_weights: NDArray[np.int64],
+    cell_format: CellFormat,
+) -> _Totals:
+    """Sum the cells in the first ``n_bins`` (start, stop) spans, and fill ``class_weights``.
+
+    The impurity is not computed.
+    """
+    class_bits, count_bits = cell_format
+    class_mask = (1 << class_bits) - 1
+    count_mask = (1 << count_bits) - 1
+    n_samples = 0
+    weight = 0
+    target = 0
+    class_weights[:] = 0
+    for i in range(n_bins):
+        for k in range(spans[i, 0], spans[i, 1]):
+            key = cells[k, KEY_AND_COUNT] >> count_bits
+            n_samples += cells[k, KEY_AND_COUNT] & count_mask
+            weight += cells[k, WEIGHT]
+            class_weights[key & class_mask] += cells[k, WEIGHT]
+            if not class_bits:
+                target += cells[k, TARGET]
+    return _Totals(n_samples, weight, class_weights[1] if class_bits else target, impurity=0.0)
+
+
+@borrowing
+def _group_by_bin(
+    cells: NDArray[np.int64],
+    start: int,
+    stop: int,
+    end_bin: int,
+    bin_shift: int,
+    groups: NDArray[np.int64],
+) -> int:
+    """Return the number of occupied bins in ``cells[start:stop]`` that precede ``end_bin``.
+
+    ``groups`` receives the index of each one's first cell, and then the end of the last one.
+    """
+    n_groups = 0
+    previous_bin = -1
+    at = start
+    while at < stop:
+        bin_index = cells[at, KEY_AND_COUNT] >> bin_shift
+        # Bins that a faulty worker has sent out of order must not overflow `groups`.
+        if bin_index >= end_bin or bin_index < previous_bin:
+            break
+        groups[n_groups] = at
+        n_groups += bin_index != previous_bin  # Branch-free: only a new bin keeps the entry.
+        previous_bin = bin_index
+        at += 1
+    groups[n_groups] = at
+    return n_groups
+
+
+@inlined
+def _count_orders(
+    n_bins: int, is_category: bool, has_missing: bool, settings: ImpuritySettings
+) -> int:
+    """Return in how many orders the ``n_bins`` occupied bins of a feature are scanned."""
+    if n_bins <= 2:
+        return 1
+    if is_category:
+        return min(_MAX_CLASS_ORDERS, settings.n_classes) if settings.n_classes > 2 else 1
+    return 2 if has_missing else 1  # Missing values may go right or left.
+
+
+@borrowing
+def _score_categories(
+    cells: NDArray[np.int64],
+    groups: NDArray[np.int64],
+    n_groups: int,
+    totals: _Totals,
+    class_totals: NDArray[np.int64],
+    label: int,
+    cell_format: CellFormat,
+    keys: Array,
+) -> None:
+    """Write to ``keys`` by how much each category's smoothed mean exceeds the node's mean.
+
+    For classification, the mean is the frequency of the class ``label``.
+    """
+    class_bits, count_bits = cell_format
+    class_mask = (1 << class_bits) - 1
+    node_mean = (class_totals[label] if class_bits else totals.target) / totals.weight
+    prior_weight = _CATEGORY_SMOOTHING * totals.weight / totals.n_samples
+    for i in range(n_groups):
+        weight = 0
+        target = 0
+        for k in range(groups[i], groups[i + 1]):
+            weight += cells[k, WEIGHT]
+            if not class_bits:
+                target += cells[k, TARGET]
+            elif (cells[k, KEY_AND_COUNT] >> count_bits) & class_mask == label:
+                target += cells[k, WEIGHT]
+        keys[i] = (target - node_mean * weight) / (weight + prior_weight)
+
+
+@borrowing
+def _fill_bitset(
+    bitset: NDArray[np.uint64],
+    occupied: NDArray[np.int64],
+    n_occupied: int,
+    n_left: int,
+    n_bins: int,
+    is_category: bool,
+    is_left_larger: bool,
+) -> None:
+    """Fill the bitset of a split that sends the first ``n_left`` of the ``occupied`` bins left.
+
+    Categories and missing values (bin 0) that the node has not seen go to the larger child.
+    """
+    if is_category:
+        bitset[:] = ALL_BITS if is_left_larger else np.uint64(0)
+        for i in range(n_occupied):
+            goes_left = i < n_left
+            if goes_left != is_left_larger:
+                flip_bit(bitset, occupied[i])
+        return
+
+    last_left = occupied[n_left - 1]
+    first_right = occupied[n_left]
+    if last_left <= 0:  # Only missing values go left.
+        threshold = np.int64(0)
+    elif first_right <= 0:  # Only missing values go right.
+        threshold = np.int64(n_bins - 1)
+    else:  # The threshold goes in the middle of any empty bins, where new samples may fall.
+        threshold = (last_left + first_right - 1) // 2
+    is_missing_first = occupied[0] == 0
+    is_missing_last = occupied[n_occupied - 1] == 0
+    is_missing_left = is_missing_first or (is_left_larger and not is_missing_last)
+    send_left_up_to(bitset, threshold, is_missing_left)
 
 
 @borrowing
@@ -304,59 +469,71 @@ def _scan(
     left_terms = 0.0
     right_terms = totals.impurity
     best_gain = -1.0
-    best = 0
-    W = np.float64(totals.weight)
+    best_position = 0
+    w_total = np.float64(totals.weight)
     for i in range(n_groups - 1):
+        # Move one bin to the left.
         group = np.uint64(order[i])
         for k in range(np.uint64(groups[group]), np.uint64(groups[group + np.uint64(1)])):
-            n_left = n_left + (cells[k, 0] & count_mask)
-            weight = weight + cells[k, WEIGHT]
+            n_left += cells[k, KEY_AND_COUNT] & count_mask
+            weight += cells[k, WEIGHT]
             if not class_bits:
                 target += cells[k, TARGET]
                 continue
-            own = np.uint64((cells[k, KEY_AND_COUNT] >> count_bits) & class_mask)
-            before = class_left[own]
-            whole = class_totals[own]
-            after = class_left[own] = before + cells[k, WEIGHT]
-            left_terms += _term(after, is_logarithmic) - _term(before, is_logarithmic)
-            right_terms += _term(whole - after, is_logarithmic) - _term(
-                whole - before, is_logarithmic
-            )
+            moved_class = np.uint64((cells[k, KEY_AND_COUNT] >> count_bits) & class_mask)
+            old_left = class_left[moved_class]
+            new_left = old_left + cells[k, WEIGHT]
+            old_right = class_totals[moved_class] - old_left
+            new_right = class_totals[moved_class] - new_left
+            class_left[moved_class] = new_left
+            left_terms += _term(new_left, is_logarithmic) - _term(old_left, is_logarithmic)
+            right_terms += _term(new_right, is_logarithmic) - _term(old_right, is_logarithmic)
+
+        # Skip a split that is not allowed.
         if min(n_left, totals.n_samples - n_left) < settings.min_samples_leaf:
             continue
         w_left = np.float64(weight)
         w_right = np.float64(totals.weight - weight)
         if min(w_left, w_right) * settings.weight_unit < settings.min_weight_leaf:
             continue
-        target = class_left[1] if class_bits else target
+        if class_bits:
+            target = class_left[1]
         t_left = np.float64(target)
         t_right = np.float64(totals.target - target)
         # This is the difference of the children's means, times both of their weights.
         difference = t_right * w_left - t_left * w_right
         if monotonic_cst * difference < 0.0:
             continue
-        if class_bits and is_logarithmic:
+
+        if class_bits and is_logarithmic:  # entropy
             gain = (left_terms - w_left * log(w_left)) + (right_terms - w_right * log(w_right))
-            gain = max(gain - (totals.impurity - W * log(W)), 0.0)
-        elif class_bits:
+            gain = max(gain - (totals.impurity - w_total * log(w_total)), 0.0)
+        elif class_bits:  # Gini impurity
             gain = (left_terms * w_right + right_terms * w_left) / (w_left * w_right)
-            gain = max(gain - totals.impurity / W, 0.0)
-        else:
+            gain = max(gain - totals.impurity / w_total, 0.0)
+        else:  # squared error or Poisson deviance
             noise = _ROUNDING * t_left * w_right
             if settings.has_rounded_weights:
-                noise += totals.n_samples * (W + totals.target)
+                noise += totals.n_samples * (w_total + totals.target)
             if abs(difference) <= noise:
                 continue
-            gain = difference * difference / (w_left * w_right * W)
+            gain = difference * difference / (w_left * w_right * w_total)
             if is_logarithmic:
                 gain = _compute_poisson_gain(t_left, w_left, t_right, w_right, settings)
         if gain > best_gain:
             best_gain = gain
-            best = i + 1
-    unit = settings.weight_unit / (0.6931471805599453 if is_logarithmic and class_bits else 1.0)
-    if not (class_bits or is_logarithmic):
+            best_position = i + 1
+
+    if best_position == 0:
+        return 0.0, best_position
+    # Convert the gain from the integer units of the histograms.
+    if class_bits and is_logarithmic:
+        unit = settings.weight_unit / _LOG_2
+    elif class_bits or is_logarithmic:
+        unit = settings.weight_unit
+    else:
         unit = settings.target_unit * (settings.target_unit / settings.weight_unit)
-    return (max(best_gain * unit, _NO_GAIN) if best else 0.0), best
+    return max(best_gain * unit, _NO_GAIN), best_position
 
 
 @inlined
@@ -390,7 +567,7 @@ def _set_value(
     nodes[node_id].n_samples = sums.n_samples
     is_mixed = True
     if settings.n_classes == 0:
-        values[node_id, 0] = _compute_mean(1.0 * sums.target, 1.0 * sums.weight, settings)
+        values[node_id, 0] = _compute_mean(float(sums.target), float(sums.weight), settings)
     n_omitted = settings.n_classes - values.shape[1]  # Of two classes, only the second is stored.
     for label in range(settings.n_classes):
         values[node_id, max(label - n_omitted, 0)] = class_weights[label] / sums.weight
@@ -407,7 +584,8 @@ def _rank_class(class_weights: NDArray[np.int64], rank: int) -> int:
         previous = chosen
         largest = -1
         for label, weight in enumerate(class_weights):
-            if weight > largest and (weight < limit or (weight == limit and label > previous)):
+            ranks_after_previous = weight < limit or (weight == limit and label > previous)
+            if ranks_after_previous and weight > largest:
                 chosen = label
                 largest = weight
         limit = largest
@@ -425,5 +603,5 @@ def _sort_by_keys(order: NDArray[np.int64], keys: Array, n: int) -> None:
             j = i
             while j >= gap and keys[order[j - gap]] > keys[moved]:
                 order[j] = order[j - gap]
-                j = j - gap
+                j -= gap
             order[j] = moved

@@ -33,6 +33,9 @@ _TYPICAL_GAIN_FRACTION = 0.25
 ALL_BITS = np.uint64(2**64 - 1)
 # The columns of a table of splits: the node that is split, its left child, and the feature.
 SPLIT_NODE, SPLIT_CHILD, SPLIT_COLUMN = range(3)
+# The entries of `counts` in `split_best_nodes`, and the rows of `flat` in `flatten_trees`.
+_N_SPLITS, _N_PENDING = range(2)
+_FLAT_NODE, _FLAT_COLUMN, _FLAT_CHILD, _FLAT_RULE = range(4)
 
 
 class Node(NamedTuple):
@@ -86,7 +89,7 @@ class GrowthLimits(NamedTuple):
 
 
 @inlined
-def mix_bits(bits: np.uint64) -> Any:
+def mix_bits(bits: np.uint64) -> np.uint64:
     """Hash 64 bits, with the output function of splitmix64."""
     bits *= np.uint64(0x9E3779B97F4A7C15)
     bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -97,10 +100,13 @@ def mix_bits(bits: np.uint64) -> Any:
 @borrowing
 def send_left_up_to(bitset: NDArray[np.uint64], last: int, is_missing_left: bool) -> None:
     """Fill the bitset of a numeric split, which sends the bins from 1 to ``last`` to the left."""
+    last_word = last >> 6
+    last_bit = last & 63
     for word in range(len(bitset)):
-        bitset[word] = ALL_BITS if word < last >> 6 else np.uint64(0)
-    bitset[last >> 6] = ALL_BITS >> np.uint64(63 - (last & 63))
-    bitset[0] -= np.uint64(0 if is_missing_left else 1)
+        bitset[word] = ALL_BITS if word < last_word else np.uint64(0)
+    bitset[last_word] = ALL_BITS >> np.uint64(63 - last_bit)
+    if not is_missing_left:
+        bitset[0] -= np.uint64(1)  # This clears bit 0, the bin of missing values.
 
 
 @borrowing
@@ -124,10 +130,12 @@ def bound_children(nodes: NDArray[Any], values: Array, parent: int, monotonic_cs
         values[child, 0] = min(max(values[child, 0], lower), upper)
     if monotonic_cst != 0:
         middle = 0.5 * (values[left, 0] + values[left + 1, 0])
-        below = left if monotonic_cst > 0 else left + 1
-        nodes[below]["upper"] = nodes[below ^ 1]["lower"] = middle
-        values[below, 0] = min(values[below, 0], middle)
-        values[below ^ 1, 0] = max(values[below ^ 1, 0], middle)
+        low_child = left if monotonic_cst > 0 else left + 1
+        high_child = low_child ^ 1  # its sibling
+        nodes[low_child]["upper"] = middle
+        nodes[high_child]["lower"] = middle
+        values[low_child, 0] = min(values[low_child, 0], middle)
+        values[high_child, 0] = max(values[high_child, 0], middle)
 
 
 @inlined
@@ -139,22 +147,31 @@ def _select_splits(
     They are written to the start of ``selected``, and their number is returned.
     """
     # As long as the limit is not exceeded, all candidates are selected, in whichever order.
-    selected[0], at, n_selected = root, 0, int(nodes[root].gain > 0.0)
+    selected[0] = root
+    n_selected = 1 if nodes[root].gain > 0.0 else 0
+    at = 0
     while at < n_selected <= max_splits:
         node = nodes[selected[at]]
-        at = at + 1
-        for child in range(node.children, node.children + 2 * node.is_split):
+        at += 1
+        if not node.is_split:
+            continue
+        for child in range(node.children, node.children + 2):
             selected[n_selected] = child
-            n_selected += nodes[child].gain > 0.0
+            n_selected += nodes[child].gain > 0.0  # Branch-free: keep it if it has a split.
     if n_selected <= max_splits:
         return n_selected
+
+    # There are too many, so take them by their gains. The path breaks ties.
     heap = [(-nodes[root].gain, nodes[root].path, root)]
     n_selected = 0
     while n_selected < max_splits:
-        node_id = selected[n_selected] = heapq.heappop(heap)[2]
+        _, _, node_id = heapq.heappop(heap)
+        selected[n_selected] = node_id
         node = nodes[node_id]
-        n_selected = n_selected + 1
-        for child in range(node.children, node.children + 2 * node.is_split):
+        n_selected += 1
+        if not node.is_split:
+            continue
+        for child in range(node.children, node.children + 2):
             if nodes[child].gain > 0.0:
                 heapq.heappush(heap, (-nodes[child].gain, nodes[child].path, child))
     return n_selected
@@ -201,9 +218,11 @@ def split_best_nodes(
     for node_id in examined:
         is_active[nodes[node_id].tree] = 1
     for root in range(len(selections)):
-        n_pending = counts[1]
+        n_pending_before = counts[_N_PENDING]
         is_finished = is_active[root] == 0
-        while counts[1] == n_pending and not is_finished:
+        # Go on until the tree has a new node to examine, or is finished.
+        while counts[_N_PENDING] == n_pending_before and not is_finished:
+            # 1. Select the best splits, and keep in `new` those that are still to be made.
             selections[root] += 1
             n_selected = _select_splits(nodes, root, limits.max_splits, new)
             n_new = 0
@@ -211,37 +230,43 @@ def split_best_nodes(
             for node_id in new[:n_selected]:
                 node = nodes[node_id]
                 node.selection = selections[root]
-                new[n_new] = node_id
-                n_new += not node.is_split
-                n_likely += not node.is_split and node.gain >= limits.typical_gain
+                if not node.is_split:
+                    new[n_new] = node_id
+                    n_new += 1
+                    if node.gain >= limits.typical_gain:
+                        n_likely += 1
             is_full = n_selected >= limits.max_splits
-            is_finished = n_new <= (limits.final_fraction * n_selected if is_full else 0.0)
+            max_final_splits = limits.final_fraction * n_selected if is_full else 0.0
+            is_finished = n_new <= max_final_splits
             can_postpone = not is_finished and n_likely >= _TYPICAL_GAIN_FRACTION * n_new
+
+            # 2. Make these splits, and initialize their children.
             for node_id in new[:n_new]:
                 node = nodes[node_id]
                 if can_postpone and node.gain < limits.typical_gain:
                     continue
                 left = node.children
-                number = counts[0]
+                split = counts[_N_SPLITS]
                 node.is_split = True
-                splits[number, SPLIT_NODE] = node_id
-                splits[number, SPLIT_CHILD] = left
-                splits[number, SPLIT_COLUMN] = node.column
-                counts[0] = number + 1
+                splits[split, SPLIT_NODE] = node_id
+                splits[split, SPLIT_CHILD] = left
+                splits[split, SPLIT_COLUMN] = node.column
+                counts[_N_SPLITS] = split + 1
                 for word in range(bitsets.shape[1]):
-                    split_bitsets[number, word] = bitsets[node_id, word]
+                    split_bitsets[split, word] = bitsets[node_id, word]
                 bound_children(nodes, values, node_id, monotonic_cst[node.column])
                 for side in range(2):
-                    below = nodes[left + side]
-                    below.tree = root
-                    below.parent = node_id
-                    below.depth = node.depth + 1
-                    below.path = mix_bits(node.path + np.uint64(1 + side))
-                    below.can_split &= below.depth < limits.max_depth
-                    below.can_split &= below.n_samples >= limits.min_samples_split
+                    child = nodes[left + side]
+                    child.tree = root
+                    child.parent = node_id
+                    child.depth = node.depth + 1
+                    child.path = mix_bits(node.path + np.uint64(1 + side))
+                    child.can_split &= child.depth < limits.max_depth
+                    child.can_split &= child.n_samples >= limits.min_samples_split
                 if not is_finished and (nodes[left].can_split or nodes[left + 1].can_split):
-                    pending[counts[1]] = left + (nodes[left].n_samples > nodes[left + 1].n_samples)
-                    counts[1] += 1
+                    is_left_larger = nodes[left].n_samples > nodes[left + 1].n_samples
+                    pending[counts[_N_PENDING]] = left + 1 if is_left_larger else left
+                    counts[_N_PENDING] += 1
 
 
 @lazy_jit(
@@ -271,32 +296,34 @@ def flatten_trees(
     nodes = table.nodes
     bitsets = table.bitsets
     n_flat = 0
-    n_used = 0
+    n_used_words = 0
     for tree in range(len(roots)):
         at = n_flat
-        dummy = n_used
+        leaf_rule = n_used_words
         roots[tree] = at
-        flat[0, at] = tree
-        n_flat = n_flat + 1
+        flat[_FLAT_NODE, at] = tree
+        n_flat += 1
+        # The tree's leaves share a dummy bitset, which sends all bins of feature 0 to the left.
         for _ in range(n_words[0]):
-            words[n_used] = ALL_BITS
-            n_used = n_used + 1
+            words[n_used_words] = ALL_BITS
+            n_used_words += 1
         while at < n_flat:
-            node_id = flat[0, at]
+            node_id = flat[_FLAT_NODE, at]
             node = nodes[node_id]
-            flat[1, at] = 0
-            flat[2, at] = at
-            flat[3, at] = dummy
+            # A node is a leaf, and so its own child, unless its split is selected.
+            flat[_FLAT_COLUMN, at] = 0
+            flat[_FLAT_CHILD, at] = at
+            flat[_FLAT_RULE, at] = leaf_rule
             if node.is_split and node.selection == selections[tree]:
-                flat[1, at] = node.column
-                flat[2, at] = n_flat
-                flat[3, at] = n_used
-                flat[0, n_flat] = node.children
-                flat[0, n_flat + 1] = node.children + 1
+                flat[_FLAT_COLUMN, at] = node.column
+                flat[_FLAT_CHILD, at] = n_flat
+                flat[_FLAT_RULE, at] = n_used_words
+                flat[_FLAT_NODE, n_flat] = node.children
+                flat[_FLAT_NODE, n_flat + 1] = node.children + 1
                 n_flat += 2
                 for word in range(n_words[node.column]):
-                    words[n_used] = bitsets[node_id, word]
-                    n_used = n_used + 1
+                    words[n_used_words] = bitsets[node_id, word]
+                    n_used_words += 1
             at += 1
     counts[0] = n_flat
-    counts[1] = n_used
+    counts[1] = n_used_words

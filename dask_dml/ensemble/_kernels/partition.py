@@ -22,7 +22,9 @@ from dask_dml.ensemble._kernels.nodes import SPLIT_CHILD, SPLIT_COLUMN, SPLIT_NO
 # A node's samples form two groups: in-bag (drawn to train this tree) and out-of-bag (not drawn).
 IN_BAG, OUT_OF_BAG = range(2)
 # Unsigned indices avoid numba's wraparound check for negative indices.
-_ZERO, _ONE, _BINS = map(np.uint64, (0, 1, 256))
+_ZERO = np.uint64(0)
+_ONE = np.uint64(1)
+_BINS = np.uint64(256)
 # The length that we give to views of raw memory. Numba does not check bounds, so it has no effect.
 UNBOUNDED = (2**40,)
 
@@ -69,12 +71,16 @@ def init_sample_indices(
         left = 0
         right = n_rows - 1
         for i in range(n_rows):
-            rows[np.uint64(left)] = rows[np.uint64(right)] = i
-            left = left + drawn[i]
-            right = right - 1 + drawn[i]
-        spans[t, IN_BAG, 0] = t * n_rows
-        spans[t, OUT_OF_BAG, 1] = (t + 1) * n_rows
-        spans[t, IN_BAG, 1] = spans[t, OUT_OF_BAG, 0] = t * n_rows + left
+            # Branch-free: write the sample to both ends, and advance the end that keeps it.
+            rows[np.uint64(left)] = i
+            rows[np.uint64(right)] = i
+            left += drawn[i]
+            right -= 1 - drawn[i]
+        start = t * n_rows
+        spans[t, IN_BAG, 0] = start
+        spans[t, IN_BAG, 1] = start + left
+        spans[t, OUT_OF_BAG, 0] = start + left
+        spans[t, OUT_OF_BAG, 1] = start + n_rows
 
 
 @lazy_jit(
@@ -121,7 +127,9 @@ def partition_samples(
             is_wide = column >= n_narrow
             byte_index = 2 * column - n_narrow if is_wide else column
             bins = stored[byte_index * block.column_stride :]
-            if block.row_starts:
+            is_sparse = block.row_starts != 0
+            if is_sparse:
+                # Expand the column, with the zero bin for the node's samples that store no value.
                 bins = dense_column
                 for group in range(2):
                     for k in range(spans[node, group, 0], spans[node, group, 1]):
@@ -135,12 +143,22 @@ def partition_samples(
                 # Passing the constant `_ZERO` for one-byte features lets the compiler remove the
                 # check for a high byte from the inner loop of `_partition`.
                 if is_wide:
-                    n_left = _partition(rows, bins, row_bytes, column_bytes, bitset, scratch)
+                    n_left = _partition(
+                        rows,
+                        bins,
+                        row_bytes,
+                        high_offset=column_bytes,
+                        bitset=bitset,
+                        scratch=scratch,
+                    )
                 else:
-                    n_left = _partition(rows, bins, row_bytes, _ZERO, bitset, scratch)
+                    n_left = _partition(
+                        rows, bins, row_bytes, high_offset=_ZERO, bitset=bitset, scratch=scratch
+                    )
                 spans[child, group, 0] = start
+                spans[child, group, 1] = start + n_left
+                spans[child + 1, group, 0] = start + n_left
                 spans[child + 1, group, 1] = stop
-                spans[child, group, 1] = spans[child + 1, group, 0] = start + n_left
 
 
 @inlined
@@ -151,14 +169,14 @@ def _partition(
     high_offset: np.uint64,
     bitset: NDArray[np.uint64],
     scratch: NDArray[np.int32],
-) -> Any:
+) -> np.int64:
     """Move the samples that go left in front of the others, and return how many go left.
 
     For a feature with two-byte bins, ``high_offset`` is the distance in bytes from the low byte of
     a bin to its high byte. For a feature with one-byte bins, it is 0.
     """
-    left = _ZERO
-    right = _ZERO
+    n_left = _ZERO
+    n_right = _ZERO
     for k in range(len(rows)):
         row = rows[k]
         at = np.uint64(row) * row_bytes
@@ -168,13 +186,13 @@ def _partition(
         goes_left = (bitset[b >> np.uint64(6)] >> (b & np.uint64(63))) & _ONE
         # We write the sample to both the left and the right list, and advance only the correct one.
         # This avoids a branch that the CPU would often mispredict.
-        rows[left] = row
-        scratch[right] = row
-        left += goes_left
-        right += _ONE - goes_left
-    for k in range(right):  # In numba, this loop is several times faster than a slice assignment.
-        rows[left + np.uint64(k)] = scratch[k]
-    return np.int64(left)
+        rows[n_left] = row
+        scratch[n_right] = row
+        n_left += goes_left
+        n_right += _ONE - goes_left
+    for k in range(n_right):  # In numba, this loop is several times faster than a slice assignment.
+        rows[n_left + np.uint64(k)] = scratch[k]
+    return np.int64(n_left)
 
 
 @lazy_jit(
@@ -200,6 +218,8 @@ def add_leaf_values(
         for v in range(values.shape[1]):
             value = values[leaf, v]
             output = np.uint64(outputs[leaf] + v)
-            for group in range(spans.shape[1] if value != 0.0 else 0):
+            if value == 0.0:
+                continue
+            for group in range(spans.shape[1]):
                 for k in range(spans[leaf, group, 0], spans[leaf, group, 1]):
                     raw_predictions[output, np.uint64(sample_indices[np.uint64(k)])] += value

@@ -109,16 +109,19 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
         while node < end and n_slots < MAX_SLOTS:
             left = children[node]
             slot = slots[node]
-            if left != node:
+            is_split = left != node
+            if is_split:
                 slots[left] = n_slots
                 slots[left + 1] = slot
                 nodes[t, n_slots] = left
                 nodes[t, slot] = left + 1
+                # Each run of adjacent bins that go left becomes one move.
                 previous_left = False
                 for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
                     word = bitsets[bitset_starts[node] + (b >> 6)]
                     goes_left = (word >> np.uint64(b & 63)) & np.uint64(1) != 0
-                    if goes_left and previous_left and b & 255:
+                    has_same_high_byte = (b & 255) != 0
+                    if goes_left and previous_left and has_same_high_byte:
                         moves[n_moves - 1].extent += 1
                     elif goes_left:
                         move = moves[n_moves]
@@ -159,16 +162,20 @@ def add_predictions(
     starts = translated.starts
     nodes = translated.nodes
     n_rows, width = bins.shape
-    block = np.zeros((width, _BATCH_SIZE), np.uint8)
+    batch = np.zeros((width, _BATCH_SIZE), np.uint8)
     slots = np.empty(_BATCH_SIZE, np.uint8)
     for first in range(0, n_rows, _BATCH_SIZE):
         n = min(_BATCH_SIZE, n_rows - first)
+        uses_moves = n >= _MIN_BATCH_SIZE
+        # Transpose the batch, so that the bins of one feature are contiguous.
         for i in range(n):
             for k in range(width):
-                block[k, i] = bins[first + i, k]
+                batch[k, i] = bins[first + i, k]
         for t in range(len(trees.roots)):
+            # 1. Apply the tree's moves to the whole batch.
             slots[:] = 0
-            for m in range(starts[t], starts[t + 1] if n >= _MIN_BATCH_SIZE else starts[t]):
+            stop = starts[t + 1] if uses_moves else starts[t]
+            for m in range(starts[t], stop):
                 move = moves[m]
                 # An unsigned index avoids numba's wraparound check for negative indices.
                 column = np.uint64(move.column)
@@ -181,21 +188,24 @@ def add_predictions(
                 # single comparison with `extent` therefore checks both ends of the range.
                 if column < np.uint64(n_narrow):
                     for i in range(_BATCH_SIZE):
-                        is_moved = (slots[i] == old) & (np.uint8(block[column, i] - low) <= extent)
+                        is_moved = (slots[i] == old) & (np.uint8(batch[column, i] - low) <= extent)
                         slots[i] = new if is_moved else slots[i]
                 else:
                     byte = np.uint64(2) * column - np.uint64(n_narrow)
                     for i in range(_BATCH_SIZE):
-                        is_moved = (slots[i] == old) & (np.uint8(block[byte, i] - low) <= extent)
-                        is_moved &= block[byte + np.uint64(1), i] == high
+                        is_moved = (slots[i] == old) & (np.uint8(batch[byte, i] - low) <= extent)
+                        is_moved &= batch[byte + np.uint64(1), i] == high
                         slots[i] = new if is_moved else slots[i]
+
+            # 2. Walk each sample the rest of the way to its leaf, which is its own child.
             root = trees.roots[t]
             output = trees.outputs[t]
             for i in range(n):
-                node = nodes[t, slots[i]] if n >= _MIN_BATCH_SIZE else root
+                node = nodes[t, slots[i]] if uses_moves else root
                 while children[node] != node:
                     b = get_bin(bins, first + i, columns[node], n_narrow)
                     word = bitsets[bitset_starts[node] + (b >> 6)]
-                    node = children[node] + 1 - (np.int64(word >> np.uint64(b & 63)) & 1)
+                    goes_left = np.int64(word >> np.uint64(b & 63)) & 1
+                    node = children[node] + 1 - goes_left  # Branch-free choice of the child.
                 for v in range(values.shape[1]):
                     raw_predictions[output + v, first + i] += values[node, v]

@@ -60,7 +60,7 @@ def store_gradients(
         out = floats[t, 2 * start :]
         # The statistics are collected in a separate loop, so that this one can be vectorized.
         for i in range(n_samples):
-            w = np.float64(drawn[i])
+            w = np.float64(drawn[i])  # A sample that is not drawn has no weight.
             if len(weight) > 0:
                 w *= weight[i]
             h = hessian[t, i]
@@ -72,24 +72,24 @@ def store_gradients(
         max_h = 0.0
         total_g = 0.0
         total_h = 0.0
-        part_h = 0.0
+        max_fraction = 0.0
         signed_g = 0.0
         for i in range(n_samples):
             size_g = np.float64(abs(out[2 * i]))
             size_h = np.float64(out[2 * i + 1])
-            part = size_h - np.floor(size_h)
+            fraction = size_h - np.floor(size_h)
             max_g = size_g if size_g > max_g else max_g
             max_h = size_h if size_h > max_h else max_h
-            part_h = part if part > part_h else part_h
-            total_g = total_g + size_g
-            total_h = total_h + size_h
+            max_fraction = fraction if fraction > max_fraction else max_fraction
+            total_g += size_g
+            total_h += size_h
             signed_g += np.float64(out[2 * i])
         stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
         stats.max_hessian[t] = max(stats.max_hessian[t], max_h)
         stats.total_gradient[t] += total_g
         stats.total_hessian[t] += total_h
         stats.signed_gradient[t] += signed_g
-        stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], part_h)
+        stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], max_fraction)
 
 
 @lazy_jit(read_only(1), read_only(1), read_only(1, np.bool_), types.int64, writable(1), writable(1))
@@ -102,19 +102,19 @@ def add_losses(
     weight_sums: Array,
 ) -> None:
     """Accumulate weighted losses and weights separately for training and validation samples."""
-    total = 0.0
-    weights = 0.0
-    val_total = 0.0
-    val_weights = 0.0
+    training_loss = 0.0
+    training_weight = 0.0
+    validation_loss = 0.0
+    validation_weight = 0.0
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
         if is_validation[np.uint64(start + i)]:
-            val_total = val_total + w * loss[i]
-            val_weights = val_weights + w
+            validation_loss += w * loss[i]
+            validation_weight += w
         else:
-            total = total + w * loss[i]
-            weights = weights + w
-    loss_sums[TRAINING] += total
-    loss_sums[VALIDATION] += val_total
-    weight_sums[TRAINING] += weights
-    weight_sums[VALIDATION] += val_weights
+            training_loss += w * loss[i]
+            training_weight += w
+    loss_sums[TRAINING] += training_loss
+    loss_sums[VALIDATION] += validation_loss
+    weight_sums[TRAINING] += training_weight
+    weight_sums[VALIDATION] += validation_weight

@@ -61,14 +61,16 @@ def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) 
         for node in range(root, trees.ends[t]):
             if children[node] == node:
                 continue
-            last = node
-            while last != root and columns[parents[last]] != columns[node]:
-                last = parents[last]
+            # Walk up to the nearest node that was created by a split on this node's feature.
+            ancestor = node
+            while ancestor != root and columns[parents[ancestor]] != columns[node]:
+                ancestor = parents[ancestor]
             for child in range(children[node], children[node] + 2):
                 parents[child] = node
-                above[child] = last
-                fractions[child] = fractions[last] * weights[child] / weights[node]
-                counts[child] = counts[node] + (1 if last == root else 0)
+                above[child] = ancestor
+                fractions[child] = fractions[ancestor] * weights[child] / weights[node]
+                is_new_feature = ancestor == root
+                counts[child] = counts[node] + (1 if is_new_feature else 0)
 
 
 @inlined
@@ -89,6 +91,10 @@ def _fill_factors(
     - `_PRODUCT` is applied on the way down, to the running product over the features on the path;
     - `_CONTRIBUTION` is applied on the way up, to the sum over the leaves below the node. The
       result is added to the feature's SHAP value.
+
+    At the point t, a feature whose splits let a fraction f of the training samples through has the
+    factor ``f + t (1 - f)`` if the sample stays on the path, and ``f (1 - t)`` if not. The
+    multipliers also cancel what the previous split on the same feature has applied.
     """
     children = trees.children
     values = trees.values
@@ -97,21 +103,21 @@ def _fill_factors(
     abscissas, weights = points
     for node in range(first, end):
         fraction = fractions[node]
-        before = fractions[above[node]]
+        previous_fraction = fractions[above[node]]
         value = values[node, 0] if children[node] == node else 1.0
         for q in range(LANES):
-            at = abscissas[q]
+            t = abscissas[q]
             weight = weights[q]
             out = factors[node - first]
-            stayed = before + at * (1.0 - before)
-            stays = fraction + at * (1.0 - fraction)
-            known = (1.0 - before) / stayed
-            out[_LEFT_EARLIER, _PRODUCT, q] = value * fraction / before
+            previous_factor = previous_fraction + t * (1.0 - previous_fraction)
+            factor = fraction + t * (1.0 - fraction)
+            previous_term = (1.0 - previous_fraction) / previous_factor
+            out[_LEFT_EARLIER, _PRODUCT, q] = value * fraction / previous_fraction
             out[_LEFT_EARLIER, _CONTRIBUTION, q] = 0.0
-            out[_LEAVES, _PRODUCT, q] = value * fraction * (1.0 - at) / stayed
-            out[_LEAVES, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - at) - known)
-            out[_STAYS, _PRODUCT, q] = value * stays / stayed
-            out[_STAYS, _CONTRIBUTION, q] = weight * ((1.0 - fraction) / stays - known)
+            out[_LEAVES, _PRODUCT, q] = value * fraction * (1.0 - t) / previous_factor
+            out[_LEAVES, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - t) - previous_term)
+            out[_STAYS, _PRODUCT, q] = value * factor / previous_factor
+            out[_STAYS, _CONTRIBUTION, q] = weight * ((1.0 - fraction) / factor - previous_term)
 
 
 @lazy_jit(
@@ -149,13 +155,13 @@ def add_shap_values(
     sums = np.ones((max_nodes, LANES))
     cases = np.full(max_nodes, _STAYS)
     splits = np.empty(max_nodes, _SPLIT)
-    parts = np.zeros((shap_values.shape[1], LANES))
+    by_point = np.zeros((shap_values.shape[1], LANES))
     is_used = np.empty(shap_values.shape[1], np.bool_)
     for t, root in enumerate(trees.roots):
         end = trees.ends[t]
         output = trees.outputs[t]
         n_splits = 0
-        _fill_factors(root, end, trees, paths, points, factors)
+        _fill_factors(root, end, trees=trees, paths=paths, points=points, factors=factors)
         is_used[:] = False
         for node in range(root, end):
             left = children[node]
@@ -163,11 +169,13 @@ def add_shap_values(
                 split = splits[n_splits]
                 split.node = node - root
                 split.left = left - root
-                split.column, split.above = columns[node], above[left] - root
+                split.column = columns[node]
+                split.above = above[left] - root
                 is_used[columns[node]] = True
                 n_splits += 1
         used = np.flatnonzero(is_used)
         for i in range(len(shap_values)):
+            # The downward pass.
             store(sums, 0, splat(1.0))
             for s in range(n_splits):
                 node = splits[s].node
@@ -176,26 +184,41 @@ def add_shap_values(
                 b = get_bin(bins, i, column, n_narrow)
                 word = bitsets[bitset_starts[root + node] + (b >> 6)]
                 goes_left = np.int64(word >> np.uint64(b & 63)) & 1
-                stayed = cases[splits[s].above] >> 1
-                one = stayed * (1 + goes_left)
-                other = stayed * (2 - goes_left)
-                cases[left] = one
-                cases[left + 1] = other
-                before = load(sums, node * LANES)
-                at = (6 * left + 2 * one) * LANES
-                store(sums, left * LANES, before * load(factors, at))
-                at = (6 * (left + 1) + 2 * other) * LANES
-                store(sums, (left + 1) * LANES, before * load(factors, at))
+                # Branch-free: if the sample has stayed on the path so far, the child that it takes
+                # gets `_STAYS` (2) and the other `_LEAVES` (1). If not, both get `_LEFT_EARLIER`.
+                has_stayed = cases[splits[s].above] >> 1
+                left_case = has_stayed * (1 + goes_left)
+                right_case = has_stayed * (2 - goes_left)
+                right = left + 1
+                cases[left] = left_case
+                cases[right] = right_case
+                product = load(sums, node * LANES)
+                left_factor = load(factors, _locate_factor(left, left_case, _PRODUCT))
+                right_factor = load(factors, _locate_factor(right, right_case, _PRODUCT))
+                store(sums, left * LANES, product * left_factor)
+                store(sums, right * LANES, product * right_factor)
+
+            # The upward pass.
             for s in range(n_splits - 1, -1, -1):
                 node = splits[s].node
                 left = splits[s].left
                 column = splits[s].column
-                one = load(sums, left * LANES)
-                other = load(sums, (left + 1) * LANES)
-                store(sums, node * LANES, one + other)
-                one *= load(factors, (6 * left + 2 * cases[left] + 1) * LANES)
-                other *= load(factors, (6 * (left + 1) + 2 * cases[left + 1] + 1) * LANES)
-                store(parts, column * LANES, load(parts, column * LANES) + (one + other))
+                right = left + 1
+                left_sum = load(sums, left * LANES)
+                right_sum = load(sums, right * LANES)
+                store(sums, node * LANES, left_sum + right_sum)
+                left_factor = load(factors, _locate_factor(left, cases[left], _CONTRIBUTION))
+                right_factor = load(factors, _locate_factor(right, cases[right], _CONTRIBUTION))
+                contribution = left_sum * left_factor + right_sum * right_factor
+                store(by_point, column * LANES, load(by_point, column * LANES) + contribution)
+
+            # Sum over the quadrature points.
             for column in used:
-                shap_values[i, column, output] += total(load(parts, column * LANES))
-                store(parts, column * LANES, splat(0.0))
+                shap_values[i, column, output] += total(load(by_point, column * LANES))
+                store(by_point, column * LANES, splat(0.0))
+
+
+@inlined
+def _locate_factor(node: int, case: int, multiplier: int) -> int:
+    """Return the flat index of ``factors[node, case, multiplier, 0]``; see `_fill_factors`."""
+    return ((3 * node + case) * 2 + multiplier) * LANES

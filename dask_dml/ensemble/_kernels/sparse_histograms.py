@@ -30,16 +30,19 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._matrix.kernels.simd import lowest_set_bit
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.nodes import ALL_BITS, flip_bit, mix_bits
-from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED
+from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED, BlockAddresses
 
 KEY_AND_COUNT, WEIGHT, TARGET = range(3)  # the columns of the cells
+_COUNT = KEY_AND_COUNT  # While cells are accumulated, they have no key yet.
 # The columns of a request for histograms: the node's index and tree, `Node.path`, and how many
 # features it draws.
 NODE_INDEX, NODE_TREE, NODE_PATH, NODE_FEATURES = range(4)
 # Above this mean, a Poisson distribution is approximated by a normal one.
 _MAX_EXACT_RATE = 64.0
 _MAX_DRAWS = 2.0**31 - 1.0
-_ONE, _SIX, _LOW_BITS = map(np.uint64, (1, 6, 63))
+_ONE = np.uint64(1)
+_SIX = np.uint64(6)
+_LOW_BITS = np.uint64(63)
 
 
 class CellFormat(NamedTuple):
@@ -47,6 +50,25 @@ class CellFormat(NamedTuple):
 
     class_bits: int  # 0 for regression
     count_bits: int
+
+
+class _NodeSamples(NamedTuple):
+    """A node's in-bag samples, copied together block after block since every feature reads them."""
+
+    rows: NDArray[np.int64]  # each sample's index in its block
+    weights: NDArray[np.int64]
+    targets: NDArray[np.int64]  # classes or weighted targets
+    # Where each sample of the sparse blocks is in these arrays. It is never cleared, so an entry is
+    # valid only if `rows` points back to it.
+    positions: NDArray[np.int64]
+
+
+class _FeatureCells(NamedTuple):
+    """All cells of one feature while they are accumulated, indexed by bin and class."""
+
+    sums: NDArray[np.int64]  # shape (cells, 3)
+    is_occupied: NDArray[np.uint64]  # a bitset over the cells
+    class_bits: int
 
 
 @lazy_jit(read_only(1), types.int64, types.uint64, writable(2, types.int32))
@@ -59,23 +81,25 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
     """
     for i in range(len(rates)):
         rate = rates[i]
-        row = mix_bits(np.uint64(first + i))
-        never = exp(-min(rate, _MAX_EXACT_RATE))
+        row_hash = mix_bits(np.uint64(first + i))
+        probability_of_zero = exp(-min(rate, _MAX_EXACT_RATE))
         for t in range(len(draws)):
-            bits = mix_bits(row + seed + np.uint64(t))
+            bits = mix_bits(row_hash + seed + np.uint64(t))
             if rate > _MAX_EXACT_RATE:
+                # A sum of four uniform numbers is nearly normal, with mean 2 and variance 1/3.
                 total = 0.0
                 for shift in range(0, 64, 16):
                     total += np.int64((bits >> np.uint64(shift)) & np.uint64(0xFFFF)) / 65535.0
                 normal = (total - 2.0) * np.sqrt(3.0)
                 draws[t, i] = min(rate + np.sqrt(rate) * normal + 0.5, _MAX_DRAWS)
                 continue
-            left = np.int64(bits >> np.uint64(24)) * 2.0**-40
-            probability = never
+            # Invert the distribution function: subtract P(0), P(1), ... from a uniform number.
+            remainder = np.int64(bits >> np.uint64(24)) * 2.0**-40
+            probability = probability_of_zero
             n = 0
-            while left >= probability > 0.0 and rate > 0.0:
-                left = left - probability
-                n = n + 1
+            while remainder >= probability > 0.0 and rate > 0.0:
+                remainder -= probability
+                n += 1
                 probability *= rate / n
             draws[t, i] = n
 
@@ -116,114 +140,222 @@ def build_sparse_histograms(
     class_bits, count_bits = cell_format
     n_columns = len(offsets) - 1
     max_bins = 0
-    n_cells = 0
-    for c in range(n_columns):
-        max_bins = max(max_bins, offsets[c + 1] - offsets[c])
-    # One feature's cells are accumulated in `sums`, and `is_occupied` is a bitset over them.
+    for column in range(n_columns):
+        max_bins = max(max_bins, offsets[column + 1] - offsets[column])
     sums = np.zeros(((max_bins << class_bits) + 64, 3), np.int64)
     is_occupied = np.zeros(len(sums) >> 6, np.uint64)
+    feature_cells = _FeatureCells(sums, is_occupied, class_bits)
     is_drawn = np.zeros((n_columns >> 6) + 1, np.uint64)
     drawn = np.empty(n_columns, np.int64)
-    # A node's samples are copied together, block after block, since every feature reads them.
-    rows = scratch[0]
-    weights = scratch[1]
-    targets = scratch[2]
-    positions = scratch[3]
-    bounds = np.zeros(len(blocks) + 1, np.int64)
-    firsts = np.zeros(len(blocks) + 1, np.int64)
+    node_samples = _NodeSamples(scratch[0], scratch[1], scratch[2], scratch[3])
+    rows, weights, targets, positions = node_samples
+    bounds = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
+    block_starts = np.zeros(len(blocks) + 1, np.int64)  # and in `positions`
     for number, block in enumerate(blocks):
-        firsts[number + 1] = firsts[number] + block.n_samples
-    sparse_totals = np.zeros((1 << class_bits, 3), np.int64)
+        block_starts[number + 1] = block_starts[number] + block.n_samples
+    sparse_totals = np.zeros((1 << class_bits, 3), np.int64)  # sums of the sparse blocks, by class
+
+    starts[0] = 0
     for s in range(len(nodes)):
+        # 1. Copy the node's samples together.
         node = nodes[s, NODE_INDEX]
         tree = nodes[s, NODE_TREE]
         n_rows = 0
-        starts[s] = n_cells
         sparse_totals[:] = 0
         has_sparse = False
         for number, block in enumerate(blocks):
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
             draws = carray(as_pointer(block.contributions), (tree + 1, block.n_samples), np.int32)
-            own = carray(as_pointer(samples[number]), (block.n_samples, 2), np.int64)
+            per_draw = carray(as_pointer(samples[number]), (block.n_samples, 2), np.int64)
+            is_sparse = block.row_starts != 0
             for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
                 i = sample_indices[k]
-                rows[n_rows], weights[n_rows] = i, draws[tree, i] * own[i, 0]
-                targets[n_rows] = own[i, 1] if class_bits else draws[tree, i] * own[i, 1]
-                if block.row_starts:
-                    positions[firsts[number] + i] = n_rows
+                rows[n_rows] = i
+                weights[n_rows] = draws[tree, i] * per_draw[i, 0]
+                targets[n_rows] = per_draw[i, 1] if class_bits else draws[tree, i] * per_draw[i, 1]
+                if is_sparse:
+                    positions[block_starts[number] + i] = n_rows
                     has_sparse = True
                     label = targets[n_rows] if class_bits else 0
-                    _add(sparse_totals, np.uint64(label), 1, weights[n_rows], targets[n_rows])
+                    _add(
+                        sparse_totals,
+                        np.uint64(label),
+                        count=1,
+                        weight=weights[n_rows],
+                        target=targets[n_rows],
+                    )
                 n_rows += 1
             bounds[number + 1] = n_rows
+
+        # 2. Draw its features, and build the cells of one after the other.
         n_drawn = nodes[s, NODE_FEATURES] if n_rows > 0 else 0
         _draw_features(np.uint64(nodes[s, NODE_PATH]), n_drawn, is_drawn, drawn)
+        n_cells = starts[s]
         for d in range(n_drawn):
-            c = drawn[d]
-            n_words = (((offsets[c + 1] - offsets[c]) << class_bits) + 63) >> 6
+            column = drawn[d]
+            n_bins = offsets[column + 1] - offsets[column]
+            n_words = ((n_bins << class_bits) + 63) >> 6
             # With many samples, it is faster to look at all cells than to mark the occupied ones.
             is_marking = has_sparse or n_rows < 32 * n_words
-            zero_cell = zero_bins[c] << class_bits
-            for label in range(len(sparse_totals) if has_sparse else 0):
-                if sparse_totals[label, 0] > 0:
-                    totals = sparse_totals[label]
-                    _add(sums, np.uint64(zero_cell + label), totals[0], totals[1], totals[2])
-                    flip_bit(is_occupied, zero_cell + label)
+            zero_cell = zero_bins[column] << class_bits
+            if has_sparse:  # All samples of sparse blocks start in the zero bin.
+                for label in range(len(sparse_totals)):
+                    if sparse_totals[label, _COUNT] > 0:
+                        totals = sparse_totals[label]
+                        cell = np.uint64(zero_cell + label)
+                        _add(
+                            sums,
+                            cell,
+                            count=totals[_COUNT],
+                            weight=totals[WEIGHT],
+                            target=totals[TARGET],
+                        )
+                        flip_bit(is_occupied, zero_cell + label)
             for number, block in enumerate(blocks):
                 bins = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
-                first = bounds[number]
-                stop = bounds[number + 1]
-                if block.row_starts:
+                span = (bounds[number], bounds[number + 1])
+                is_sparse = block.row_starts != 0
+                if is_sparse:
                     column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
                     column_rows = carray(as_pointer(block.column_rows), UNBOUNDED, np.int32)
-                    for k in range(column_starts[c], column_starts[c + 1] if stop > first else 0):
-                        # `positions` is never cleared, so an entry is valid only if it points back.
-                        j = positions[firsts[number] + column_rows[k]]
-                        if first <= j < stop and rows[j] == column_rows[k]:
-                            label = targets[j] if class_bits else 0
-                            cell = np.uint64((np.int64(bins[k]) << class_bits) + label)
-                            _add(sums, cell, 1, weights[j], targets[j])
-                            _add(sums, np.uint64(zero_cell + label), -1, -weights[j], -targets[j])
-                            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
-                    continue
-                is_wide = c >= n_narrow
-                base = np.uint64((2 * c - n_narrow if is_wide else c) * block.column_stride)
-                row_bytes = np.uint64(block.row_stride)
-                high_offset = np.uint64(block.column_stride)
-                for position in range(np.uint64(first), np.uint64(stop)):
-                    at = base + np.uint64(rows[position]) * row_bytes
-                    cell = np.uint64(bins[at])
-                    if is_wide:
-                        cell += np.uint64(bins[at + high_offset]) << np.uint64(8)
-                    if class_bits:
-                        cell = (cell << np.uint64(class_bits)) + np.uint64(targets[position])
-                    _add(sums, cell, 1, weights[position], targets[position])
-                    if is_marking:
-                        is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
-            first_key = offsets[c] << class_bits
-            for w in range(n_words):
-                word = is_occupied[w] if is_marking else ALL_BITS
-                is_occupied[w] = 0
-                while word:
-                    index = 64 * w + lowest_set_bit(word)
-                    word = word & (word - _ONE)
-                    cell = np.uint64(index)
-                    out = np.uint64(n_cells)
-                    cells[out, KEY_AND_COUNT] = ((first_key + index) << count_bits) + sums[cell, 0]
-                    cells[out, WEIGHT] = sums[cell, 1]
-                    if not class_bits:
-                        cells[out, TARGET] = sums[cell, 2]
-                    n_cells += sums[cell, 0] > 0
-                    sums[cell, 0] = sums[cell, 1] = sums[cell, 2] = 0
-    starts[len(nodes)] = n_cells
+                    stored = slice(column_starts[column], column_starts[column + 1])
+                    _move_stored_values(
+                        feature_cells,
+                        node_samples,
+                        span=span,
+                        bins=bins[stored],
+                        column_rows=column_rows[stored],
+                        block_start=block_starts[number],
+                        zero_cell=zero_cell,
+                    )
+                else:
+                    _add_dense_column(
+                        feature_cells,
+                        node_samples,
+                        span=span,
+                        block=block,
+                        bins=bins,
+                        column=column,
+                        n_narrow=n_narrow,
+                        is_marking=is_marking,
+                    )
+            n_cells = _flush_cells(
+                feature_cells,
+                n_words=n_words,
+                is_marking=is_marking,
+                first_key=offsets[column] << class_bits,
+                count_bits=count_bits,
+                cells=cells,
+                n_cells=n_cells,
+            )
+        starts[s + 1] = n_cells
+
+
+@borrowing
+def _move_stored_values(
+    feature_cells: _FeatureCells,
+    node_samples: _NodeSamples,
+    span: tuple[int, int],
+    bins: NDArray[np.uint8],
+    column_rows: NDArray[np.int32],
+    block_start: int,
+    zero_cell: int,
+) -> None:
+    """Move the samples that store a value in a sparse column from the zero bin to their own bin.
+
+    ``span`` is the range of ``node_samples`` that belongs to one block. ``bins`` and
+    ``column_rows`` are the column's stored values in that block, and their rows.
+    """
+    sums, is_occupied, class_bits = feature_cells
+    rows, weights, targets, positions = node_samples
+    first, stop = span
+    if first == stop:
+        return
+    for k in range(len(column_rows)):
+        j = positions[block_start + column_rows[k]]
+        is_in_node = first <= j < stop and rows[j] == column_rows[k]
+        if is_in_node:
+            label = targets[j] if class_bits else 0
+            cell = np.uint64((np.int64(bins[k]) << class_bits) + label)
+            _add(sums, cell, count=1, weight=weights[j], target=targets[j])
+            _add(
+                sums, np.uint64(zero_cell + label), count=-1, weight=-weights[j], target=-targets[j]
+            )
+            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
+
+
+@borrowing
+def _add_dense_column(
+    feature_cells: _FeatureCells,
+    node_samples: _NodeSamples,
+    span: tuple[int, int],
+    block: BlockAddresses,
+    bins: NDArray[np.uint8],
+    column: int,
+    n_narrow: int,
+    is_marking: bool,
+) -> None:
+    """Add the samples in a ``span`` of ``node_samples``, all of one dense block, to their cells."""
+    sums, is_occupied, class_bits = feature_cells
+    rows, weights, targets, _ = node_samples
+    first, stop = span
+    is_wide = column >= n_narrow
+    byte_index = 2 * column - n_narrow if is_wide else column
+    column_start = np.uint64(byte_index * block.column_stride)
+    row_bytes = np.uint64(block.row_stride)
+    high_offset = np.uint64(block.column_stride)
+    for position in range(np.uint64(first), np.uint64(stop)):
+        at = column_start + np.uint64(rows[position]) * row_bytes
+        cell = np.uint64(bins[at])
+        if is_wide:
+            cell += np.uint64(bins[at + high_offset]) << np.uint64(8)
+        if class_bits:
+            cell = (cell << np.uint64(class_bits)) + np.uint64(targets[position])
+        _add(sums, cell, count=1, weight=weights[position], target=targets[position])
+        if is_marking:
+            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
+
+
+@borrowing
+def _flush_cells(
+    feature_cells: _FeatureCells,
+    n_words: int,
+    is_marking: bool,
+    first_key: int,
+    count_bits: int,
+    cells: NDArray[np.int64],
+    n_cells: int,
+) -> int:
+    """Append a feature's occupied cells to ``cells[:n_cells]``, and return the new length.
+
+    This also clears ``feature_cells``. Unless ``is_marking``, all of them have to be looked at.
+    """
+    sums, is_occupied, class_bits = feature_cells
+    for w in range(n_words):
+        word = is_occupied[w] if is_marking else ALL_BITS
+        is_occupied[w] = 0
+        while word:
+            index = 64 * w + lowest_set_bit(word)
+            word &= word - _ONE  # This clears the lowest set bit.
+            cell = np.uint64(index)
+            out = np.uint64(n_cells)
+            cells[out, KEY_AND_COUNT] = ((first_key + index) << count_bits) + sums[cell, _COUNT]
+            cells[out, WEIGHT] = sums[cell, WEIGHT]
+            if not class_bits:
+                cells[out, TARGET] = sums[cell, TARGET]
+            n_cells += sums[cell, _COUNT] > 0  # Branch-free: an empty cell is overwritten next.
+            sums[cell, _COUNT] = 0
+            sums[cell, WEIGHT] = 0
+            sums[cell, TARGET] = 0
+    return n_cells
 
 
 @borrowing
 def _add(sums: NDArray[np.int64], cell: np.uint64, count: int, weight: int, target: int) -> None:
-    sums[cell, 0] += count
-    sums[cell, 1] += weight
-    sums[cell, 2] += target
+    sums[cell, _COUNT] += count
+    sums[cell, WEIGHT] += weight
+    sums[cell, TARGET] += target
 
 
 @borrowing
@@ -237,15 +369,17 @@ def _draw_features(
     seed = mix_bits(path ^ np.uint64(n_drawn << 32))
     n_listed = 0
     for last in range(len(drawn) - n_drawn, len(drawn)):
+        # Scale 32 random bits to a feature from 0 to `last`.
         random = mix_bits(seed + np.uint64(last)) >> np.uint64(32)
-        c = np.int64((random * np.uint64(last + 1)) >> np.uint64(32))
-        flip_bit(is_drawn, last if (is_drawn[c >> 6] >> np.uint64(c & 63)) & _ONE else c)
+        column = np.int64((random * np.uint64(last + 1)) >> np.uint64(32))
+        is_taken = (is_drawn[column >> 6] >> np.uint64(column & 63)) & _ONE
+        flip_bit(is_drawn, last if is_taken else column)
     for w in range(len(is_drawn)):
         word = is_drawn[w]
         is_drawn[w] = 0
         while word:
             drawn[n_listed] = 64 * w + lowest_set_bit(word)
-            word = word & (word - _ONE)
+            word &= word - _ONE  # This clears the lowest set bit.
             n_listed += 1
 
 
@@ -274,15 +408,19 @@ def add_sparse_histograms(
         i = one_starts[s]
         j = other_starts[s]
         starts[s] = n_cells
-        while i < one_starts[s + 1] or j < other_starts[s + 1]:
-            one_key = one[i, 0] >> count_bits if i < one_starts[s + 1] else last_key
-            other_key = other[j, 0] >> count_bits if j < other_starts[s + 1] else last_key
+        one_stop = one_starts[s + 1]
+        other_stop = other_starts[s + 1]
+        while i < one_stop or j < other_stop:
+            one_key = one[i, KEY_AND_COUNT] >> count_bits if i < one_stop else last_key
+            other_key = other[j, KEY_AND_COUNT] >> count_bits if j < other_stop else last_key
+            # Branch-free: take the smaller key from each list that has it, and advance those lists.
             in_one = one_key <= other_key
             in_other = other_key <= one_key
             for k in range(cells.shape[1]):
                 cells[n_cells, k] = (one[i, k] if in_one else 0) + (other[j, k] if in_other else 0)
-            cells[n_cells, KEY_AND_COUNT] -= one_key << count_bits if in_one and in_other else 0
-            i = i + in_one
-            j = j + in_other
-            n_cells = n_cells + 1
+            key_added_twice = one_key << count_bits if in_one and in_other else 0
+            cells[n_cells, KEY_AND_COUNT] -= key_added_twice
+            i += in_one
+            j += in_other
+            n_cells += 1
     starts[len(starts) - 1] = n_cells

@@ -1,4 +1,8 @@
-"""Kernels that find the best split of a boosted tree's nodes, and the values of their children."""
+"""Kernels that find the best split of a boosted tree's nodes, and the values of their children.
+
+As in the XGBoost paper, G and H are the sums of the gradients and hessians of a node, and N is its
+number of samples. The lowercase letters are such sums over some of its bins.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,7 @@ FEATURE_INFO = record(
 )
 
 
-class _Search(NamedTuple):
+class _SearchedNode(NamedTuple):
     """The node whose split is being searched."""
 
     sums: NodeSums
@@ -92,6 +96,18 @@ class _Search(NamedTuple):
     hessian_unit: float
     min_hessian_leaf: float
     loss: float
+
+
+class _ThresholdScratch(NamedTuple):
+    """For each threshold of one feature, the sums over the bins below it, and its gain.
+
+    These are separate arrays because a row view of a single array costs as much as fifty additions.
+    """
+
+    g_below: Integers  # gradients
+    h_below: Integers  # hessians
+    n_below: Integers  # sample counts
+    gains: Array
 
 
 @inlined
@@ -157,37 +173,44 @@ def find_best_splits(
     max_bins = 64 * bitsets.shape[1]
     l1 = settings.l1_regularization
     l2 = settings.l2_regularization
-    # These arrays hold the cumulative sums of gradients, hessians and sample counts over a
-    # feature's bins. They are three separate arrays because taking row views of a single array
-    # inside the loop would be slow: each view costs as much as fifty additions.
-    g_below = np.empty(max_bins, pool.dtype)
-    h_below = np.empty(max_bins, pool.dtype)
-    n_below = np.empty(max_bins, pool.dtype)
-    bin_gains = np.empty(max_bins)
+    n_trees = len(scales)
+    scratch = _ThresholdScratch(
+        g_below=np.empty(max_bins, pool.dtype),
+        h_below=np.empty(max_bins, pool.dtype),
+        n_below=np.empty(max_bins, pool.dtype),
+        gains=np.empty(max_bins),
+    )
+
     for s in range(2 * len(built)):
-        node_id = built[s // 2] ^ (s % 2)
-        is_root = built[s // 2] < len(scales)
+        pair = s // 2
+        is_sibling = s % 2 == 1
+        node_id = built[pair] ^ 1 if is_sibling else built[pair]
         node = nodes[node_id]
-        if not node.can_split or (is_root and s % 2):
+        is_root = built[pair] < n_trees
+        if not node.can_split or (is_root and is_sibling):
             continue
-        slot = node.pool_slot = nodes[node.parent].pool_slot if s % 2 else first_slot + s // 2
+
+        # 1. Put the node's histogram into the pool.
+        slot = nodes[node.parent].pool_slot if is_sibling else first_slot + pair
+        node.pool_slot = slot
         stored = pool[slot].ravel()
-        new = histograms[s // 2].ravel()
+        new = histograms[pair].ravel()
         # In numba, this loop is several times faster than the equivalent array expression.
         for b in range(len(stored)):
-            stored[b] = stored[b] - new[b] if s % 2 else new[b]
+            stored[b] = stored[b] - new[b] if is_sibling else new[b]
         gradients = pool[slot, GRADIENTS]
         hessians = pool[slot, HESSIANS]
         counts = pool[slot, COUNTS]
-        # Every sample is in exactly one bin of the first feature, so those bins give the totals.
+
+        # 2. Sum up the node. Every sample is in exactly one bin of the first feature.
         g = 0
         h = 0
         n = 0
         scale = scales[node.tree]
         for b in range(offsets[1]):
-            g = g + gradients[b]
-            h = h + hessians[b]
-            n = n + counts[b]
+            g += gradients[b]
+            h += hessians[b]
+            n += counts[b]
         g_unit = 1.0 / scale.gradient
         h_unit = 1.0 / scale.hessian
         G = g * g_unit
@@ -199,14 +222,24 @@ def find_best_splits(
             values[node_id, 0] = value
         min_hessian = max(settings.min_hessian_leaf, scale.min_hessian)
         loss = _shrink(G, l1) * value
-        search = _Search(
-            NodeSums(G, H, N), node.lower, node.upper, g_unit, h_unit, min_hessian, loss
+        search = _SearchedNode(
+            sums=NodeSums(G, H, N),
+            lower=node.lower,
+            upper=node.upper,
+            gradient_unit=g_unit,
+            hessian_unit=h_unit,
+            min_hessian_leaf=min_hessian,
+            loss=loss,
         )
+        if not H > 0.0:
+            continue
+
+        # 3. Try each feature.
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
         best_gain = max(noise, settings.min_gain)
         left = search.sums
         bitset = bitsets[node_id]
-        for c in range(len(offsets) - 1 if H > 0.0 else 0):
+        for c in range(len(offsets) - 1):
             start = offsets[c]
             size = offsets[c + 1] - offsets[c]
             if counts[start + features.zero_bins[c]] > N - settings.min_samples_leaf:
@@ -214,60 +247,36 @@ def find_best_splits(
             if len(is_allowed) > 0 and not is_allowed[s, c]:
                 continue
             if is_category[c]:
-                own = slice(start, start + size)
+                bins = slice(start, start + size)
                 gain, sums = _split_categories(
-                    gradients[own], hessians[own], counts[own], search, settings, best_gain, bitset
+                    gradients[bins],
+                    hessians[bins],
+                    counts[bins],
+                    search=search,
+                    settings=settings,
+                    best_gain=best_gain,
+                    bitset=bitset,
                 )
-                if gain > best_gain:
-                    best_gain = gain
-                    left = sums
-                    node.column = c
-                continue
-            n_missing = counts[start]
-            monotonic_cst = features.monotonic_cst[c]
-            # Try sending missing values to the right and, if there are any, also to the left.
-            for missing_left in range(2 if n_missing > 0 else 1):
-                g = 0
-                h = 0
-                n = 0
-                if missing_left:
-                    g = gradients[start]
-                    h = hessians[start]
-                    n = n_missing
-                g_below[0] = 0
-                h_below[0] = 0
-                n_below[0] = 0
-                for b in range(1, size):
-                    # Unsigned indices avoid numba's wraparound check for negative indices.
-                    at = np.uint64(start + b)
-                    below = np.uint64(b)
-                    g = g + gradients[at]
-                    h = h + hessians[at]
-                    n = n + counts[at]
-                    g_below[below] = g
-                    h_below[below] = h
-                    n_below[below] = n
-                _compute_gains(
-                    g_below, h_below, n_below, size, search, settings, monotonic_cst, bin_gains
+            else:
+                gain, sums = _split_numbers(
+                    gradients,
+                    hessians,
+                    counts,
+                    start=start,
+                    size=size,
+                    monotonic_cst=features.monotonic_cst[c],
+                    search=search,
+                    settings=settings,
+                    best_gain=best_gain,
+                    bitset=bitset,
+                    scratch=scratch,
                 )
-                if not _count_larger(bin_gains, size, best_gain):
-                    continue
-                best = 0
-                for b in range(1, size):
-                    if bin_gains[b] > best_gain:
-                        best_gain = bin_gains[b]
-                        best = b
+            if gain > best_gain:
+                best_gain = gain
+                left = sums
                 node.column = c
-                left = NodeSums(g_below[best] * g_unit, h_below[best] * h_unit, n_below[best] * 1.0)
-                # If empty bins follow the best bin, put the threshold in the middle of them,
-                # because new samples may fall into those bins at prediction time.
-                last = best
-                while last + 1 < size and n_below[last + 1] == n_below[best]:
-                    last += 1
-                # Bin 0 is for missing values. If the node has none in training, those seen at
-                # prediction time go to the child with more samples.
-                goes_left = missing_left > 0 if n_missing > 0 else 2.0 * left.n_samples > N
-                send_left_up_to(bitset, (best + last) // 2 if last + 1 < size else last, goes_left)
+
+        # 4. Add the children of the best split, if there is one.
         if left.n_samples < N:
             node.gain = best_gain
             node.children = first_child + 2 * s
@@ -277,43 +286,112 @@ def find_best_splits(
                 nodes[child].n_samples = n_samples
                 nodes[child].can_split = True
                 shrunk = _shrink(sum_gradients, l1)
-                values[child, 0] = _compute_leaf_value(shrunk, sum_hessians, l2, -np.inf, np.inf)
+                values[child, 0] = _compute_leaf_value(
+                    shrunk, sum_hessians, l2, lower=-np.inf, upper=np.inf
+                )
+
+
+@borrowing
+def _split_numbers(
+    gradients: Integers,
+    hessians: Integers,
+    counts: Integers,
+    start: int,
+    size: int,
+    monotonic_cst: int,
+    search: _SearchedNode,
+    settings: SplitSettings,
+    best_gain: float,
+    bitset: NDArray[np.uint64],
+    scratch: _ThresholdScratch,
+) -> tuple[float, NodeSums]:
+    """Find the best threshold of a numeric feature, and return its gain and the left child's sums.
+
+    The feature has ``size`` bins from ``start`` on, of which the first is for missing values.
+    ``bitset`` is overwritten only if a threshold has a higher gain than ``best_gain``.
+    """
+    g_below, h_below, n_below, gains = scratch
+    left = search.sums
+    has_missing = counts[start] > 0
+    # Try sending missing values to the right and, if there are any, also to the left.
+    for attempt in range(2 if has_missing else 1):
+        is_missing_left = attempt == 1
+        g = 0
+        h = 0
+        n = 0
+        if is_missing_left:
+            g = gradients[start]
+            h = hessians[start]
+            n = counts[start]
+        g_below[0] = 0
+        h_below[0] = 0
+        n_below[0] = 0
+        for b in range(1, size):
+            at = np.uint64(start + b)
+            g += gradients[at]
+            h += hessians[at]
+            n += counts[at]
+            g_below[np.uint64(b)] = g
+            h_below[np.uint64(b)] = h
+            n_below[np.uint64(b)] = n
+        _compute_gains(scratch, size, search, settings, monotonic_cst=monotonic_cst)
+        if not _count_larger(gains, size, best_gain):
+            continue
+
+        best = 0
+        for b in range(1, size):
+            if gains[b] > best_gain:
+                best_gain = gains[b]
+                best = b
+        left = NodeSums(
+            g_below[best] * search.gradient_unit,
+            h_below[best] * search.hessian_unit,
+            float(n_below[best]),
+        )
+        # If empty bins follow the best bin, put the threshold in the middle of them, because new
+        # samples may fall into those bins at prediction time.
+        last_empty = best
+        while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best]:
+            last_empty += 1
+        threshold = (best + last_empty) // 2 if last_empty + 1 < size else last_empty
+        if not has_missing:  # Missing values at prediction time go to the larger child.
+            is_missing_left = 2.0 * left.n_samples > search.sums.n_samples
+        send_left_up_to(bitset, threshold, is_missing_left)
+    return best_gain, left
 
 
 @borrowing
 def _compute_gains(
-    g_below: Integers,
-    h_below: Integers,
-    n_below: Integers,
+    scratch: _ThresholdScratch,
     size: int,
-    search: _Search,
+    search: _SearchedNode,
     settings: SplitSettings,
     monotonic_cst: int,
-    bin_gains: Array,
 ) -> None:
     """Compute the gain of every threshold of one feature from the cumulative sums over its bins.
 
     As in LightGBM, the gain is twice the decrease in the objective. It is set to 0 if a child would
     be too small, or if the split would violate the monotonic constraint.
     """
-    (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
+    G, H, N = search.sums  # the node's gradients, hessians and samples
     l1 = settings.l1_regularization
     l2 = settings.l2_regularization
     min_samples = settings.min_samples_leaf
+    g_below, h_below, n_below, bin_gains = scratch
     # Conditional expressions instead of branches let the compiler vectorize this loop.
     for b in range(size):
-        g = g_below[b] * g_unit
-        h = h_below[b] * h_unit
+        g = g_below[b] * search.gradient_unit
+        h = h_below[b] * search.hessian_unit
         n = np.float64(n_below[b])
         g_left = _shrink(g, l1)
         g_right = _shrink(G - g, l1)
-        left = _compute_leaf_value(g_left, h, l2, lower, upper)
-        right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
-        gain = parent_loss - (g_left * left + g_right * right)
+        left = _compute_leaf_value(g_left, h, l2, search.lower, search.upper)
+        right = _compute_leaf_value(g_right, H - h, l2, search.lower, search.upper)
+        gain = search.loss - (g_left * left + g_right * right)
         gain = gain if n >= min_samples else 0.0
         gain = gain if N - n >= min_samples else 0.0
-        gain = gain if h >= min_hessian else 0.0
-        gain = gain if H - h >= min_hessian else 0.0
+        gain = gain if h >= search.min_hessian_leaf else 0.0
+        gain = gain if H - h >= search.min_hessian_leaf else 0.0
         bin_gains[b] = gain if monotonic_cst * (right - left) >= 0.0 else 0.0
 
 
@@ -322,7 +400,7 @@ def _count_larger(bin_gains: Array, size: int, threshold: float) -> int:
     """Count the gains above a threshold, which is much faster than finding the maximum."""
     n_larger = 0
     for b in range(size):
-        n_larger += bin_gains[b] > threshold
+        n_larger += bin_gains[b] > threshold  # Without a branch, this loop is vectorized.
     return n_larger
 
 
@@ -331,7 +409,7 @@ def _split_categories(
     gradients: Integers,
     hessians: Integers,
     counts: Integers,
-    search: _Search,
+    search: _SearchedNode,
     settings: SplitSettings,
     best_gain: float,
     bitset: NDArray[np.uint64],
@@ -342,22 +420,28 @@ def _split_categories(
     subset is the first k or the last k categories in that order. ``bitset`` is overwritten only if
     a candidate has a higher gain than ``best_gain``.
     """
-    (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
+    G, H, N = search.sums  # the node's gradients, hessians and samples
     l1 = settings.l1_regularization
     l2 = settings.l2_regularization
     min_samples = settings.min_samples_leaf
     smoothing = _CATEGORY_SMOOTHING * H / N
+    # Row 0 lists the categories with the lowest scores, and row 1 those with the highest.
     chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
-    n_known = 0
+    n_eligible = 0
     left = search.sums
     min_category, min_step = _limit_categories(N, min_samples)
     for b in range(len(counts)):
         if counts[b] >= min_category:
-            score = gradients[b] * g_unit / (hessians[b] * h_unit + smoothing)
-            _insert(score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[0], chosen[0])
-            _insert(-score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[1], chosen[1])
-            n_known += 1
+            score = (
+                gradients[b]
+                * search.gradient_unit
+                / (hessians[b] * search.hessian_unit + smoothing)
+            )
+            n_listed = min(n_eligible, _MAX_LEFT_CATEGORIES)
+            _insert(score, b, n_listed, scores=scores[0], chosen=chosen[0])
+            _insert(-score, b, n_listed, scores=scores[1], chosen=chosen[1])
+            n_eligible += 1
     if len(counts) > _FEW_BINS:
         l2 += _CATEGORY_L2 * H / N
     else:
@@ -365,26 +449,30 @@ def _split_categories(
     for side in range(2):
         g = 0.0
         h = 0.0
-        m = 0.0
-        tried = 0.0
-        for k in range(min(_MAX_LEFT_CATEGORIES, (n_known + 1) // 2)):
+        n = 0.0
+        n_last_tried = 0.0
+        for k in range(min(_MAX_LEFT_CATEGORIES, (n_eligible + 1) // 2)):
             b = chosen[side, k]
-            g = g + gradients[b] * g_unit
-            h = h + hessians[b] * h_unit
-            m = m + counts[b]
-            if m < min_samples or h < min_hessian or m - tried < min_step:
+            g += gradients[b] * search.gradient_unit
+            h += hessians[b] * search.hessian_unit
+            n += counts[b]
+            is_left_too_small = n < min_samples or h < search.min_hessian_leaf
+            if is_left_too_small or n - n_last_tried < min_step:
                 continue
-            if N - m < max(min_samples, min_step) or H - h < min_hessian:
+            is_right_too_small = (
+                N - n < max(min_samples, min_step) or H - h < search.min_hessian_leaf
+            )
+            if is_right_too_small:
                 break
-            tried = m
+            n_last_tried = n
             g_left = _shrink(g, l1)
             g_right = _shrink(G - g, l1)
-            on_left = _compute_leaf_value(g_left, h, l2, lower, upper)
-            on_right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
-            gain = parent_loss - (g_left * on_left + g_right * on_right)
+            left_value = _compute_leaf_value(g_left, h, l2, search.lower, search.upper)
+            right_value = _compute_leaf_value(g_right, H - h, l2, search.lower, search.upper)
+            gain = search.loss - (g_left * left_value + g_right * right_value)
             if gain > best_gain:
                 best_gain = gain
-                left = NodeSums(g, h, m)
+                left = NodeSums(g, h, n)
                 bitset[:] = 0
                 for j in range(k + 1):
                     flip_bit(bitset, chosen[side, j])
@@ -393,13 +481,17 @@ def _split_categories(
 
 @inlined
 def _limit_categories(n_samples: float, min_samples_leaf: float) -> tuple[float, float]:
-    """Return the fewest samples of a category that may go left, and between two candidate subsets.
+    """Return two minimum numbers of samples for the categorical splits of a node.
+
+    A category needs ``min_category`` samples to go left, and each candidate subset needs
+    ``min_step`` samples more than the previous one.
 
     In a large node and by default, these are about LightGBM's 10 and 100. They shrink with
     ``min_samples_leaf`` and with the node, since a small node could otherwise never be split.
     """
     min_category = min(max(n_samples / 400, min_samples_leaf / 4), min_samples_leaf / 2, 10.0)
-    return min_category, min(5 * (min_samples_leaf - 1), n_samples / 20, 100.0)
+    min_step = min(5 * (min_samples_leaf - 1), n_samples / 20, 100.0)
+    return min_category, min_step
 
 
 @borrowing
@@ -414,7 +506,8 @@ def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int6
         return
     k = min(n, last)
     while k > 0 and scores[k - 1] > score:
-        scores[k], chosen[k] = scores[k - 1], chosen[k - 1]
+        scores[k] = scores[k - 1]
+        chosen[k] = chosen[k - 1]
         k -= 1
     scores[k] = score
     chosen[k] = b
