@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import SumRecord
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
@@ -24,7 +25,7 @@ from dask_dml.ensemble._block_state import (
     StartTrees,
     TreeBlockState,
 )
-from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
+from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._kernels.impurity import (
     WRONG_HISTOGRAMS,
     ImpuritySettings,
@@ -32,6 +33,8 @@ from dask_dml.ensemble._kernels.impurity import (
 )
 from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG
 from dask_dml.ensemble._kernels.sparse_histograms import (
+    NODE_FEATURES,
+    NODE_INDEX,
     CellFormat,
     add_sparse_histograms,
     build_sparse_histograms,
@@ -124,15 +127,19 @@ class ForestBlockState(TreeBlockState):
     def _reset_raw_predictions(self, objective: ForestObjective) -> Array:
         return np.zeros((len(objective.baseline) + 1, len(self.samples.target)))
 
-    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: ForestObjective) -> None:
-        for t in range(first, len(trees)):
-            rows = np.flatnonzero(self._draw(objective._replace(n_trees=1), t)[0] == 0)
-            votes = np.zeros((len(self.raw_predictions), len(rows)))
-            votes[-1] = 1.0
-            trees.take(t, t + 1).add_predictions(bins[rows], self.layout, votes)
-            self.raw_predictions[:, rows] += votes
+    def _add_trees(
+        self, bins: BlockMatrix, trees: Trees, first: int, objective: ForestObjective
+    ) -> None:
+        for tree in range(first, len(trees)):
+            (n_draws,) = self._draw(objective._replace(n_trees=1), n_finished=tree)
+            out_of_bag = np.flatnonzero(n_draws == 0)
+            votes = np.zeros((len(self.raw_predictions), len(out_of_bag)))
+            votes[-1] = 1.0  # The last row counts the trees.
+            trees.take(tree, tree + 1).add_predictions(bins[out_of_bag], self.layout, votes)
+            self.raw_predictions[:, out_of_bag] += votes
 
     def _add_leaves(self, grown: GrownTrees) -> None:
+        # The extra output of 1 counts the trees.
         values = np.column_stack([grown.values, np.ones(len(grown.values))])
         super()._add_leaves(grown._replace(values=values))
 
@@ -140,7 +147,7 @@ class ForestBlockState(TreeBlockState):
         """Return how many times each sample is drawn for each of the next trees."""
         samples = self.samples
         draws = np.empty((objective.n_trees, len(samples.target)), np.int32)
-        if objective.rate == 0.0:
+        if objective.rate == 0.0:  # no bootstrapping
             draws[:] = samples.is_training
         else:
             weight = np.ones(len(samples.target)) if samples.weight is None else samples.weight
@@ -151,25 +158,33 @@ class ForestBlockState(TreeBlockState):
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
     ) -> tuple[OutOfBagSums, NDArray[np.bool_]]:
-        samples = self.samples
         settings = objective.settings
         self._contributions = self._draw(objective, n_finished)
         if self.weights_and_targets is None:
             self.weights_and_targets = self._convert_to_integers(settings)
-        is_scored = (self.raw_predictions[-1] > 0.0) & samples.is_training
+        return self._score_out_of_bag(settings), self._contributions > 0
+
+    def _score_out_of_bag(self, settings: ImpuritySettings) -> OutOfBagSums:
+        n_votes = self.raw_predictions[-1]
+        is_scored = (n_votes > 0.0) & self.samples.is_training
         predictions = self.out_of_bag_predictions[is_scored]
-        target = samples.target[is_scored]
+        target = self.samples.target[is_scored]
         if settings.n_classes:
             is_binary = predictions.shape[1] == 1
             labels = predictions[:, 0] > 0.5 if is_binary else predictions.argmax(axis=1)
-            sums = float(np.count_nonzero(labels != target)), 0.0, 0.0
-        else:
-            errors = predictions[:, 0] - target
-            shifted = target - settings.origin
-            sums = float((errors**2).sum()), float(shifted.sum()), float((shifted**2).sum())
-        return OutOfBagSums(len(target), *sums), self._contributions > 0
+            n_wrong = np.count_nonzero(labels != target)
+            return OutOfBagSums(len(target), loss=float(n_wrong), targets=0.0, squares=0.0)
+        errors = predictions[:, 0] - target
+        shifted = target - settings.origin
+        return OutOfBagSums(
+            len(target),
+            loss=float((errors**2).sum()),
+            targets=float(shifted.sum()),
+            squares=float((shifted**2).sum()),
+        )
 
     def _convert_to_integers(self, settings: ImpuritySettings) -> NDArray[np.int64]:
+        """Return each sample's weight, and its class or weighted target, as integers (n, 2)."""
         samples = self.samples
         weight = samples.is_training.astype(np.float64)
         if settings.has_rounded_weights and samples.weight is not None:
@@ -189,7 +204,12 @@ class ForestBlockState(TreeBlockState):
 
 
 def predict_out_of_bag(
-    init_step: InitBlockState, query: StartTrees, number: int, bins: Any, y: Any, weight: Any
+    init_step: InitBlockState,
+    query: StartTrees,
+    number: int,
+    bins: BlockMatrix,
+    y: Any,
+    weight: Any,
 ) -> Array:
     """Return the out-of-bag predictions of a fitted forest for one block of its training data."""
     state = init_step(Block(number, bins, y, weight))
@@ -207,14 +227,23 @@ class SparseHistograms:
     count_bits: int
 
     def __add__(self, other: Self) -> Self:
-        if not (len(self.starts) and len(other.starts)):
-            return self if len(self.starts) else other
+        if not len(self.starts):
+            return other
+        if not len(other.starts):
+            return self
         if self.is_malformed or other.is_malformed:
             return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
         starts = np.empty_like(self.starts)
-        given = (self.cells, self.starts)
-        add_sparse_histograms(*given, other.cells, other.starts, self.count_bits, cells, starts)
+        add_sparse_histograms(
+            one=self.cells,
+            one_starts=self.starts,
+            other=other.cells,
+            other_starts=other.starts,
+            count_bits=self.count_bits,
+            cells=cells,
+            starts=starts,
+        )
         return type(self)(cells[: starts[-1]], starts, self.count_bits)
 
     @property
@@ -243,23 +272,27 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         layout = states[0].layout
         pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
-        spans = sum(state.spans[self.nodes[:, 0], IN_BAG] for state in states)
+
+        spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
+        n_samples = np.diff(spans)[:, 0]  # of each node, in these blocks
         max_cells = layout.max_bins << objective.cell_format.class_bits
-        n_cells = _bound_cells(np.diff(spans)[:, 0], self.nodes[:, -1], max_cells).sum()
+        n_cells = _bound_cells(n_samples, self.nodes[:, NODE_FEATURES], max_cells).sum()
+        cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
         scratch = pool.empty((4, int(addresses["n_samples"].sum())), np.int64)
-        cells = pool.empty((int(n_cells) + 1, 2 if objective.settings.n_classes else 3), np.int64)
+        # The kernel may write one empty cell past the last occupied one.
+        cells = pool.empty((int(n_cells) + 1, cell_width), np.int64)
         starts = np.empty(len(self.nodes) + 1, np.int64)
         build_sparse_histograms(
             addresses,
-            np.array([state.weights_and_targets.ctypes.data for state in states], np.int64),
-            layout.n_narrow,
-            layout.offsets,
-            layout.zero_bins,
-            objective.cell_format,
-            self.nodes,
-            cells,
-            starts,
-            scratch,
+            samples=np.array([state.weights_and_targets.ctypes.data for state in states], np.int64),
+            n_narrow=layout.n_narrow,
+            offsets=layout.offsets,
+            zero_bins=layout.zero_bins,
+            cell_format=objective.cell_format,
+            nodes=self.nodes,
+            cells=cells,
+            starts=starts,
+            scratch=scratch,
         )
         return SparseHistograms(cells[: starts[-1]], starts, objective.cell_format.count_bits)
 
@@ -293,16 +326,22 @@ class ForestSolver(EnsembleSolver):
         self._n_features = n_features
         self._prior = prior
         layout = parameters.layout
-        n_rows = setup.summary.n_rows
         sizes = np.diff(layout.offsets)
         self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
         self._max_cells = layout.max_bins << objective.cell_format.class_bits
-        # A tree has up to twice as many nodes as leaves, and examined leaves have unused children.
+        self._batch_size = self._choose_batch_size(setup.summary.n_rows)
+
+    def _choose_batch_size(self, n_rows: int) -> int:
+        """Return how many trees can grow at once within `_GROWING_BYTES` and `_BATCH_CELLS`."""
+        parameters = self._parameters
         n_leaves = min(parameters.max_leaf_nodes, n_rows / parameters.min_samples_leaf)
-        node_bytes = _NODE_BYTES + 8 * (len(prior) + layout.max_words)
-        tree_bytes = max(_TREE_ROW_BYTES * n_rows, min(4 * n_leaves, n_rows) * node_bytes)
-        tree_cells = n_features * min(n_rows, n_leaves * self._max_cells)
-        self._batch_size = max(int(min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)), 1)
+        # A tree has up to twice as many nodes as leaves, and examined leaves have unused children.
+        n_nodes = min(4 * n_leaves, n_rows)
+        node_bytes = _NODE_BYTES + 8 * (len(self._prior) + parameters.layout.max_words)
+        tree_bytes = max(_TREE_ROW_BYTES * n_rows, n_nodes * node_bytes)
+        tree_cells = self._n_features * min(n_rows, n_leaves * self._max_cells)
+        n_trees = min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)
+        return max(int(n_trees), 1)
 
     def start(self) -> EnsembleState:
         trees = self._initial.trees
@@ -318,12 +357,12 @@ class ForestSolver(EnsembleSolver):
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
         nodes = grower.table.nodes
         pending = grower.pending
+        # A node that is examined again has asked for more than the usual number of features.
         n_features = np.maximum(nodes["n_features"][pending], self._n_features)
         nodes["n_features"][pending] = n_features
         n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._max_cells)
-        n_built = max(
-            int(np.searchsorted(_CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)), 1
-        )
+        n_fitting = np.searchsorted(_CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)
+        n_built = max(int(n_fitting), 1)
         paths = nodes["path"][pending].view(np.int64)
         request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])[:n_built]
         return BuildSparseHistograms(start, grower.splits, grower.n_known, request)
@@ -337,22 +376,30 @@ class ForestSolver(EnsembleSolver):
             raise FitError(WRONG_HISTOGRAMS)
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
-        smaller = grower.split(len(examined))
+        children = with_siblings(grower.split(len(examined)))
         # An examined node can still be split only if it has to draw more features.
-        candidates = np.concatenate([examined, np.column_stack([smaller, smaller ^ 1]).ravel()])
+        candidates = np.concatenate([examined, children])
         new = candidates[grower.table.nodes["can_split"][candidates]]
         grower.pending = np.concatenate([grower.pending, new])
         if len(grower.pending):
             return state if state.is_between else replace(state, is_between=True)
-        return self._add_batch(state, *grower.finish(np.zeros(grower.n_trees, np.int64)))
+        trees, grown = grower.finish(outputs=np.zeros(grower.n_trees, np.int64))
+        return self._add_batch(state, trees, grown)
 
     def _start_trees(self, state: EnsembleState, sums: OutOfBagSums) -> EnsembleState:
         """Record the out-of-bag loss after the latest trees, and start the next batch."""
         n_iter = len(state.trees)
         if n_iter == len(self._initial.trees):
             self.initial_sums = sums
-        if n_trees := self._get_objective(state).n_trees:
-            self._grower = self._make_grower(state.trees, n_trees, 0.0, len(self._prior), math.inf)
+        n_trees = self._get_objective(state).n_trees
+        if n_trees:
+            self._grower = self._make_grower(
+                state.trees,
+                n_trees,
+                final_fraction=0.0,
+                n_values=len(self._prior),
+                max_value=math.inf,
+            )
             self._grower.table.values[:n_trees] = self._prior
         return replace(
             state,
@@ -368,21 +415,22 @@ class ForestSolver(EnsembleSolver):
     ) -> None:
         first_child = grower.reserve(2 * len(examined))
         starts = histograms.starts
-        firsts = np.searchsorted(starts[:-1], np.arange(0, starts[-1] + 1, _TASK_CELLS))
-        edges = [*dict.fromkeys([*firsts.tolist(), len(examined)])]
+        # Divide the nodes into tasks with about the same number of cells.
+        first_nodes = np.searchsorted(starts[:-1], np.arange(0, starts[-1] + 1, _TASK_CELLS))
+        edges = sorted({*first_nodes.tolist(), len(examined)})
 
         def search(task: int) -> None:
             first, stop = edges[task : task + 2]
             find_purest_splits(
                 histograms.cells,
-                starts[first : stop + 1],
-                examined[first:stop],
-                first_child + 2 * first,
-                grower.table,
-                self._features,
-                self._feature_of_bin,
-                self._objective.cell_format,
-                self._objective.settings,
+                starts=starts[first : stop + 1],
+                examined=examined[first:stop],
+                first_child=first_child + 2 * first,
+                table=grower.table,
+                features=self._features,
+                feature_of_bin=self._feature_of_bin,
+                cell_format=self._objective.cell_format,
+                settings=self._objective.settings,
             )
 
         self._helpers.run(search, range(len(edges) - 1))

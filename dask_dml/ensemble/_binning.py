@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+import math
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -22,6 +22,8 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._matrix.operations import (
+    BlockMatrix,
+    Csr,
     as_csr,
     describe_defect,
     design_blocks,
@@ -76,14 +78,16 @@ class BinningSample:
     def __add__(self, other: Self) -> Self:
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
+        parts = [self.rows, other.rows]
+        if any(map(is_csr, parts)):
+            parts = [as_csr(part) for part in parts]
         pairs = zip(self.categories, other.categories, strict=True)
-        both = [self.rows, other.rows]
-        rows = stack_rows([*map(as_csr, both)] if any(map(is_csr, both)) else both)
-        return type(self)(rows, tuple(np.union1d(*p) for p in pairs), self.n_rows + other.n_rows)
+        categories = tuple(np.union1d(first, second) for first, second in pairs)
+        return type(self)(stack_rows(parts), categories, self.n_rows + other.n_rows)
 
     @property
     def nbytes(self) -> int:
-        return matrix_nbytes(self.rows) + sum(each.nbytes for each in self.categories)
+        return matrix_nbytes(self.rows) + sum(values.nbytes for values in self.categories)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +110,8 @@ class SampleRows(Query[BinningSample]):
         weight = block.sample_weight
         n_rows, n_columns = block.X.shape
         max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_columns))
-        max_rows = max(max_rows, _MIN_SPARSE_SAMPLE_ROWS) if is_csr(X) else max_rows
+        if is_csr(X):
+            max_rows = max(max_rows, _MIN_SPARSE_SAMPLE_ROWS)
         first = sum(self.row_chunks[: block.number])
         total = sum(self.row_chunks)
         is_drawn = is_sampled(first, n_rows, max_rows / total, self.seed)
@@ -127,9 +132,11 @@ class SampleRows(Query[BinningSample]):
 
 def _check_sparse(X: Any) -> Any:
     """Return a sparse block in canonical form after checking its indices, and others unchanged."""
-    if is_csr(X) and (defect := describe_defect(X)):
+    if not is_csr(X):
+        return X
+    if defect := describe_defect(X):
         raise DataError(f"X is not a valid CSR matrix: it has {defect}. Rebuild it")
-    return as_csr(X) if is_csr(X) else X
+    return as_csr(X)
 
 
 def _as_sample(X: Any) -> Any:
@@ -141,11 +148,11 @@ def _as_sample(X: Any) -> Any:
     return X if is_ready else as_floats(X)
 
 
-def as_floats(X: Any) -> Array:
+def as_floats(X: BlockMatrix) -> Array:
     """Convert a block of any format to a dense float64 matrix."""
     if isinstance(X, np.ndarray):
         return np.ascontiguousarray(X, np.float64)
-    parts = (part.copy() for part in design_blocks(X, X.shape[1], None))
+    parts = (part.copy() for part in design_blocks(X, X.shape[1], center=None))
     return np.concatenate([np.empty((0, X.shape[1])), *parts])  # The block may be empty.
 
 
@@ -161,7 +168,7 @@ class BinLayout:
     @cached_property
     def n_words(self) -> NDArray[np.int64]:
         """For each feature, the number of 64-bit words in a bitset with one bit per bin."""
-        n_words: NDArray[np.int64] = -(-np.diff(self.offsets) // _WORD_BITS)
+        n_words: NDArray[np.int64] = (np.diff(self.offsets) + _WORD_BITS - 1) // _WORD_BITS
         return n_words
 
     @cached_property
@@ -171,11 +178,16 @@ class BinLayout:
 
     @property
     def max_words(self) -> int:
-        """The largest of `n_words`."""
-        return -(-self.max_bins // _WORD_BITS)
+        """How many 64-bit words a bitset needs to have a bit for each bin of any one feature."""
+        return math.ceil(self.max_bins / _WORD_BITS)
 
-    def densify(self, bins: Any, columns: Any = slice(None)) -> NDArray[np.uint8]:
-        """Convert binned data to the dense format. Sparse data may have only ``columns``."""
+    def densify(
+        self, bins: Any, columns: NDArray[np.int64] | slice = slice(None)
+    ) -> NDArray[np.uint8]:
+        """Convert binned data to the dense format.
+
+        If sparse data has only some of the features, ``columns`` says which.
+        """
         if isinstance(bins, np.ndarray):
             return bins
         return np.asarray(bins.toarray() ^ self.zero_bins[columns].astype(np.uint8))
@@ -216,43 +228,35 @@ class Binner:
         features listed in ``categories`` get one bin per category. Raises DataError if one of them
         has too many categories.
         """
-        n_rows = sample.rows.shape[0]
-        min_samples = max(min_samples_leaf * n_rows // max(sample.n_rows, 1), 1)
-        values = _list_columns(sample.rows, min_samples)
-
-        def compute(own: Array) -> Array | None:
-            return _compute_bin_thresholds(own, n_rows, max_bins, min_samples, equal_width_fraction)
-
-        # For short columns, threads would spend their time waiting for the GIL.
-        is_long = n_rows >= _THREADED_ROWS and not is_csr(sample.rows)
-        with ThreadPoolExecutor(n_cores() if is_long else 1) as pool:
-            computed = zip(
-                values, (pool.map if is_long else map)(compute, values.values()), strict=True
-            )
-            thresholds = {column: own for column, own in computed if own is not None}
-        for column, known in zip(categories, sample.categories, strict=True):
-            thresholds[column] = known[~np.isnan(known)] + 0.0  # This turns -0.0 into 0.0.
+        thresholds = _learn_numeric_thresholds(
+            sample, max_bins, min_samples_leaf, equal_width_fraction
+        )
+        for column, values in zip(categories, sample.categories, strict=True):
+            thresholds[column] = values[~np.isnan(values)] + 0.0  # This turns -0.0 into 0.0.
             if len(thresholds[column]) > _MAX_CATEGORIES:
                 raise DataError(
                     f"column {names[column]!r} has {len(thresholds[column]):,} categories, "
                     f"but trees support at most {_MAX_CATEGORIES:,}: merge rare categories, or "
                     "remove the column from categorical_features"
                 )
-        thresholds = thresholds or {0: np.empty(0)}
+        if not thresholds:  # The kernels need at least one feature.
+            thresholds = {0: np.empty(0)}
+
         columns = np.array(sorted(thresholds), np.int64)
         is_category = np.isin(columns, list(categories))
         # A numeric feature has one more bin than it has thresholds, and a categorical feature has
         # one bin per category. Both have an additional bin for missing values.
-        sizes = np.array([len(thresholds[c]) + 2 for c in columns.tolist()], np.int64) - is_category
+        n_thresholds = np.array([len(thresholds[column]) for column in columns.tolist()], np.int64)
+        sizes = n_thresholds + np.where(is_category, 1, 2)
         order = np.argsort(sizes > _NARROW_BINS, kind="stable")
         padded = [_pad_thresholds(thresholds[column]) for column in columns[order].tolist()]
         return cls(
-            columns[order],
-            sizes[order],
-            is_category[order].astype(np.uint8),
-            np.concatenate([np.empty(0), *padded]),
-            np.cumsum([0, *map(len, padded)], dtype=np.int64),
-            len(names),
+            columns=columns[order],
+            sizes=sizes[order],
+            is_category=is_category[order].astype(np.uint8),
+            edges=np.concatenate([np.empty(0), *padded]),
+            starts=np.cumsum([0, *map(len, padded)], dtype=np.int64),
+            n_features=len(names),
         )
 
     def check(self) -> None:
@@ -266,12 +270,17 @@ class Binner:
         check_arrays(np.int64, (p + 1,), starts=starts)
         require(p > 0 and len(np.unique(columns)) == p, "columns")
         require(columns.min() >= 0 and columns.max() < self.n_features, "columns")
+
         n_thresholds = sizes - 2 + self.is_category
         is_wide = sizes > _NARROW_BINS
         require(self.is_category.max() <= 1 and sizes.max() <= _MAX_CATEGORIES + 1, "sizes")
         require(sizes.min() >= 1 and n_thresholds.min() >= 0, "sizes")
-        require((is_wide[1:] >= is_wide[:-1]).all(), "sizes")
-        lengths = (1 << np.frexp(n_thresholds)[1].astype(np.int64)) - 1
+        are_wide_features_last = (is_wide[1:] >= is_wide[:-1]).all()
+        require(are_wide_features_last, "sizes")
+
+        # The thresholds must be padded as by `_pad_thresholds`.
+        _, bit_lengths = np.frexp(n_thresholds)
+        lengths = (1 << bit_lengths.astype(np.int64)) - 1
         require(np.array_equal(starts, np.append(0, lengths.cumsum())), "starts")
         check_arrays(np.float64, (starts[-1],), edges=self.edges)
         is_padding = np.arange(starts[-1]) >= np.repeat(starts[:-1] + n_thresholds, lengths)
@@ -281,11 +290,12 @@ class Binner:
     def layout(self) -> BinLayout:
         """The description of the binned data that the kernels need."""
         p = len(self.columns)
-        features = np.repeat(np.arange(p), np.diff(self.starts))
-        n_below, n_equal = (
-            np.bincount(features[m], minlength=p) for m in (self.edges < 0, self.edges == 0)
-        )
-        zero_bins = np.where((self.is_category > 0) & (n_equal == 0), 0, n_below + 1)
+        feature_of_edge = np.repeat(np.arange(p), np.diff(self.starts))
+        n_negative = np.bincount(feature_of_edge[self.edges < 0], minlength=p)
+        n_zero = np.bincount(feature_of_edge[self.edges == 0], minlength=p)
+        # If 0 is not among a feature's categories, it counts as missing.
+        is_zero_missing = (self.is_category > 0) & (n_zero == 0)
+        zero_bins = np.where(is_zero_missing, 0, n_negative + 1)
         n_narrow = int(np.count_nonzero(self.sizes <= _NARROW_BINS))
         offsets = np.append(0, self.sizes.cumsum()).astype(np.int64)
         return BinLayout(n_narrow, offsets, zero_bins.astype(np.int64), self.is_category)
@@ -295,15 +305,16 @@ class Binner:
         """Number of bytes per binned sample."""
         return 2 * len(self.columns) - self.layout.n_narrow
 
-    def keeps_sparse(self, X: Any) -> bool:
+    def keeps_sparse(self, X: BlockMatrix) -> bool:
         """Whether the binned form of X is sparse."""
         return is_csr(X) and self.width == len(self.columns)
 
-    def __call__(self, X: Any, n_threads: int = 1) -> Any:
+    def __call__(self, X: BlockMatrix, n_threads: int = 1) -> Any:
         """Bin the samples of X, in one of the two formats that are described in `_kernels`."""
         if X.shape[1] != self.n_features:  # The kernel would read out of bounds.
             raise DataError(f"a block of X has {X.shape[1]} columns, not {self.n_features}")
-        if self.keeps_sparse(X := _check_sparse(X)):
+        X = _check_sparse(X)
+        if self.keeps_sparse(X):
             return self._bin_sparse(X)
         from dask_dml.ensemble._kernels.bins import map_to_bins
 
@@ -313,25 +324,40 @@ class Binner:
 
         def fill(first: int) -> None:
             batch = slice(first, first + batch_size)
-            arguments = self.columns, self.edges, self.starts, self.is_category, n_narrow
-            map_to_bins(as_floats(X[batch]), *arguments, bins[batch])
+            map_to_bins(
+                as_floats(X[batch]),
+                columns=self.columns,
+                bin_thresholds=self.edges,
+                starts=self.starts,
+                is_category=self.is_category,
+                n_narrow=n_narrow,
+                bins=bins[batch],
+            )
 
         starts = range(0, len(bins), batch_size)
         if min(n_threads, len(starts)) > 1:
             with ThreadPoolExecutor(n_threads) as pool:
-                deque(pool.map(fill, starts), maxlen=0)
+                list(pool.map(fill, starts))  # Reading the results raises the threads' errors.
         else:
-            deque(map(fill, starts), maxlen=0)
+            for start in starts:
+                fill(start)
         return bins
 
-    def _bin_sparse(self, X: Any) -> Any:
+    def _bin_sparse(self, X: Csr) -> Csr:
         from dask_dml.ensemble._kernels.bins import map_stored_values_to_bins
 
         X = X[:, self.columns]
         stored = np.empty(X.nnz, np.uint8)
         features = X.indices.astype(np.int64)
-        thresholds = self.edges, self.starts, self.is_category
-        map_stored_values_to_bins(X.data.astype(np.float64), features, *thresholds, stored)
+        map_stored_values_to_bins(
+            X.data.astype(np.float64),
+            features=features,
+            bin_thresholds=self.edges,
+            starts=self.starts,
+            is_category=self.is_category,
+            bins=stored,
+        )
+        # After this XOR, the values in the zero bin are 0, and need not be stored.
         stored ^= self.layout.zero_bins.astype(np.uint8)[features]
         bins = scipy.sparse.csr_array((stored, X.indices, X.indptr), shape=X.shape)
         bins.eliminate_zeros()
@@ -339,17 +365,23 @@ class Binner:
 
     def find_new_values(self, other: Binner) -> NDArray[np.intp]:
         """Return the columns of X in which many of ``other``'s bins lie outside all of ours."""
-        lowest, highest = np.full((2, self.n_features), [[np.inf], [-np.inf]])
-        own = np.repeat(self.columns, np.diff(self.starts))
-        np.fmin.at(lowest, own, self.edges)
-        np.fmax.at(highest, own, self.edges)
-        columns = np.repeat(other.columns, np.diff(other.starts))
-        is_new = (other.edges < lowest[columns]) | (other.edges > highest[columns])
+        # A threshold is new if it is outside the range of this binner's thresholds for its column.
+        lowest = np.full(self.n_features, np.inf)
+        highest = np.full(self.n_features, -np.inf)
+        columns = np.repeat(self.columns, np.diff(self.starts))
+        np.fmin.at(lowest, columns, self.edges)
+        np.fmax.at(highest, columns, self.edges)
+        other_columns = np.repeat(other.columns, np.diff(other.starts))
+        is_new = (other.edges < lowest[other_columns]) | (other.edges > highest[other_columns])
+
+        # A category is new if this binner lacks it.
         for j in np.flatnonzero(other.is_category):
             span = slice(other.starts[j], other.starts[j] + other.sizes[j] - 1)
-            is_new[span] = ~np.isin(other.edges[span], self.edges[own == other.columns[j]])
-        n_new, n_all = (
-            np.bincount(columns, m, self.n_features) for m in (is_new, ~np.isnan(other.edges))
+            is_new[span] = ~np.isin(other.edges[span], self.edges[columns == other.columns[j]])
+
+        n_new = np.bincount(other_columns, weights=is_new, minlength=self.n_features)
+        n_all = np.bincount(
+            other_columns, weights=~np.isnan(other.edges), minlength=self.n_features
         )
         return np.flatnonzero(n_new > _NEW_BINS_FRACTION * n_all)
 
@@ -362,32 +394,53 @@ def bin_source(source: Source, binner: Binner) -> Source:
     """
     names = tuple(f"bin{i}" for i in range(binner.width))
     if isinstance(source, ArraySource):
-        bins = binner(source.X, n_cores())
-        weight = source.sample_weight
-        n_rows = len(source.y)
-        if source.offset is not None:
-            weight = _join_offset(source.offset, weight)
-        n_useful = 2 ** (max(bins.size // _MIN_BLOCK_VALUES, 1).bit_length() - 1)
-        n_blocks = max(-(-n_rows // _BLOCK_ROWS), min(_MIN_BLOCKS, n_useful, n_rows))
-        chunks = tuple(np.diff(np.arange(n_blocks + 1) * n_rows // n_blocks).tolist())
-        return replace(source, X=bins, sample_weight=weight, feature_names=names, row_chunks=chunks)
+        return _bin_in_memory(source, binner, names)
     assert isinstance(source, DaskSource)
+    return _bin_lazily(source, binner, names)
+
+
+def _bin_in_memory(source: ArraySource, binner: Binner, names: tuple[str, ...]) -> Source:
+    bins = binner(source.X, n_cores())
+    weight = source.sample_weight
+    if source.offset is not None:
+        weight = _join_offset(source.offset, weight)
+    chunks = _choose_row_chunks(n_rows=len(source.y), n_values=bins.size)
+    return replace(source, X=bins, sample_weight=weight, feature_names=names, row_chunks=chunks)
+
+
+def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
+    """Divide in-memory data into blocks of about equal length; see `_BLOCK_ROWS`."""
+    n_needed = math.ceil(n_rows / _BLOCK_ROWS)
+    n_worthwhile = max(n_values // _MIN_BLOCK_VALUES, 1)
+    n_worthwhile = 2 ** (n_worthwhile.bit_length() - 1)  # rounded down to a power of two
+    n_blocks = max(n_needed, min(_MIN_BLOCKS, n_worthwhile, n_rows))
+    edges = np.arange(n_blocks + 1) * n_rows // n_blocks
+    return tuple(np.diff(edges).tolist())
+
+
+def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> Source:
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
     (X,) = source.parts
     lazy_weight = source.sample_weight
-    rows = X.chunks[0]
+    row_chunks = X.chunks[0]
     meta = np.empty((0, 0), np.uint8)
     row_bytes = float(binner.width)
     if binner.keeps_sparse(X._meta):  # Its CSR and CSC copies together are about as large as X.
         meta = empty_csr(0, meta.dtype)
         row_bytes = sum(source.block_nbytes) / X.shape[0]
     to_bins = sent_once_if_large(partial(binner))
-    chunks = (rows, (binner.width,))
+    chunks = (row_chunks, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     if source.offset is not None:
-        options: Any = {"new_axis": 1, "chunks": (rows, (2,)), "meta": np.empty((0, 2))}
-        lazy_weight = da.map_blocks(_join_offset, source.offset, lazy_weight, **options)
+        lazy_weight = da.map_blocks(
+            _join_offset,
+            source.offset,
+            lazy_weight,
+            new_axis=1,
+            chunks=(row_chunks, (2,)),
+            meta=np.empty((0, 2)),
+        )
     # While a chunk is being binned, its raw values are also in memory, at up to 8 bytes each.
     raw_row_bytes = row_bytes if is_csr(meta) else 8.0 * X.shape[1]
     return replace(
@@ -395,8 +448,8 @@ def bin_source(source: Source, binner: Binner) -> Source:
         parts=(bins,),
         sample_weight=lazy_weight,
         feature_names=names,
-        known_nbytes=tuple(n * (row_bytes + ROW_BYTES) for n in rows),
-        read_nbytes=max(source.read_nbytes, raw_row_bytes * max(rows)),
+        known_nbytes=tuple(n * (row_bytes + ROW_BYTES) for n in row_chunks),
+        read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
         state_row_bytes=ROW_BYTES,
         min_parts=_MIN_BLOCKS,
     )
@@ -420,8 +473,34 @@ class BinnedSummaryQuery(DataSummaryQuery):
 
     def __call__(self, block: Block) -> DataSummary:
         X = as_csr(block.X) if is_csr(block.X) else block.X
-        plain = block._replace(X=X, sample_weight=split_offset(block.sample_weight)[0])
+        weight, _ = split_offset(block.sample_weight)
+        plain = block._replace(X=X, sample_weight=weight)
         return DataSummaryQuery.__call__(self, plain)
+
+
+def _learn_numeric_thresholds(
+    sample: BinningSample, max_bins: int, min_samples_leaf: int, equal_width_fraction: float
+) -> dict[int, Array]:
+    """Return the bin thresholds of each column that a tree could split."""
+    n_rows = sample.rows.shape[0]
+    # This is `min_samples_leaf`, scaled from the whole dataset to the subsample.
+    min_samples = max(min_samples_leaf * n_rows // max(sample.n_rows, 1), 1)
+    columns = _list_columns(sample.rows, min_samples)
+    compute_thresholds = partial(
+        _compute_bin_thresholds,
+        n_rows=n_rows,
+        max_bins=max_bins,
+        min_samples=min_samples,
+        equal_width_fraction=equal_width_fraction,
+    )
+    # For short columns, threads would spend their time waiting for the GIL.
+    if n_rows >= _THREADED_ROWS and not is_csr(sample.rows):
+        with ThreadPoolExecutor(n_cores()) as pool:
+            results = list(pool.map(compute_thresholds, columns.values()))
+    else:
+        results = [compute_thresholds(values) for values in columns.values()]
+    pairs = zip(columns, results, strict=True)
+    return {column: thresholds for column, thresholds in pairs if thresholds is not None}
 
 
 def _list_columns(rows: Any, min_samples: int) -> dict[int, Array]:
@@ -447,28 +526,20 @@ def _compute_bin_thresholds(
     Returns None if no split could put ``min_samples`` samples on each side.
     """
     n_zeros = n_rows - int(np.count_nonzero(values))
-    ordered = np.sort(np.append(values, values.dtype.type(0)) if len(values) < n_rows else values)
-    n_missing = len(ordered) - int(np.searchsorted(ordered, np.nan))
-    ordered = ordered[: len(ordered) - n_missing]
-    firsts = np.flatnonzero(np.append(len(ordered) > 0, ordered[1:] != ordered[:-1]))
-    # We use float64, because a threshold may have to lie between two adjacent float32 values.
-    distinct = ordered[firsts].astype(np.float64)
-    counts = np.diff(firsts, append=len(ordered))
-    counts[distinct == 0.0] = n_zeros
-    if n_rows - max(n_missing, counts.max(initial=0)) < min_samples:
+    distinct, counts, n_missing = _count_distinct(values, n_rows, n_zeros)
+    n_most_frequent = max(n_missing, counts.max(initial=0))
+    if n_rows - n_most_frequent < min_samples:
         return None
     if n_zeros >= _SPARSE_FRACTION * n_rows:
         max_bins = min(max_bins, 3 + (n_rows - n_zeros) // _SPARSE_BIN_SAMPLES)
+
+    # A threshold follows each of the values `distinct[last]`.
     last = np.arange(len(distinct) - 1)
     if len(distinct) > max_bins:
         n_even = int(equal_width_fraction * max_bins)
         last = _divide_by_frequency(counts, max_bins - n_even)
         if n_even:
-            finite = distinct[np.isfinite(distinct)]
-            steps = np.arange(1, n_even + 1) / (n_even + 1)
-            grid = (1.0 - steps) * finite[0] + steps * finite[-1]
-            below = np.clip(np.searchsorted(distinct, grid) - 1, 0, len(distinct) - 2)
-            last = np.union1d(last, below)
+            last = np.union1d(last, _divide_by_width(distinct, n_even))
     # Each threshold is the midpoint of two adjacent values. If one of them is infinite, so is the
     # midpoint, and `nan_to_num` replaces it with a finite number.
     if len(distinct) and np.isinf(distinct[[0, -1]]).any():
@@ -477,14 +548,44 @@ def _compute_bin_thresholds(
     return np.asarray(0.5 * distinct[last] + 0.5 * distinct[last + 1])
 
 
+def _count_distinct(
+    values: Array, n_rows: int, n_zeros: int
+) -> tuple[Array, NDArray[np.intp], int]:
+    """Return a feature's sorted distinct values, the count of each, and the count of NaN."""
+    if len(values) < n_rows:  # One zero stands in for those that a sparse column does not store.
+        values = np.append(values, values.dtype.type(0))
+    ordered = np.sort(values)
+    n_present = int(np.searchsorted(ordered, np.nan))  # NaN sorts last.
+    ordered = ordered[:n_present]
+    is_first = np.ones(n_present, np.bool_)
+    is_first[1:] = ordered[1:] != ordered[:-1]
+    firsts = np.flatnonzero(is_first)
+    # We use float64, because a threshold may have to lie between two adjacent float32 values.
+    distinct = ordered[firsts].astype(np.float64)
+    counts = np.diff(firsts, append=n_present)
+    counts[distinct == 0.0] = n_zeros
+    return distinct, counts, len(values) - n_present
+
+
+def _divide_by_width(distinct: Array, n_thresholds: int) -> NDArray[np.intp]:
+    """Space thresholds evenly, and return the index of the last distinct value below each."""
+    finite = distinct[np.isfinite(distinct)]
+    steps = np.arange(1, n_thresholds + 1) / (n_thresholds + 1)
+    grid = (1.0 - steps) * finite[0] + steps * finite[-1]
+    return np.asarray(np.clip(np.searchsorted(distinct, grid) - 1, 0, len(distinct) - 2))
+
+
 def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.intp]:
     """Return the index of the last distinct value in every bin but the last."""
     top_counts = np.sort(counts)[::-1][:n_bins]
     # `sizes[k]` is the mean number of samples in the remaining bins, if each of the k most frequent
     # values gets a bin to itself.
     sizes = (counts.sum() - np.cumsum(top_counts) + top_counts) / np.arange(n_bins, 0, -1)
-    weights = np.minimum(counts / sizes[np.argmax(top_counts <= sizes)], 1.0)
-    return np.flatnonzero(np.diff(np.floor(np.cumsum(weights) - 0.5 * weights)))
+    n_frequent = np.argmax(top_counts <= sizes)
+    # Each value takes up a fraction of a bin, and belongs to the bin that its middle falls into.
+    fractions = np.minimum(counts / sizes[n_frequent], 1.0)
+    bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions)
+    return np.flatnonzero(np.diff(bin_of_value))
 
 
 def _pad_thresholds(thresholds: Array) -> Array:

@@ -24,6 +24,7 @@ from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
 from dask_dml._engine.sums import TreeSum
 from dask_dml._matrix.buffer_pool import BufferPool
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._matrix.sampling import is_sampled
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
@@ -46,6 +47,10 @@ _KEPT = frozenset({"X", "kept"})
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
 _MIN_NODES = 256
+# Stands for the number of trees in raw predictions that must be recomputed.
+_INVALID = -1
+# Stands for the number of applied splits while no trees are being grown.
+_NOT_GROWING = -1
 # The blocks in a process share one pool, so that they do not keep megabytes each. It is freed with
 # the last of them.
 _pools: WeakValueDictionary[str, BufferPool] = WeakValueDictionary()
@@ -64,7 +69,9 @@ class BlockSamples(NamedTuple):
     @property
     def is_training(self) -> NDArray[np.bool_]:
         """Which samples the trees may be trained on."""
-        return ~self.is_validation & (True if self.weight is None else self.weight > 0.0)
+        if self.weight is None:
+            return ~self.is_validation
+        return ~self.is_validation & (self.weight > 0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +100,14 @@ class InitBlockState(Step):
         given_weight, offset = split_offset(block.sample_weight)
         target, weight, _ = self.encoder.encode(block.y, given_weight)
         is_validation = is_sampled(first, len(target), self.validation_fraction, self.seed)
-        samples = BlockSamples(first, n_total, target, weight, offset, is_validation)
+        samples = BlockSamples(
+            first=first,
+            n_total=n_total,
+            target=target,
+            weight=weight,
+            offset=offset,
+            is_validation=is_validation,
+        )
         return self.kind(samples, self.layout)
 
 
@@ -124,7 +138,9 @@ class StartTrees(Query[Any]):
 
     @property
     def delta(self) -> Self:
-        last = self.last and self.last._replace(splits=self.last.splits.after(self.last.n_known))
+        last = self.last
+        if last is not None:
+            last = last._replace(splits=last.splits.after(last.n_known))
         return replace(self, trees=None, last=last)
 
     def __call__(self, block: Block) -> Any:
@@ -181,6 +197,8 @@ class HistogramQuery(Query[A]):
             histograms = built if histograms is None else histograms + built
             numbers += [block.number for block in batch]
             del batch, built  # free the memory before the next batch is read
+
+        # The sum expects a term for each block, so the first gets everything and the others zero.
         first, *others = sorted(numbers)
         total = TreeSum[A](n_blocks)
         total.add((0, first), histograms)
@@ -214,8 +232,15 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArra
         layout = states[0].layout
         n_rows = max(len(state.samples.target) for state in states)
         scratch = states[0].buffer_pool.empty((2 * n_rows,), np.int32)
-        new = np.array(n_done, np.int64), splits.table, splits.bitsets
-        partition_samples(addresses, layout.n_narrow, layout.zero_bins, *new, scratch)
+        partition_samples(
+            addresses,
+            n_narrow=layout.n_narrow,
+            zero_bins=layout.zero_bins,
+            n_done=np.array(n_done, np.int64),
+            splits=splits.table,
+            bitsets=splits.bitsets,
+            scratch=scratch,
+        )
         for state in states:
             state.n_splits = max(splits.first + len(splits.table), state.n_splits)
     return addresses
@@ -225,33 +250,39 @@ class _BinnedData:
     """A block's binned data in the forms that the kernels read; see `BlockAddresses`."""
 
     def __init__(self, bins: Any, layout: BinLayout, has_column_copy: bool) -> None:
-        self.given = bins
+        self.bins = bins
         if isinstance(bins, np.ndarray):
             by_rows = np.ascontiguousarray(bins)
             by_columns = np.asfortranarray(bins) if has_column_copy else by_rows
+            # The addresses are valid only as long as these arrays are referenced.
             self._arrays: Sequence[NDArray[Any]] = by_rows, by_columns
-            self.addresses = (
-                by_rows.ctypes.data,
-                0,
-                by_columns.ctypes.data,
-                *by_columns.strides,
-                0,
-                0,
-            )
+            row_stride, column_stride = by_columns.strides
+            self.address_fields = {
+                "row_bins": by_rows.ctypes.data,
+                "row_starts": 0,
+                "column_bins": by_columns.ctypes.data,
+                "row_stride": row_stride,
+                "column_stride": column_stride,
+                "column_starts": 0,
+                "column_rows": 0,
+            }
             return
+
+        # Sparse data stores each bin XOR its feature's zero bin, which is undone here.
         csc = bins.tocsc()
         zero_bins = layout.zero_bins
-        self._arrays = (
-            (layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])).astype(
-                np.uint32
-            ),
-            bins.indptr.astype(np.int64),
-            csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
-            csc.indptr.astype(np.int64),
-            csc.indices.astype(np.int32),
-        )
-        row_bins, row_starts, column_bins, *csc_indices = (a.ctypes.data for a in self._arrays)
-        self.addresses = row_bins, row_starts, column_bins, 1, 0, *csc_indices
+        row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
+        row_bins = row_bins.astype(np.uint32)
+        arrays = {
+            "row_bins": row_bins,
+            "row_starts": bins.indptr.astype(np.int64),
+            "column_bins": csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
+            "column_starts": csc.indptr.astype(np.int64),
+            "column_rows": csc.indices.astype(np.int32),
+        }
+        self._arrays = list(arrays.values())
+        self.address_fields = {name: array.ctypes.data for name, array in arrays.items()}
+        self.address_fields.update(row_stride=1, column_stride=0)
 
 
 class TreeBlockState:
@@ -270,15 +301,14 @@ class TreeBlockState:
         self.lock = threading.Lock()
         self._predictions_lock = threading.Lock()
         self.buffer_pool = _pools.setdefault("shared", BufferPool())
-        # Number of trees included in `raw_predictions`, or -1 if that array must be recomputed.
-        self._n_finished = -1
+        self._n_finished = _INVALID  # number of trees included in `raw_predictions`
         self.raw_predictions = np.empty((0, 0))  # one row per output
         self._baseline = np.empty(0)  # the baseline that the raw predictions started from
         self._data: _BinnedData | None = None
-        # How many splits of the current trees have been applied, or -1 if none are being grown.
-        self.n_splits = -1
+        self.n_splits = _NOT_GROWING  # how many splits of the current trees have been applied
         # See `BlockAddresses` for these three arrays.
-        self.sample_indices = self._contributions = np.empty((0, 0), np.int32)
+        self.sample_indices = np.empty((0, 0), np.int32)
+        self._contributions = np.empty((0, 0), np.int32)
         self.spans = np.empty((0, 2, 2), np.int64)
         self._addresses: BlockAddresses | None = None
 
@@ -312,21 +342,26 @@ class TreeBlockState:
         self._addresses = None
 
     def has_started(self, query: StartTrees) -> bool:
-        """Whether the block is growing the trees that ``query`` starts."""
-        return self.n_splits >= 0 and self._count_applied_trees(query) == query.n_finished
+        """Whether `start` has run for this batch of trees, so that its splits can be applied.
 
-    def start(self, bins: Any, query: StartTrees) -> Any:
+        It has not if the block was lost or moved since, or if it last answered for another batch.
+        """
+        is_growing = self.n_splits != _NOT_GROWING
+        return is_growing and self._count_applied_trees(query) == query.n_finished
+
+    def start(self, bins: BlockMatrix, query: StartTrees) -> Any:
         """Prepare for the next batch of trees, and return the loss of the trees so far."""
         with self._predictions_lock:
             self._update_raw_predictions(bins, query)
-        if self._data is None or self._data.given is not bins:
+        if self._data is None or self._data.bins is not bins:
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
             self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
         result, is_drawn = self._begin_trees(query.objective, query.n_finished)
-        shape = len(self._contributions), len(self.samples.target)
+        n_trees = len(self._contributions)
+        shape = n_trees, len(self.samples.target)
         if self.sample_indices.shape != shape:
             self.sample_indices = np.empty(shape, np.int32)
-        self._reserve_nodes(shape[0])
+        self._reserve_nodes(n_trees)
         init_sample_indices(is_drawn, self.sample_indices, self.spans)
         self.n_splits = 0
         self._addresses = None
@@ -343,11 +378,11 @@ class TreeBlockState:
         """Return the raw predictions without any trees."""
         raise NotImplementedError
 
-    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Any) -> None:
+    def _add_trees(self, bins: BlockMatrix, trees: Trees, first: int, objective: Any) -> None:
         """Add the predictions of the trees from index ``first`` onwards."""
         raise NotImplementedError
 
-    def _update_raw_predictions(self, bins: Any, query: StartTrees) -> None:
+    def _update_raw_predictions(self, bins: BlockMatrix, query: StartTrees) -> None:
         """Bring the raw predictions up to date with the finished trees.
 
         If this block took part in growing the trees that must be added, it already knows each
@@ -355,36 +390,45 @@ class TreeBlockState:
         """
         n_applied = self._count_applied_trees(query)
         last = query.last
-        if last and not (
-            self.n_splits >= last.splits.first and n_applied == query.n_finished - last.n_trees >= 0
-        ):
-            last = None
-        if last is None and n_applied != query.n_finished and query.trees is None:
-            raise StaleBlockError
-        self._n_finished = -1  # This marks the predictions invalid in case the update fails.
-        if last is not None:
+        # The predictions are marked invalid during an update, in case it fails half way.
+        if last is not None and self._knows_leaves(last, n_applied, query.n_finished):
+            self._n_finished = _INVALID
             partition_blocks([self], last.splits)
             self._add_leaves(last)
         elif n_applied != query.n_finished:
-            assert query.trees is not None
-            if not 0 <= n_applied < query.n_finished:
+            if query.trees is None:
+                raise StaleBlockError
+            self._n_finished = _INVALID
+            is_ahead = n_applied > query.n_finished  # An old query has come late.
+            if n_applied == _INVALID or is_ahead:
                 self.raw_predictions = self._reset_raw_predictions(query.objective)
-                n_applied = 0
                 self._baseline = query.objective.baseline
+                n_applied = 0
             if n_applied < query.n_finished:
                 self._add_trees(bins, query.trees, n_applied, query.objective)
         self._n_finished = query.n_finished
-        self.n_splits = -1
+        self.n_splits = _NOT_GROWING
+
+    def _knows_leaves(self, last: GrownTrees, n_applied: int, n_finished: int) -> bool:
+        """Whether the block was growing the ``last`` trees, and needs only the splits sent now."""
+        lacks_only_last_trees = n_applied != _INVALID and n_applied + last.n_trees == n_finished
+        has_earlier_splits = self.n_splits >= last.splits.first
+        return lacks_only_last_trees and has_earlier_splits
 
     def _count_applied_trees(self, query: StartTrees) -> int:
-        """Return how many trees the raw predictions include, or -1 if they must be recomputed."""
-        is_same = self._baseline.tobytes() == query.objective.baseline.tobytes()
-        return self._n_finished if is_same else -1
+        """Return how many trees the raw predictions include, or `_INVALID`."""
+        has_same_baseline = self._baseline.tobytes() == query.objective.baseline.tobytes()
+        return self._n_finished if has_same_baseline else _INVALID
 
     def _add_leaves(self, grown: GrownTrees) -> None:
         spans = np.ascontiguousarray(self.spans[grown.leaves, self._updated_groups])
-        leaves = spans, grown.outputs, grown.values
-        add_leaf_values(self.sample_indices.ravel(), *leaves, self.raw_predictions)
+        add_leaf_values(
+            self.sample_indices.ravel(),
+            spans=spans,
+            outputs=grown.outputs,
+            values=grown.values,
+            raw_predictions=self.raw_predictions,
+        )
 
     def _reserve_nodes(self, n_nodes: int) -> None:
         if n_nodes > len(self.spans):
@@ -398,6 +442,11 @@ class TreeBlockState:
         self._reserve_nodes(n_nodes)
         if self._addresses is None:
             assert self._data is not None
-            own = (a.ctypes.data for a in (self.sample_indices, self.spans, self._contributions))
-            self._addresses = BlockAddresses(len(self.samples.target), *own, *self._data.addresses)
+            self._addresses = BlockAddresses(
+                n_samples=len(self.samples.target),
+                sample_indices=self.sample_indices.ctypes.data,
+                spans=self.spans.ctypes.data,
+                contributions=self._contributions.ctypes.data,
+                **self._data.address_fields,
+            )
         return self._addresses

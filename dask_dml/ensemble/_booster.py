@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,14 +18,14 @@ from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import InitBlockState, StartTrees
-from dask_dml.ensemble._early_stopping import EarlyStopping
+from dask_dml.ensemble._early_stopping import LOSSES, EarlyStopping
 from dask_dml.ensemble._gradients import (
     BoostingObjective,
     BoostingSums,
     BuildHistograms,
     BuildResidualHistograms,
 )
-from dask_dml.ensemble._grower import TreeGrower, TreeParameters
+from dask_dml.ensemble._grower import TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._kernels.histograms import (
     HESSIANS,
     GradientStats,
@@ -81,21 +82,23 @@ class _BaselineSearch:
     def improve(self, baseline: float, stats: GradientStats) -> float:
         """Return a better baseline, or the same one if the search has ended."""
         slope = stats.signed_gradient
-        self._n_steps = self._n_steps + 1
-        if (
-            abs(slope) <= _BASELINE_TOL * stats.total_gradient
-            or self._n_steps > _MAX_BASELINE_STEPS
-        ):
+        self._n_steps += 1
+        has_converged = abs(slope) <= _BASELINE_TOL * stats.total_gradient
+        if has_converged or self._n_steps > _MAX_BASELINE_STEPS:
             return baseline
-        self._lower, self._upper = (self._lower, baseline) if slope > 0 else (baseline, self._upper)
+        if slope > 0:
+            self._upper = baseline
+        else:
+            self._lower = baseline
         step = min(abs(slope) / max(stats.total_hessian, _TINY), self._max_step)
         better = baseline - math.copysign(step, slope)
-        self._max_step = 2.0 * self._max_step
-        is_inside = self._lower <= better <= self._upper
-        return float(round_mantissa(better if is_inside else 0.5 * (self._lower + self._upper)))
+        self._max_step *= 2.0
+        if not self._lower <= better <= self._upper:
+            better = 0.5 * (self._lower + self._upper)
+        return float(round_mantissa(better))
 
 
-def round_mantissa(values: Any) -> Array:
+def round_mantissa(values: Array | float) -> Array:
     """Round to 32 significant bits, to make the values reproducible.
 
     The lower bits hold rounding errors that vary with the block sizes and the CPU.
@@ -131,9 +134,11 @@ class BoostingSolver(EnsembleSolver):
         self._n_trees = len(objective.baseline)
         self._n_bins = int(parameters.layout.offsets[-1])
         self._max_step = math.inf if objective.loss.link == "identity" else _MAX_STEP
-        is_unknown = not objective.loss.has_value  # so its raw predictions may be logarithms
-        self._baseline_search = _BaselineSearch(_MAX_STEP if is_unknown else self._max_step)
-        self._packed_dtype = self._dtype = choose_histogram_dtype(setup.summary.n_rows)
+        # The raw predictions of a user's loss may be logarithms, even with the identity link.
+        is_custom = not objective.loss.has_value
+        self._baseline_search = _BaselineSearch(_MAX_STEP if is_custom else self._max_step)
+        self._packed_dtype = choose_histogram_dtype(setup.summary.n_rows)
+        self._dtype = self._packed_dtype  # of the current trees' histograms
         self._split_settings = settings.splits
         self._scales: NDArray[Any] = np.empty(0)
         # The histograms of the current trees' nodes. Their memory is reused for later trees.
@@ -141,7 +146,7 @@ class BoostingSolver(EnsembleSolver):
         self._n_pooled = 0
         # With a quantile loss, the ongoing search for the residual quantiles that will become the
         # leaf values or the baseline.
-        self._search: QuantileSearch | None = None
+        self._quantile_search: QuantileSearch | None = None
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
 
     def start(self) -> EnsembleState:
@@ -157,26 +162,36 @@ class BoostingSolver(EnsembleSolver):
         return self._objective._replace(baseline=state.baseline)
 
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
-        if self._search is None:
+        make_query: Callable[..., BuildHistograms]
+        if self._quantile_search is None:
             node_bytes = 3 * self._n_bins * self._dtype.itemsize
-            built = grower.pending[: max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)]
+            max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)
+            built = grower.pending[:max_nodes]
+            make_query = BuildHistograms
         else:
-            built = self._search.leaves
+            built = self._quantile_search.leaves
+            make_query = partial(BuildResidualHistograms, upper=self._quantile_search.upper)
         nodes = np.empty((len(built), 2), np.int64)
-        nodes[:, 0], nodes[:, 1] = built, grower.table.nodes["tree"][built]
-        arguments = start, grower.splits, grower.n_known, nodes, self._scales, self._dtype
-        if self._search is None:
-            return BuildHistograms(*arguments)
-        return BuildResidualHistograms(*arguments, self._search.upper)
+        nodes[:, 0] = built
+        nodes[:, 1] = grower.table.nodes["tree"][built]
+        return make_query(
+            start=start,
+            splits=grower.splits,
+            n_known=grower.n_known,
+            nodes=nodes,
+            scales=self._scales,
+            dtype=self._dtype,
+        )
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
         if isinstance(result, BoostingSums):
             return self._start_trees(state, self._add_validation_set(query, result))
         grower = self._grower
         assert grower is not None
-        if self._search is not None:
-            self._search.narrow(result.sums[:, HESSIANS])
-            values = self._search.values
+        if self._quantile_search is not None:
+            # The hessians of a pinball loss are 1, so their sums are the sample weights.
+            self._quantile_search.narrow(result.sums[:, HESSIANS])
+            values = self._quantile_search.values
             return state if values is None else self._use_quantiles(state, grower, values)
         self._find_best_splits(grower, result.sums)
         smaller = grower.split(len(result.sums))
@@ -184,40 +199,59 @@ class BoostingSolver(EnsembleSolver):
         if not len(grower.pending):
             if self._quantile is None:
                 return self._finish_trees(state, grower)
-            self._search = QuantileSearch(self._quantile, grower.leaves)
+            self._quantile_search = QuantileSearch(self._quantile, grower.leaves)
         return state if state.is_between else replace(state, is_between=True)
 
     def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
         for block in self._validation_blocks:
+            # Validation samples must not influence the quantization of the gradients.
             sums += replace(query(block), magnitudes=sums.magnitudes[:0])
         return sums
 
     def _start_trees(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
-        """Record the losses after the latest trees, decide whether to stop, and start the next."""
+        """Record the losses after the latest trees, decide whether to stop, and start the next.
+
+        Before the first tree, this may instead take one step in the search for the baseline.
+        """
         self._scales, self._dtype = sums.choose_scales(self._packed_dtype)
         if not self._objective.loss.has_value and sums.stats[0].total_hessian <= 0.0:
             raise IncompatibleError(
                 "loss returned a hessian of 0 for every sample, so no tree can be grown: for a "
                 "loss without curvature, return a constant such as 1"
             )
-        self._has_baseline |= len(state.trees) > 0  # The fit may have resumed from a checkpoint.
+
+        if len(state.trees) > 0:  # The fit may have resumed from a checkpoint.
+            self._has_baseline = True
         if not self._has_baseline and self._quantile is None:
             baseline = self._baseline_search.improve(float(state.baseline[0]), sums.stats[0])
             if baseline != state.baseline[0]:
                 return replace(state, baseline=np.array([baseline]), is_between=True)
             self._has_baseline = True
+
+        self._grower = self._prepare_growth(state, sums)
+        if not self._has_baseline and self._quantile is not None:
+            self._quantile_search = QuantileSearch(self._quantile, self._grower.pending)
+            return replace(state, is_between=True)
+        return self._record_iteration(state, sums)
+
+    def _prepare_growth(self, state: EnsembleState, sums: BoostingSums) -> TreeGrower:
+        """Reset the split settings and the pool for the next trees, and return their grower."""
         if self._objective.loss.has_relative_hessian:
             mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
             min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
             self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
         max_value = self._max_step / self._settings.learning_rate
         self._n_pooled = 0
-        self._grower = self._make_grower(
-            state.trees, self._n_trees, _FINAL_SPLITS_FRACTION, 1, max_value
+        return self._make_grower(
+            state.trees,
+            self._n_trees,
+            final_fraction=_FINAL_SPLITS_FRACTION,
+            n_values=1,
+            max_value=max_value,
         )
-        if not self._has_baseline and self._quantile is not None:
-            self._search = QuantileSearch(self._quantile, self._grower.pending)
-            return replace(state, is_between=True)
+
+    def _record_iteration(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
+        """Add the latest losses and scores to the curve, and decide whether to stop."""
         n_iter = len(state.trees) // self._n_trees
         # After a warm start or resuming from a checkpoint, the last row of `curve` is recomputed.
         row = self.stopping.evaluate(sums.means, sums.scores, state.trees, state.baseline)
@@ -240,18 +274,21 @@ class BoostingSolver(EnsembleSolver):
         self, state: EnsembleState, grower: TreeGrower, quantiles: Array
     ) -> EnsembleState:
         """Set the leaf values to the quantiles of their residuals, or correct the baseline."""
-        self._search = None
+        self._quantile_search = None
         if self._has_baseline:
             grower.set_leaf_values(quantiles)
             return self._finish_trees(state, grower)
         # The search has limited precision, so we keep correcting the baseline until the quantile of
         # the residuals is zero.
-        self._grower, self._has_baseline = None, quantiles[0] == 0.0 or math.isinf(quantiles[0])
-        return replace(state, baseline=state.baseline + (0.0 if self._has_baseline else quantiles))
+        self._grower = None
+        self._has_baseline = quantiles[0] == 0.0 or math.isinf(quantiles[0])
+        correction = 0.0 if self._has_baseline else quantiles
+        return replace(state, baseline=state.baseline + correction)
 
     def _finish_trees(self, state: EnsembleState, grower: TreeGrower) -> EnsembleState:
         outputs = np.arange(self._n_trees, dtype=np.int64)
-        return self._add_batch(state, *grower.finish(outputs, self._settings.learning_rate))
+        trees, grown = grower.finish(outputs, shrinkage=self._settings.learning_rate)
+        return self._add_batch(state, trees, grown)
 
     def _find_best_splits(self, grower: TreeGrower, histograms: Integers) -> None:
         """Examine the pending nodes whose histograms have arrived, and their siblings."""
@@ -259,22 +296,22 @@ class BoostingSolver(EnsembleSolver):
         built = grower.pending[:n_built]
         n_per_task = max(_TASK_BINS // self._n_bins, 1)
         first_slot = self._reserve_histograms(n_built)
-        first_child = grower.reserve(4 * n_built)
+        first_child = grower.reserve(4 * n_built)  # A node and its sibling have four children.
         is_allowed = self._select_features(grower, built)
 
         def search(first: int) -> None:
             stop = first + n_per_task
             find_best_splits(
                 histograms[first:stop],
-                built[first:stop],
-                first_slot + first,
-                first_child + 4 * first,
-                self._pool,
-                grower.table,
-                self._features,
-                self._split_settings,
-                self._scales,
-                is_allowed[2 * first : 2 * stop],
+                built=built[first:stop],
+                first_slot=first_slot + first,
+                first_child=first_child + 4 * first,
+                pool=self._pool,
+                table=grower.table,
+                features=self._features,
+                settings=self._split_settings,
+                scales=self._scales,
+                is_allowed=is_allowed[2 * first : 2 * stop],
             )
 
         self._helpers.run(search, range(0, n_built, n_per_task))
@@ -285,7 +322,8 @@ class BoostingSolver(EnsembleSolver):
         pool = self._pool
         self._n_pooled += n
         if self._n_pooled > len(pool) or pool.dtype != self._dtype:
-            shape = self._n_pooled * 3 // 2 + 8, 3, self._n_bins
+            capacity = self._n_pooled * 3 // 2 + 8
+            shape = (capacity, 3, self._n_bins)
             wanted_bytes = self._dtype.itemsize * math.prod(shape)
             if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > free_memory_bytes():
                 raise IncompatibleError(
@@ -306,28 +344,42 @@ class BoostingSolver(EnsembleSolver):
         nodes = grower.table.nodes
         n_columns = len(self._features.is_category)
         groups = settings.interaction_groups
-        if not groups and min(settings.tree_feature_fraction, settings.node_feature_fraction) == 1:
+        samples_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
+        if not groups and not samples_features:
             return np.empty((0, n_columns), np.bool_)
-        node_ids = np.column_stack([built, built ^ 1]).ravel()
+        node_ids = with_siblings(built)
         is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
+        # A tree's seed is its root's path, inverted so that it differs from the root's own seed.
         tree_seeds = ~nodes["path"][nodes["tree"][node_ids]]
         is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
-        for node_id, mask in zip(node_ids if groups else (), is_allowed, strict=False):
-            used = set[int]()
-            while nodes["depth"][node_id] > 0:
-                node_id = nodes["parent"][node_id]
-                used.add(int(nodes["column"][node_id]))
-            reachable = frozenset[int]().union(*(group for group in groups if used <= group))
-            mask &= np.bincount([*reachable], minlength=n_columns) > 0
+        if groups:
+            for node_id, mask in zip(node_ids, is_allowed, strict=True):
+                reachable = _list_interacting_features(nodes, node_id, groups)
+                mask &= np.bincount(reachable, minlength=n_columns) > 0
         return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
 
     def describe_difference(self, state: EnsembleState, result: BoostingSums) -> str:
         sums = self._add_validation_set(self.recall(state), result)
-        if not np.array_equal(sums.means, state.curve[-1, :2], equal_nan=True):
+        if not np.array_equal(sums.means, state.curve[-1, LOSSES], equal_nan=True):
             loss = float(sums.means[TRAINING])
             return f"the loss of its trees is {state.value!r} there and {loss!r} here"
         is_same = np.array_equal(sums.gradient_stats, state.sums)
         return "" if is_same else "the loss function gives other gradients there than here"
+
+
+def _list_interacting_features(
+    nodes: NDArray[Any], node_id: int, groups: Sequence[frozenset[int]]
+) -> list[int]:
+    """Return the features that share a group with all those that a node's ancestors split on."""
+    used = set[int]()
+    while nodes["depth"][node_id] > 0:
+        node_id = nodes["parent"][node_id]
+        used.add(int(nodes["column"][node_id]))
+    features = set[int]()
+    for group in groups:
+        if used <= group:
+            features |= group
+    return list(features)
 
 
 def _sample_features(
@@ -336,8 +388,11 @@ def _sample_features(
     """Keep a random ``fraction`` of the allowed features in each row, given a seed for each."""
     if fraction == 1.0:
         return is_allowed
-    n_kept = np.maximum(np.ceil(fraction * is_allowed.sum(axis=1) - 1e-9).astype(np.intp), 1)
+    # The small term keeps a product such as 7.000000000000001 from being rounded up.
+    n_wanted = np.ceil(fraction * is_allowed.sum(axis=1) - 1e-9)
+    n_kept = np.maximum(n_wanted.astype(np.intp), 1)
+    # Each row keeps the features with the lowest random ranks.
     ranks = rank_rows(seeds[:, None] + np.arange(is_allowed.shape[1]).astype(np.uint64))
-    ranks[~is_allowed] = 2**64 - 1
+    ranks[~is_allowed] = np.iinfo(np.uint64).max
     limits = np.sort(ranks, axis=1)[np.arange(len(ranks)), n_kept - 1]
     return np.asarray(is_allowed & (ranks <= limits[:, None]))

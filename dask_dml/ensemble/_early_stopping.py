@@ -34,7 +34,9 @@ from dask_dml.metrics._scorer import is_standard_scorer
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
 _SCORED_TRAINING_ROWS = 10_000
 _SUBSAMPLE_SEED = 7
-SCORES = slice(2, 4)  # the columns of a curve that hold the scores
+# The columns of a curve.
+LOSSES = slice(0, 2)
+SCORES = slice(2, 4)
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +45,8 @@ class _PrintUnlessConfigured(logging.Handler):
     """Writes records to stderr if the application has not configured logging."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if logging.lastResort and not (logger.parent and logger.parent.hasHandlers()):
+        is_configured = logger.parent is not None and logger.parent.hasHandlers()
+        if logging.lastResort and not is_configured:
             logging.lastResort.handle(record)
 
 
@@ -113,9 +116,10 @@ class BlockScorer:
         examples, options, sign = _capture_arguments(scorer, model, raw_predictions, y)
         function: Any = get_metric(scorer)
         if not is_standard_scorer(scorer):
-            return cls(scorer, model, None, sign)
+            return cls(scorer, model, reduction=None, sign=sign)
         function = getattr(sklearn.metrics, function.__name__, function)  # Ours wrap these.
-        metric = Metric(function, [*inspect.signature(function).parameters][:2], options)
+        data_names = list(inspect.signature(function).parameters)[:2]  # such as y_true and y_pred
+        metric = Metric(function, data_names, options)
         return cls(scorer, model, SinglePass.of(metric, examples), sign)
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
@@ -126,17 +130,18 @@ class BlockScorer:
                 continue
             y = samples.target[indices]
             raw = raw_predictions[:, indices].T
-            y = self.model.classes_[y] if isinstance(self.model, _RawClassifier) else y
+            if isinstance(self.model, _RawClassifier):
+                y = self.model.classes_[y]
             weight = None if samples.weight is None else samples.weight[indices]
             if self.reduction is None:
                 summaries[part] = [ScoredSamples(y, raw, weight)]
             else:
-                rows = _capture_arguments(self.scorer, self.model, raw, y)[0]
+                rows, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
                 summaries[part] = self.reduction.summarize(rows._replace(sample_weight=weight))
         return summaries
 
     def finish(self, summary: Any) -> float:
-        """Return the score for the total of one of the two kinds of summary."""
+        """Return the score of the training or the validation set, from the sum of its summaries."""
         if summary is None:
             return math.nan
         if self.reduction is not None:
@@ -148,7 +153,7 @@ class BlockScorer:
 
 
 def _capture_arguments(
-    scorer: Any, model: Any, raw_predictions: Array, y: NDArray[Any]
+    scorer: Any, model: _RawRegressor | _RawClassifier, raw_predictions: Array, y: NDArray[Any]
 ) -> tuple[ScoredSamples, dict[str, Any], float]:
     """Return the data and the options that a scorer passes to its metric, and the metric's sign."""
     captured = []
@@ -158,8 +163,10 @@ def _capture_arguments(
         captured.append((ScoredSamples(y_true, y_pred), options))
         return 1.0
 
+    # A scorer multiplies its metric by its sign, so with a metric of 1 it returns the sign.
     sign = with_metric(scorer, capture)(model, raw_predictions, y)
-    return *captured[0], float(sign)
+    samples, options = captured[0]
+    return samples, options, float(sign)
 
 
 @dataclass(frozen=True)
@@ -196,7 +203,8 @@ class EarlyStopping:
 
     def measure_progress(self, curve: Array) -> float:
         """Return by how much the last ``patience`` iterations improved on the score before them."""
-        if not 0 < self.patience < len(curve) - len(self.initial_curve):
+        n_scores = len(curve) - len(self.initial_curve)
+        if not self.patience or n_scores <= self.patience:
             return math.inf
         before, *recent = self._get_monitored(curve)[-self.patience - 1 :].tolist()
         return float(max(recent) - before)
@@ -205,7 +213,7 @@ class EarlyStopping:
         """Return the number of iterations to keep, which is at least one."""
         n_initial = len(self.initial_curve)
         scores = self._get_monitored(curve)
-        first = 0 if n_initial else 1
+        first = 0 if n_initial else 1  # Without a warm start, the first row has no trees.
         if not self.patience or np.isneginf(scores[first:]).all():
             return len(curve) - 1
         return n_initial + first + int(scores[first:].argmax())
@@ -218,7 +226,8 @@ class EarlyStopping:
                 "is NaN in every iteration, so all trees are kept: check the scorer, and that the "
                 "validation set has samples of each class"
             )
-        if 0 < self.patience < len(scores) and self.score_name and (scores == scores[0]).all():
+        could_stop = 0 < self.patience < len(scores)
+        if could_stop and self.score_name and (scores == scores[0]).all():
             return (
                 f"stayed at {scores[0]:.4g} for {len(scores) - 1} iterations, so the fit stopped "
                 "at its start: raise n_iter_no_change, or use scoring='loss'"
@@ -234,6 +243,5 @@ class EarlyStopping:
         names = [f"{part} {name}" for name in measures for part in ("training", "validation")]
         pairs = zip(names, curve[-1].tolist(), strict=False)
         values = [f"{name} {value:.6g}" for name, value in pairs if not math.isnan(value)]
-        logger.info(
-            "[%d/%d] %s", n_iter, max_iter, ", ".join(values) or "a custom loss has no value"
-        )
+        text = ", ".join(values) if values else "a custom loss has no value"
+        logger.info("[%d/%d] %s", n_iter, max_iter, text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,11 +50,12 @@ _IN_FIT = {
 
 
 def refuse_foreign_names(
-    estimator: Any, names: Iterable[str], error: type[Exception], method: str = ""
+    estimator: object, names: Iterable[str], error: type[Exception], method: str = ""
 ) -> None:
     """Raise ``error`` if any of the names of arguments belongs to LightGBM or XGBoost."""
-    known = OUR_NAMES | _IN_FIT if method == "fit" else OUR_NAMES
-    if advice := [f"for {name}, use {known[name]}" for name in names if name in known]:
+    replacements = (OUR_NAMES | _IN_FIT) if method == "fit" else OUR_NAMES
+    advice = [f"for {name}, use {replacements[name]}" for name in names if name in replacements]
+    if advice:
         raise error(
             f"{type(estimator).__name__} takes scikit-learn's parameter names, not those of "
             f"LightGBM or XGBoost: {'; '.join(advice)}"

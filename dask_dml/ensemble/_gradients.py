@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._loss.losses import Loss
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._matrix.sampling import is_sampled
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples, HistogramQuery, TreeBlockState
@@ -37,6 +39,7 @@ _MIN_PIECE_ROWS = 1024
 _TYPICAL_QUANTILE = 0.9
 _N_MAGNITUDES = 512
 _MAX_LOG_LOSS_HESSIAN = 0.25
+_WITH_HESSIAN = 2  # the `order` of `Loss.evaluate`
 
 
 class BoostingObjective(NamedTuple):
@@ -57,19 +60,18 @@ class BoostingSums:
     loss: Array
     weight: Array
     gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
-    magnitudes: NDArray[
-        np.float32
-    ]  # absolute gradients and hessians of a few samples, shape (m, 2)
+    # The absolute gradients and hessians of a few samples, shape (m, 2).
+    magnitudes: NDArray[np.float32]
     scores: Any = None  # the result of `BlockScorer.summarize`
 
     def __add__(self, other: Self) -> Self:
         stats = GradientStats(*self.gradient_stats).merge(GradientStats(*other.gradient_stats))
         return type(self)(
-            self.loss + other.loss,
-            self.weight + other.weight,
-            np.array(stats),
-            np.concatenate([self.magnitudes, other.magnitudes]),
-            add_summaries(self.scores, other.scores),
+            loss=self.loss + other.loss,
+            weight=self.weight + other.weight,
+            gradient_stats=np.array(stats),
+            magnitudes=np.concatenate([self.magnitudes, other.magnitudes]),
+            scores=add_summaries(self.scores, other.scores),
         )
 
     @property
@@ -97,17 +99,24 @@ class BoostingSums:
         That type is ``dtype``, unless packing the gradients would lose those of typical samples.
         """
         stats = self.stats
-        typical = [_get_typical(sizes) for sizes in self.magnitudes.T]
-        scales = [GradientScale.choose(each, dtype) for each in stats]
-        if not all(scale.resolves(*typical) for scale in scales):
-            scales = [*map(GradientScale.unpacked, stats)]
+        typical_gradient = _get_typical(self.magnitudes[:, 0])
+        typical_hessian = _get_typical(self.magnitudes[:, 1])
+        scales = [GradientScale.choose(tree_stats, dtype) for tree_stats in stats]
+        if not all(scale.resolves(typical_gradient, typical_hessian) for scale in scales):
+            scales = [GradientScale.unpacked(tree_stats) for tree_stats in stats]
             dtype = np.dtype(np.int64)
         return np.array(scales, GRADIENT_SCALE), dtype
 
 
 def _get_typical(sizes: NDArray[np.float32]) -> float:
     positive = np.sort(sizes[sizes > 0.0])
-    return float(positive[int(_TYPICAL_QUANTILE * (len(positive) - 1))]) if len(positive) else 0.0
+    if not len(positive):
+        return 0.0
+    return float(positive[int(_TYPICAL_QUANTILE * (len(positive) - 1))])
+
+
+def _transpose_for_kernel(values: Array | None) -> Array:
+    return np.empty((0, 0)) if values is None else np.ascontiguousarray(values.T)
 
 
 class BoostingBlockState(TreeBlockState):
@@ -124,7 +133,9 @@ class BoostingBlockState(TreeBlockState):
         offset = self.samples.offset
         return objective.baseline[:, None] + (np.zeros(len(target)) if offset is None else offset)
 
-    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Any) -> None:
+    def _add_trees(
+        self, bins: BlockMatrix, trees: Trees, first: int, objective: BoostingObjective
+    ) -> None:
         # If all trees are needed, we use `trees` itself, because it caches its prediction tables.
         missing = trees.take(first, len(trees)) if first else trees
         missing.add_predictions(bins, self.layout, self.raw_predictions)
@@ -132,42 +143,73 @@ class BoostingBlockState(TreeBlockState):
     def _begin_trees(
         self, objective: BoostingObjective, n_finished: int
     ) -> tuple[BoostingSums, NDArray[np.bool_]]:
-        from dask_dml._loss.kernels import make_loss_evaluator
-
         samples = self.samples
         n_trees = len(objective.baseline)
         n_rows = len(samples.target)
-        seed = objective.seed + 1 + n_finished // n_trees
-        is_drawn = samples.is_training & is_sampled(
-            samples.first, n_rows, objective.subsample, seed
-        )
+        iteration = n_finished // n_trees
+        seed = objective.seed + 1 + iteration
+        is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, seed)
+        is_drawn = samples.is_training & is_in_subsample
         if self._contributions.shape != (n_trees, 2 * n_rows):
             self._contributions = np.empty((n_trees, 2 * n_rows), np.int32)
         self._is_quantized = False
         self._seed = objective.seed + n_finished
-        totals = np.zeros((2, 2))
+        return self._compute_gradients(objective, is_drawn), is_drawn[None]
+
+    def _compute_gradients(
+        self, objective: BoostingObjective, is_drawn: NDArray[np.bool_]
+    ) -> BoostingSums:
+        """Store the gradients and hessians of the drawn samples, and sum up the losses of all."""
+        from dask_dml._loss.kernels import make_loss_evaluator
+
+        samples = self.samples
+        n_trees, n_rows = self.raw_predictions.shape
+        loss_sums = np.zeros(2)
+        weight_sums = np.zeros(2)
         stats = np.zeros((len(GradientStats._fields), n_trees))
         evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
-        n_piece = max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)
-        for start in range(0, n_rows, n_piece):
-            batch = slice(start, start + n_piece)
-            terms = evaluate(self.raw_predictions[:, batch].T, samples.target[batch], 2)
+        batch_rows = max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)
+        for start in range(0, n_rows, batch_rows):
+            batch = slice(start, start + batch_rows)
+            terms = evaluate(self.raw_predictions[:, batch].T, samples.target[batch], _WITH_HESSIAN)
             weight = np.empty(0) if samples.weight is None else samples.weight[batch]
-            derivatives = Derivatives._make(
-                np.empty((0, 0)) if part is None else np.ascontiguousarray(part.T)
-                for part in (terms.gradient, terms.hessian, terms.coupling)
+            derivatives = Derivatives(
+                gradient=_transpose_for_kernel(terms.gradient),
+                hessian=_transpose_for_kernel(terms.hessian),
+                coupling=_transpose_for_kernel(terms.coupling),
             )
-            where = is_drawn, start, self._contributions
-            store_gradients(derivatives, weight, *where, GradientStats(*stats))
-            add_losses(terms.loss, weight, samples.is_validation, start, totals[0], totals[1])
+            store_gradients(
+                derivatives,
+                weight=weight,
+                is_drawn=is_drawn,
+                start=start,
+                memory=self._contributions,
+                stats=GradientStats(*stats),
+            )
+            add_losses(
+                terms.loss,
+                weight=weight,
+                is_validation=samples.is_validation,
+                start=start,
+                loss_sums=loss_sums,
+                weight_sums=weight_sums,
+            )
+
         scorer = objective.scorer
         magnitudes = self._sample_magnitudes(objective.loss)
         scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
-        return BoostingSums(totals[0], totals[1], stats, magnitudes, scores), is_drawn[None]
+        return BoostingSums(
+            loss=loss_sums,
+            weight=weight_sums,
+            gradient_stats=stats,
+            magnitudes=magnitudes,
+            scores=scores,
+        )
 
     def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:
         """Return the sizes of the gradients and hessians of evenly spaced samples."""
         samples: BlockSamples = self.samples
+        # We take the samples whose index in the whole dataset is a multiple of an odd step.
         step = max(samples.n_total // _N_MAGNITUDES, 1) | 1
         chosen = slice(-samples.first % step, None, step)
         if loss.link != "logit":
@@ -180,7 +222,8 @@ class BoostingBlockState(TreeBlockState):
 
     def quantize(self, scales: NDArray[Any]) -> None:
         """Pack the gradients, unless that has been done or ``scales`` are for unpacked ones."""
-        if not self._is_quantized and scales[0]["hessian_bits"]:
+        is_packed = scales[0]["hessian_bits"] > 0
+        if is_packed and not self._is_quantized:
             quantize_gradients(self._contributions, self.samples.first, self._seed, scales)
         self._is_quantized = True
 
@@ -191,10 +234,11 @@ class BoostingBlockState(TreeBlockState):
         ranks = rank_residuals(self.samples.target - self.raw_predictions[0])
         if not len(upper):
             return bin_digits(ranks)
-        wanted = np.full(len(ranks), -1)
+        # Each in-bag sample is compared with the upper digit of its leaf. The others match none.
+        upper_of_sample = np.full(len(ranks), -1)
         for (start, stop), digit in zip(self.spans[leaves, IN_BAG], upper, strict=True):
-            wanted[self.sample_indices[0, start:stop]] = digit
-        return bin_digits(ranks, wanted)
+            upper_of_sample[self.sample_indices[0, start:stop]] = digit
+        return bin_digits(ranks, upper_of_sample)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,8 +248,10 @@ class Histograms:
     sums: Integers | None  # shape (nodes, 3, bins); None means that all sums are zero
 
     def __add__(self, other: Self) -> Self:
-        if self.sums is None or other.sums is None:
-            return other if self.sums is None else self
+        if self.sums is None:
+            return other
+        if other.sums is None:
+            return self
         return type(self)(self.sums + other.sums)
 
     @property
@@ -239,11 +285,14 @@ class BuildHistograms(HistogramQuery[Histograms]):
         for state in states:
             state.quantize(self.scales)
         sums = states[0].buffer_pool.empty((len(self.nodes), 3, int(offsets[-1])), self.dtype)
-        arguments = addresses, n_narrow, offsets, self.scales, self.nodes, sums
-        if self.scales[0]["hessian_bits"] and not np.count_nonzero(addresses["row_starts"]):
-            build_packed_histograms(*arguments)
+        is_packed = self.scales[0]["hessian_bits"] > 0
+        is_dense = not np.count_nonzero(addresses["row_starts"])
+        build: Callable[..., None]
+        if is_packed and is_dense:
+            build = build_packed_histograms
         else:
-            build_histograms(states[0].layout.zero_bins, *arguments)
+            build = partial(build_histograms, states[0].layout.zero_bins)
+        build(addresses, n_narrow, offsets, scales=self.scales, nodes=self.nodes, histograms=sums)
         return Histograms(sums)
 
 
@@ -260,6 +309,7 @@ class BuildResidualHistograms(BuildHistograms):
 
     def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
         bins = [state.bin_residuals(self.nodes[:, 0], self.upper) for state in states]
-        addresses["row_bins"] = [each.ctypes.data for each in bins]
+        # The kernel reads these bins in place of the blocks' data, as one dense, wide feature.
+        addresses["row_bins"] = [block_bins.ctypes.data for block_bins in bins]
         addresses["row_starts"] = 0
-        return self._sum(states, addresses, 0, OFFSETS)
+        return self._sum(states, addresses, n_narrow=0, offsets=OFFSETS)

@@ -50,8 +50,13 @@ class TreeParameters:
     def get_limits(self, typical_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
         """Return the limits for one batch of trees; see `GrowthLimits` for the arguments."""
         min_samples = max(self.min_samples_split, 2 * self.min_samples_leaf)
-        sizes = self.max_leaf_nodes - 1.0, float(self.max_depth), float(min_samples)
-        return GrowthLimits(*sizes, typical_gain, final_fraction)
+        return GrowthLimits(
+            max_splits=self.max_leaf_nodes - 1.0,
+            max_depth=float(self.max_depth),
+            min_samples_split=float(min_samples),
+            typical_gain=typical_gain,
+            final_fraction=final_fraction,
+        )
 
 
 class Splits(NamedTuple):
@@ -65,7 +70,12 @@ class Splits(NamedTuple):
     def after(self, n: int) -> Splits:
         """Return the splits from number ``n`` onwards, counted from the start of the batch."""
         kept = slice(max(n - self.first, 0), None)
-        return Splits(max(n, self.first), self.n_nodes, self.table[kept], self.bitsets[kept])
+        return Splits(
+            first=max(n, self.first),
+            n_nodes=self.n_nodes,
+            table=self.table[kept],
+            bitsets=self.bitsets[kept],
+        )
 
 
 class GrownTrees(NamedTuple):
@@ -77,6 +87,21 @@ class GrownTrees(NamedTuple):
     leaves: NDArray[np.int64]  # node index of each leaf, tree after tree
     outputs: NDArray[np.int64]  # the first output that each leaf adds to
     values: Array  # one row per leaf
+
+
+class _FlatTrees(NamedTuple):
+    """Finished trees in breadth-first order. `Trees` explains the fields that it shares."""
+
+    roots: NDArray[np.int64]
+    node_ids: NDArray[np.int64]  # each node's index in the grower's table
+    columns: NDArray[np.int64]
+    children: NDArray[np.int64]
+    rules: NDArray[np.int64]
+    words: NDArray[np.uint64]
+
+    @property
+    def is_leaf(self) -> NDArray[np.bool_]:
+        return np.asarray(self.children == np.arange(len(self.children)))
 
 
 class TreeGrower:
@@ -110,10 +135,12 @@ class TreeGrower:
         n_nodes = 2 + n_per_tree * self.n_trees
         n_words = parameters.layout.max_words
         bitsets = np.zeros((n_nodes, n_words), np.uint64)
-        self.table = NodeTable(np.zeros(n_nodes, NODE), np.zeros((n_nodes, n_values)), bitsets)
+        self.table = NodeTable(
+            nodes=np.zeros(n_nodes, NODE), values=np.zeros((n_nodes, n_values)), bitsets=bitsets
+        )
         self._splits = np.empty((n_nodes // 2, 3), np.int32)
         self._bitsets = np.empty((n_nodes // 2, n_words), np.uint64)
-        self._n_nodes = self.n_trees + self.n_trees % 2
+        self._n_nodes = self.n_trees + self.n_trees % 2  # Left children get even indices.
         self._n_splits = 0
         self._selections = np.zeros(self.n_trees, np.int64)
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
@@ -129,7 +156,9 @@ class TreeGrower:
     def splits(self) -> Splits:
         """All splits that have been made so far."""
         n = self._n_splits
-        return Splits(0, self._n_nodes, self._splits[:n], self._bitsets[:n])
+        return Splits(
+            first=0, n_nodes=self._n_nodes, table=self._splits[:n], bitsets=self._bitsets[:n]
+        )
 
     def reserve(self, n: int) -> int:
         """Make room for ``n`` more nodes in ``table``, and return the index of the first."""
@@ -155,34 +184,51 @@ class TreeGrower:
         counts = np.array([self._n_splits, 0])
         split_best_nodes(
             self.table,
-            examined,
-            self._parameters.monotonic_cst,
-            self._limits,
-            self._selections,
-            self._splits,
-            self._bitsets,
-            smaller,
-            counts,
+            examined=examined,
+            monotonic_cst=self._parameters.monotonic_cst,
+            limits=self._limits,
+            selections=self._selections,
+            splits=self._splits,
+            split_bitsets=self._bitsets,
+            pending=smaller,
+            counts=counts,
         )
         self._n_splits, n_smaller = counts.tolist()
         return smaller[:n_smaller]
 
-    def _flatten(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.uint64]]:
-        """Return the roots, the nodes and the bitsets of the trees; see `flatten_trees`."""
+    def _flatten(self) -> _FlatTrees:
+        """Lay out the selected splits of the trees; see `flatten_trees`."""
         layout = self._parameters.layout
         n_splits = self._n_splits
         roots = np.empty(self.n_trees, np.int64)
         counts = np.zeros(2, np.int64)
         flat = np.empty((4, self.n_trees + 2 * n_splits), np.int64)
         words = np.empty((self.n_trees + n_splits) * layout.max_words, np.uint64)
-        flatten_trees(self.table, self._selections, layout.n_words, roots, flat, words, counts)
-        return roots, flat[:, : counts[0]], words[: counts[1]]
+        flatten_trees(
+            self.table,
+            selections=self._selections,
+            n_words=layout.n_words,
+            roots=roots,
+            flat=flat,
+            words=words,
+            counts=counts,
+        )
+        n_nodes, n_words = counts
+        node_ids, columns, children, rules = flat[:, :n_nodes]
+        return _FlatTrees(
+            roots=roots,
+            node_ids=node_ids,
+            columns=columns,
+            children=children,
+            rules=rules,
+            words=words[:n_words],
+        )
 
     @property
     def leaves(self) -> NDArray[np.int64]:
         """Node indices of the leaves of the finished trees."""
-        _, (node_ids, _, children, _), _ = self._flatten()
-        return np.asarray(node_ids[children == np.arange(len(children))])
+        flat = self._flatten()
+        return flat.node_ids[flat.is_leaf]
 
     def set_leaf_values(self, leaf_values: Array) -> None:
         """Overwrite the values of the ``leaves``.
@@ -194,11 +240,12 @@ class TreeGrower:
         monotonic_cst = self._parameters.monotonic_cst
         if not monotonic_cst.any():
             return
-        _, (node_ids, _, children, _), _ = self._flatten()
-        parents = node_ids[children != np.arange(len(children))].tolist()
+        flat = self._flatten()
+        parents = flat.node_ids[~flat.is_leaf].tolist()
         for parent in reversed(parents):  # Reverse order visits children before their parents.
-            both = slice(nodes["children"][parent], nodes["children"][parent] + 2)
-            values[parent] = np.average(values[both, 0], weights=nodes["n_samples"][both])
+            left = nodes["children"][parent]
+            children = slice(left, left + 2)
+            values[parent] = np.average(values[children, 0], weights=nodes["n_samples"][children])
         for parent in parents:
             bound_children(nodes, values, parent, monotonic_cst[nodes["column"][parent]])
 
@@ -210,23 +257,35 @@ class TreeGrower:
         `Trees` is used for prediction, and `GrownTrees` is sent to the blocks. Splits that were
         made early but later displaced by better ones are pruned.
         """
-        roots, (node_ids, columns, children, rules), words = self._flatten()
+        flat = self._flatten()
         nodes = self.table.nodes
-        values = shrinkage * self.table.values[node_ids]
-        is_leaf = children == np.arange(len(children))
+        values = shrinkage * self.table.values[flat.node_ids]
+        is_leaf = flat.is_leaf
         trees = Trees(
-            np.column_stack([roots, outputs]),
-            columns,
-            children,
-            rules,
-            words,
-            values[:, 0] if values.shape[1] == 1 else values,
-            np.where(is_leaf, 0.0, nodes["gain"][node_ids]),
-            nodes["n_samples"][node_ids],
+            roots=np.column_stack([flat.roots, outputs]),
+            columns=flat.columns,
+            children=flat.children,
+            rules=flat.rules,
+            words=flat.words,
+            values=values[:, 0] if values.shape[1] == 1 else values,
+            gains=np.where(is_leaf, 0.0, nodes["gain"][flat.node_ids]),
+            weights=nodes["n_samples"][flat.node_ids],
         )
-        leaves = node_ids[is_leaf]
-        of_leaves = leaves, outputs[nodes["tree"][leaves]], values[is_leaf]
-        return trees, GrownTrees(self.n_trees, self.splits, self.n_known, *of_leaves)
+        leaves = flat.node_ids[is_leaf]
+        grown = GrownTrees(
+            n_trees=self.n_trees,
+            splits=self.splits,
+            n_known=self.n_known,
+            leaves=leaves,
+            outputs=outputs[nodes["tree"][leaves]],
+            values=values[is_leaf],
+        )
+        return trees, grown
+
+
+def with_siblings(node_ids: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return each node followed by its sibling, whose index differs only in the lowest bit."""
+    return np.column_stack([node_ids, node_ids ^ 1]).ravel()
 
 
 def _enlarge(array: NDArray[Any], n_rows: int) -> NDArray[Any]:

@@ -15,6 +15,7 @@ from dask_dml._utils.typing import Array
 
 _DIGIT_BITS = 10
 _DROPPED_BITS = 12
+_WITHOUT_SIGN = 0x7FFFFFFF
 _ZERO = 1 << (2 * _DIGIT_BITS - 1)  # the integer that `rank_residuals` maps a residual of 0 to
 # The first bin and the number of bins in a histogram of one digit, laid out like `Binner.offsets`.
 # There is one bin per value of the digit, plus bin 0 for the samples that are left out.
@@ -26,7 +27,9 @@ def rank_residuals(residuals: Array) -> NDArray[np.int32]:
     # A residual that overflows float32 becomes infinite, which still sorts correctly.
     with np.errstate(over="ignore"):
         bits = residuals.astype(np.float32).view(np.int32)
-    size = ((bits & 0x7FFFFFFF) + (1 << (_DROPPED_BITS - 1))) >> _DROPPED_BITS
+    # Without the sign, the bits of floats sort like their magnitudes. We round off the last ones.
+    half = 1 << (_DROPPED_BITS - 1)
+    size = ((bits & _WITHOUT_SIGN) + half) >> _DROPPED_BITS
     return np.where(bits < 0, _ZERO - size, _ZERO + size)
 
 
@@ -65,16 +68,21 @@ class QuantileSearch:
 
     def narrow(self, weight: NDArray[np.int64]) -> None:
         """Determine the next 10 bits of each leaf's quantile from a histogram of those bits."""
-        weight = weight[:, 1:]
-        total = weight.cumsum(axis=1)
-        if not len(self.upper):
-            self._remaining_weight = np.maximum(self._level * total[:, -1], 1.0)
-        digits = (total >= self._remaining_weight[:, None]).argmax(axis=1)
-        if not len(self.upper):
-            self.upper, every = digits, np.arange(len(digits))
-            self._remaining_weight -= (total - weight)[every, digits]
+        is_first_pass = len(self.upper) == 0
+        weight = weight[:, 1:]  # Bin 0 holds the samples that are left out.
+        cumulative = weight.cumsum(axis=1)
+        if is_first_pass:
+            self._remaining_weight = np.maximum(self._level * cumulative[:, -1], 1.0)
+        digits = (cumulative >= self._remaining_weight[:, None]).argmax(axis=1)
+        if is_first_pass:
+            self.upper = digits
+            weight_below = cumulative - weight
+            self._remaining_weight -= weight_below[np.arange(len(digits)), digits]
             return
+
+        # Both digits are known, so invert `rank_residuals`.
         ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
         sizes = (np.abs(ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
         # A leaf with zero weight, which can only be the root, gets the value 0.
-        self.values = np.where(total[:, -1] > 0, np.sign(ranks) * sizes.astype(np.float64), 0.0)
+        has_weight = cumulative[:, -1] > 0
+        self.values = np.where(has_weight, np.sign(ranks) * sizes.astype(np.float64), 0.0)

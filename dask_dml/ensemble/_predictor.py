@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
@@ -19,8 +20,9 @@ if TYPE_CHECKING:
 
 # Samples are predicted in batches of this size, so that each batch stays in the CPU cache.
 _PIECE_ROWS = 4096
-# Sparse samples are expanded to the features that the trees use, this many values at a time.
-_EXPANDED_VALUES = 2**22
+# The prediction kernel needs dense data. Sparse data is therefore converted in batches of at most
+# this many values, after dropping the features that no tree uses.
+_DENSE_BATCH_VALUES = 2**22
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,16 @@ class Trees:
         floats = np.empty(0)
         roots = np.empty((0, 2), np.int64)
         words = np.empty(0, np.uint64)
-        return cls(roots, numbers, numbers, numbers, words, floats, floats, floats)
+        return cls(
+            roots=roots,
+            columns=numbers,
+            children=numbers,
+            rules=numbers,
+            words=words,
+            values=floats,
+            gains=floats,
+            weights=floats,
+        )
 
     def __len__(self) -> int:
         return len(self.roots)
@@ -61,32 +72,46 @@ class Trees:
         if not len(self):
             return other
         arrays = {field.name: getattr(other, field.name) for field in fields(self)}
+        # The indices of the appended trees move past the nodes and bitsets of these.
         arrays["roots"] = other.roots + np.array([len(self.columns), 0])
         arrays["children"] = other.children + len(self.columns)
         arrays["rules"] = other.rules + len(self.words)
-        return type(self)(**{k: np.concatenate([getattr(self, k), v]) for k, v in arrays.items()})
+        joined = {name: np.concatenate([getattr(self, name), arrays[name]]) for name in arrays}
+        return type(self)(**joined)
 
     @property
     def last_min_gain(self) -> float:
         """Smallest split gain in the last tree, or 0 if that tree has no splits."""
-        gains = self.gains[self.roots[-1, 0] :] if len(self) else self.gains
+        if not len(self):
+            return 0.0
+        last_root = self.roots[-1, 0]
+        gains = self.gains[last_root:]
         return float(gains[gains > 0.0].min(initial=np.inf)) if gains.any() else 0.0
 
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""
-        starts = np.append(self.roots[:, 0], [len(self.columns)] * 2)
-        nodes = starts[[first, stop]]
-        # Find where each tree's split bitsets start in `words`. A tree's leaves all point to a
-        # dummy bitset that comes first, so the start is the tree's smallest entry in `rules`.
-        own = (self.rules[starts[t] : starts[t + 1]] for t in (first, stop))
-        words = [rules.min(initial=len(self.words)) for rules in own]
-        arrays = {field.name: getattr(self, field.name)[slice(*nodes)] for field in fields(self)}
-        arrays |= {
-            "roots": self.roots[first:stop] - [nodes[0], 0],
-            "words": self.words[slice(*words)],
-        }
-        arrays |= {"children": arrays["children"] - nodes[0], "rules": arrays["rules"] - words[0]}
-        return type(self)(**arrays)
+        first_node, first_word = self._locate(first)
+        stop_node, stop_word = self._locate(stop)
+        nodes = slice(first_node, stop_node)
+        return type(self)(
+            roots=self.roots[first:stop] - [first_node, 0],
+            columns=self.columns[nodes],
+            children=self.children[nodes] - first_node,
+            rules=self.rules[nodes] - first_word,
+            words=self.words[first_word:stop_word],
+            values=self.values[nodes],
+            gains=self.gains[nodes],
+            weights=self.weights[nodes],
+        )
+
+    def _locate(self, tree: int) -> tuple[int, int]:
+        """Return where a tree's nodes and words start; for ``len(self)``, where the last end."""
+        if tree == len(self):
+            return len(self.columns), len(self.words)
+        starts = np.append(self.roots[:, 0], len(self.columns))
+        # A tree's leaves all point to a dummy bitset, which comes before those of its splits.
+        first_word = self.rules[starts[tree] : starts[tree + 1]].min()
+        return int(starts[tree]), int(first_word)
 
     @property
     def is_split(self) -> NDArray[np.bool_]:
@@ -106,44 +131,74 @@ class Trees:
         check_arrays(np.int64, (len(self), 2), roots=self.roots)
         check_arrays(np.int64, (m,), columns=columns, children=children, rules=self.rules)
         check_arrays(np.float64, (m,), gains=self.gains, weights=self.weights)
-        check_arrays(np.float64, (m, n_outputs)[: max(self.values.ndim, 1)], values=self.values)
+        is_multi_output = self.values.ndim > 1
+        check_arrays(np.float64, (m, n_outputs) if is_multi_output else (m,), values=self.values)
+
         roots, outputs = self.roots.T
         require(len(roots) and roots[0] == 0 and (np.diff(roots, append=m) > 0).all(), "roots")
         require(roots.min() >= 0 and outputs.min() >= 0, "roots")
-        require(outputs.max() < (n_outputs if self.values.ndim == 1 else 1), "roots")
+        require(outputs.max() < (1 if is_multi_output else n_outputs), "roots")
         require(columns.min() >= 0 and columns.max() < len(layout.n_words), "columns")
-        # In breadth-first order, a tree's i-th split has its nodes 2 i + 1 and 2 i + 2 as children.
+        self._check_children()
+        self._check_bitsets(layout)
+
+    def _check_children(self) -> None:
+        """Require breadth-first order: a tree's split i has the children 2 i + 1 and 2 i + 2."""
         is_split = self.is_split
         trees = self.tree_of_node
-        n_before = is_split.cumsum() - is_split
-        expected = (roots - 2 * n_before[roots])[trees] + 2 * n_before + 1
-        n_splits = np.bincount(trees, is_split)
+        n_splits = np.bincount(trees, weights=is_split)
         require(np.array_equal(np.bincount(trees), 2 * n_splits + 1), "children")
-        require(((children == expected) & (expected > np.arange(m)))[is_split].all(), "children")
-        lengths = np.where(is_split, layout.n_words[columns], 0)
-        starts = lengths.cumsum() - lengths + (trees + 1) * layout.n_words[0]
-        dummies = starts[roots] - layout.n_words[0]
-        require(np.array_equal(self.rules, np.where(is_split, starts, dummies[trees])), "rules")
+
+        root_of_node = self.roots[trees, 0]
+        n_earlier_splits = is_split.cumsum() - is_split
+        split_in_tree = n_earlier_splits - n_earlier_splits[root_of_node]
+        expected = root_of_node + 2 * split_in_tree + 1
+        is_after_parent = expected > np.arange(len(expected))
+        is_valid = (self.children == expected) & is_after_parent
+        require(is_valid[is_split].all(), "children")
+
+    def _check_bitsets(self, layout: BinLayout) -> None:
+        """Require that each tree has a dummy bitset for its leaves, and then one for each split."""
+        is_split = self.is_split
+        trees = self.tree_of_node
+        dummy_length = layout.n_words[0]
+        lengths = np.where(is_split, layout.n_words[self.columns], 0)
+        starts = lengths.cumsum() - lengths + (trees + 1) * dummy_length
+        dummy_starts = starts[self.roots[:, 0]] - dummy_length
+        expected = np.where(is_split, starts, dummy_starts[trees])
+        require(np.array_equal(self.rules, expected), "rules")
         check_arrays(np.uint64, (starts[-1] + lengths[-1],), words=self.words)
 
-    def add_predictions(self, bins: Any, layout: BinLayout, raw_predictions: Array) -> None:
+    def add_predictions(self, bins: BlockMatrix, layout: BinLayout, raw_predictions: Array) -> None:
         """Add each tree's leaf values for the binned samples to ``raw_predictions`` (K, n)."""
         from dask_dml.ensemble._kernels.predictions import add_predictions
 
         if not len(self):
             return
         if isinstance(bins, np.ndarray):
-            add_predictions(bins, layout.n_narrow, self.kernel_arrays, self._moves, raw_predictions)
+            add_predictions(
+                bins,
+                n_narrow=layout.n_narrow,
+                trees=self.kernel_arrays,
+                translated=self._moves,
+                raw_predictions=raw_predictions,
+            )
             return
-        used, trees = self._renumbered
-        bins = bins[:, used]
-        n_rows = max(_EXPANDED_VALUES // len(used), 1)
-        for first in range(0, bins.shape[0], n_rows):
-            batch = slice(first, first + n_rows)
-            dense = layout.densify(bins[batch], used)
-            own = raw_predictions[:, batch].copy()
-            add_predictions(dense, len(used), trees.kernel_arrays, trees._moves, own)
-            raw_predictions[:, batch] = own
+        used_features, trees = self._renumbered
+        bins = bins[:, used_features]
+        batch_rows = max(_DENSE_BATCH_VALUES // len(used_features), 1)
+        for first in range(0, bins.shape[0], batch_rows):
+            batch = slice(first, first + batch_rows)
+            dense = layout.densify(bins[batch], used_features)
+            contiguous = raw_predictions[:, batch].copy()
+            add_predictions(
+                dense,
+                n_narrow=len(used_features),
+                trees=trees.kernel_arrays,
+                translated=trees._moves,
+                raw_predictions=contiguous,
+            )
+            raw_predictions[:, batch] = contiguous
 
     @cached_property
     def _renumbered(self) -> tuple[NDArray[np.int64], Trees]:
@@ -185,10 +240,11 @@ class Trees:
         firsts = np.append(np.unique(self.rules), len(self.words))
         ends = firsts[np.searchsorted(firsts, self.rules, side="right")]
         # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
-        n_ranges = np.bitwise_count(self.words & ~(self.words << np.uint64(1)))
-        before = np.append(0, np.cumsum(n_ranges, dtype=np.int64))
+        run_starts = self.words & ~(self.words << np.uint64(1))
+        n_runs_before = np.append(0, np.cumsum(np.bitwise_count(run_starts), dtype=np.int64))
+        n_runs = n_runs_before[ends] - n_runs_before[self.rules]
         moves = MoveTable(
-            moves=np.empty((before[ends] - before[self.rules])[self.is_split].sum(), MOVE),
+            moves=np.empty(n_runs[self.is_split].sum(), MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
         )
@@ -210,7 +266,7 @@ class Ensemble:
         self.binner.check()
         self.trees.check(self.binner.layout, len(self.baseline))
 
-    def apply(self, X: Any) -> NDArray[np.int64]:
+    def apply(self, X: BlockMatrix) -> NDArray[np.int64]:
         """Return the index of each sample's leaf within each tree, shape (n, trees)."""
         trees = self.trees
         first_nodes = self.trees.roots[:, 0]
@@ -220,10 +276,10 @@ class Ensemble:
         numbered = replace(trees, roots=roots, values=indices.astype(np.float64))
         return Ensemble(self.binner, numbered, np.zeros(len(trees))).raw_predict(X).astype(np.int64)
 
-    def raw_predict(self, X: Any) -> Array:
+    def raw_predict(self, X: BlockMatrix) -> Array:
         """Return the raw predictions, shape (n, K), for samples of shape (n, p)."""
 
-        def predict_batch(batch: Any) -> Array:
+        def predict_batch(batch: BlockMatrix) -> Array:
             raw_predictions = np.repeat(self.baseline[:, None], batch.shape[0], axis=1)
             self.trees.add_predictions(self.binner(batch), self.binner.layout, raw_predictions)
             return raw_predictions

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+import math
 
 import numpy as np
 
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
 
@@ -26,14 +27,14 @@ def compute_expected_value(ensemble: Ensemble) -> Array:
     values = trees.kernel_arrays.values
     # On a very small dataset, a tree's bootstrap sample may be empty.
     weights = np.maximum(trees.weights, 1.0)
-    fractions = np.where(trees.is_split, 0.0, weights / weights[roots][trees.tree_of_node])
-    means = np.add.reduceat(fractions[:, None] * values, roots)
+    leaf_fractions = np.where(trees.is_split, 0.0, weights / weights[roots][trees.tree_of_node])
+    tree_means = np.add.reduceat(leaf_fractions[:, None] * values, roots)
     expected = ensemble.baseline.copy()
-    np.add.at(expected, outputs[:, None] + np.arange(values.shape[1]), means)
+    np.add.at(expected, outputs[:, None] + np.arange(values.shape[1]), tree_means)
     return expected
 
 
-def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
+def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     """Return each feature's contribution to the raw predictions, shape (n, p, K).
 
     These are the TreeSHAP values of Lundberg et al., computed here by Gauss-Legendre quadrature.
@@ -54,23 +55,37 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
     binner = ensemble.binner
     n_nodes = len(ensemble.trees.columns)
     paths = FeaturePaths(
-        np.empty(n_nodes, np.int64), np.empty(n_nodes), np.empty(n_nodes, np.int64)
+        above=np.empty(n_nodes, np.int64),
+        fractions=np.empty(n_nodes),
+        counts=np.empty(n_nodes, np.int64),
     )
     trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
     # Quadrature with n points is exact for polynomials up to degree 2 n - 1. Our integrand's degree
     # is less than the number of distinct features on a path from the root to a leaf.
-    n_points = max(-(-int(paths.counts.max(initial=0)) // (2 * LANES)), 1) * LANES
+    max_features = int(paths.counts.max(initial=0))
+    n_points = max(math.ceil(max_features / (2 * LANES)), 1) * LANES
     abscissas, weights = np.polynomial.legendre.leggauss(n_points)
-    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])
+    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])  # moved from [-1, 1] to [0, 1]
+
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner.layout.densify(binner(X))
     n_narrow = binner.layout.n_narrow
     arrays = trees.kernel_arrays
+    # The kernel takes one output and eight points at a time.
     for k, values in enumerate(arrays.values.T):
-        own = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
+        one_output = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
         for first in range(0, n_points, LANES):
             batch = np.ascontiguousarray(points[:, first : first + LANES])
-            add_shap_values(bins, n_narrow, own, paths, batch, shap_values)
+            add_shap_values(
+                bins,
+                n_narrow=n_narrow,
+                trees=one_output,
+                paths=paths,
+                points=batch,
+                shap_values=shap_values,
+            )
+
+    # The binner reorders the features, and drops those that cannot be split.
     by_column = np.zeros((X.shape[0], binner.n_features, len(ensemble.baseline)))
     by_column[:, binner.columns] = shap_values
     return by_column

@@ -112,7 +112,7 @@ class EnsembleSolver(Solver[EnsembleState]):
         """Create the grower of the ``n_trees`` trees that follow ``trees``; see `TreeGrower`."""
         limits = self._parameters.get_limits(_GAIN_DECAY * trees.last_min_gain, final_fraction)
         paths = rank_rows(np.arange(len(trees), len(trees) + n_trees), self._seed)
-        return TreeGrower(self._parameters, limits, paths, n_values, max_value)
+        return TreeGrower(self._parameters, limits, paths, n_values=n_values, max_value=max_value)
 
     def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
         """Add finished trees. The next query tells the blocks about them, and ends the round."""
