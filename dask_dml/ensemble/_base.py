@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
@@ -39,7 +39,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss
-from dask_dml._matrix.operations import as_dense
+from dask_dml._matrix.operations import BlockMatrix, as_dense
 from dask_dml._utils.param_validation import (
     BinCount,
     Count,
@@ -72,6 +72,14 @@ from dask_dml.errors import DataError, IncompatibleError
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
 _OFFSET_COLUMN = "__offset__"
+
+
+class OutputTransform(NamedTuple):
+    """Turns raw predictions of shape (n, K) into the result of a method such as `predict`."""
+
+    function: Callable[[Array], NDArray[Any]]
+    dtype: DTypeLike = np.float64
+    width: int = 0  # the number of columns of the result, or 0 if it has one dimension
 
 
 class TrainedEnsemble(NamedTuple):
@@ -180,17 +188,17 @@ class TreeEstimator(RunParameters, Estimator):
         The values can be plotted with the shap package::
 
             values = shap.Explanation(model.shap_values(X), model.expected_value_, X.to_numpy(),
-                                      feature_names=[*X.columns])
+                                      feature_names=list(X.columns))
             shap.plots.beeswarm(values)
         """
         check_is_fitted(self)
-        shape: tuple[int, ...] = self.n_features_in_, len(self._ensemble.baseline)
-        shape = shape[:1] if shape[1] == 1 else shape
+        n_outputs = len(self._ensemble.baseline)
+        shape = (self.n_features_in_,) if n_outputs == 1 else (self.n_features_in_, n_outputs)
         return self._map_rows(partial(_explain, self._ensemble, shape), X, np.float64, shape)
 
     def _state(self) -> dict[str, Any]:
         state = super()._state()
-        trees = {name: getattr(self._ensemble.trees, name) for name in vars(Trees.none())}
+        trees = {field.name: getattr(self._ensemble.trees, field.name) for field in fields(Trees)}
         for name, values in trees.items():
             if values.dtype == np.int64:  # Most values are small, so a narrower dtype saves space.
                 trees[name] = values.astype(np.min_scalar_type(int(values.max(initial=0))))
@@ -200,23 +208,24 @@ class TreeEstimator(RunParameters, Estimator):
             "trees": trees,
             "has_offset": self._has_offset,
             "is_categorical": self.is_categorical_,
-            "categories": {column: [*names] for column, names in self._categories.names.items()},
+            "categories": {column: list(names) for column, names in self._categories.names.items()},
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
+        # `_state` has narrowed the dtypes. An empty `Trees` has the ones that the kernels need.
         trees = {
-            name: state["trees"][name].astype(v.dtype) for name, v in vars(Trees.none()).items()
+            name: state["trees"][name].astype(empty.dtype)
+            for name, empty in vars(Trees.none()).items()
         }
         binner = Binner(**state["bins"] | {"n_features": self.n_features_in_})
         self._ensemble = Ensemble(binner, Trees(**trees), state["baseline"])
         self._ensemble.check()
         require(len(self._ensemble.baseline) == self._get_loss().n_outputs, "baseline")
-        self.is_categorical_, self._has_offset = (
-            state["is_categorical"],
-            bool(state.get("has_offset")),
-        )
-        self._categories, self._fitted_link = FrameCategories(state["categories"]), self._link
+        self.is_categorical_ = state["is_categorical"]
+        self._has_offset = bool(state.get("has_offset"))
+        self._categories = FrameCategories(state["categories"])
+        self._fitted_link = self._link
 
     def _open_training(self, X: Any, y: Any, sample_weight: Any) -> Rows:
         if self.warm_start:
@@ -229,33 +238,41 @@ class TreeEstimator(RunParameters, Estimator):
         """Grow the trees, and set the fitted attributes that all ensembles share."""
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
-            seed = check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2)
+            random = check_random_state(self.random_state or 0)
+            seed = int(random.randint(np.iinfo(np.int32).max // 2))
             table = get_table_meta(rows.X)
             previous = self._get_warm_start_ensemble()
             raw = self._encode_categories(rows, table, previous)
+
+            # The data is read twice: to learn the bins, and then to apply them.
             cache = resources.enter_context(closing(self._runtime()._create_cache(raw)))
             to_sample, to_bin = tee_source(raw, cache)
-            binner = self._learn_bins(to_sample, int(seed))
+            binner = self._learn_bins(to_sample, seed)
             initial = self._get_initial_ensemble(rows, table, previous, binner)
             self._has_offset = rows.offset is not None
             binned = bin_source(to_bin, initial.binner)
+
+            schema_rows = Rows(table, coordinates=self._coordinates)
             with (
-                self._open_run(
-                    Rows(table, coordinates=self._coordinates), source=binned, cache=cache
-                ) as opened,
+                self._open_run(schema_rows, source=binned, cache=cache) as run,
                 closing(HelperThreads()) as helpers,
             ):
-                summary = opened.summarize(
-                    BinnedSummaryQuery(self._target_kind, binned.feature_names)
+                summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
+                setup = TrainingSetup(
+                    summary=summary.total,
+                    initial=initial,
+                    seed=seed,
+                    helpers=helpers,
+                    executor=run.executor,
                 )
-                setup = TrainingSetup(summary.total, initial, int(seed), helpers, opened.executor)
                 solver = make_solver(setup)
-                spec = opened.describe("trees", type(self._get_loss()).__name__)
+                spec = run.describe("trees", type(self._get_loss()).__name__)
                 # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
                 # converge. The estimator's own `tol` only controls early stopping.
                 spec = replace(spec, n_columns=initial.binner.n_features, tol=0.0)
                 state: EnsembleState
-                state, self.n_passes_ = opened.train(solver, spec, summary)
+                state, self.n_passes_ = run.train(solver, spec, summary)
+
         self.n_features_in_ = initial.binner.n_features
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
@@ -292,10 +309,13 @@ class TreeEstimator(RunParameters, Estimator):
     def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
         """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
         columns = set(binner.find_new_values(fresh).tolist())
-        known = self._categories.names
-        found = FrameCategories.learn(table, self.is_categorical_)
-        columns |= {c for c, names in found.names.items() if not {*names} <= {*known.get(c, names)}}
-        if names := [self._feature_schema.display_names[column] for column in sorted(columns)]:
+        old_categories = self._categories.names
+        new_categories = FrameCategories.learn(table, self.is_categorical_).names
+        for column, categories in new_categories.items():
+            if column in old_categories and set(categories) - set(old_categories[column]):
+                columns.add(column)
+        if columns:
+            names = [self._feature_schema.display_names[column] for column in sorted(columns)]
             warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
                 f"new trees cannot tell apart the new values of {names[:10]}: set "
@@ -325,23 +345,31 @@ class TreeEstimator(RunParameters, Estimator):
         return self._ensemble
 
     def _learn_bins(self, source: Source, seed: int) -> Binner:
-        if parties := ", ".join(map(repr, filter(None, source.columns.all_parties))):
+        parties = ", ".join(repr(party) for party in source.columns.all_parties if party)
+        if parties:
             raise IncompatibleError(
                 f"{type(self).__name__} needs a sample of all rows, but the data of {parties} may "
                 "not be pooled: use a linear model"
             )
         is_category = self.is_categorical_
         categories = () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
-        query = SampleRows((sum(source.row_chunks),), categories, seed)
+        n_rows = sum(source.row_chunks)
+        query = SampleRows(row_chunks=(n_rows,), categories=categories, seed=seed)
         sample: BinningSample
         if isinstance(source, ArraySource):
-            sample = query(Block(0, source.X, None, source.sample_weight))
+            sample = query(Block(0, source.X, y=None, sample_weight=source.sample_weight))
         else:
-            with self._open_pass(source) as opened:
-                query = replace(query, row_chunks=opened.source.row_chunks)
-                sample = opened.executor.run_round(query).total
-        limits = self._count_min_samples_leaf(sum(source.row_chunks)), self._equal_width_fraction
-        return Binner.learn(sample, categories, self.max_bins, source.feature_names, *limits)
+            with self._open_pass(source) as run:
+                query = replace(query, row_chunks=run.source.row_chunks)
+                sample = run.executor.run_round(query).total
+        return Binner.learn(
+            sample,
+            categories,
+            max_bins=self.max_bins,
+            names=source.feature_names,
+            min_samples_leaf=self._count_min_samples_leaf(n_rows),
+            equal_width_fraction=self._equal_width_fraction,
+        )
 
     def _count_min_samples_leaf(self, n_rows: int) -> int:
         """Return `min_samples_leaf` as a number of samples."""
@@ -368,13 +396,12 @@ class TreeEstimator(RunParameters, Estimator):
         if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
             check_is_fitted(self)
         check_coordinates(self, X)
-        if (encoded := self._categories.encode_few_rows(X)) is not None:
+        encoded = self._categories.encode_few_rows(X)
+        if encoded is not None:
             self._feature_schema.check_names(X)
-            return (
-                Rows(encoded)
-                if y is None and sample_weight is None
-                else open_rows(encoded, y, sample_weight)
-            )
+            if y is None and sample_weight is None:
+                return Rows(encoded)
+            return open_rows(encoded, y, sample_weight)
         X = open_rows(X).X
         # One-hot columns must be collapsed into one column of category codes per feature before the
         # feature names can be compared with those seen during `fit`.
@@ -423,11 +450,11 @@ class TreeEstimator(RunParameters, Estimator):
             quantile, depending on the loss. A dask DataFrame gives a dask Series aligned with it.
         """
         check_is_fitted(self)
-        return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
+        return as_predictions(self._map_raw_predictions(X, self._prediction()), self)
 
-    def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
-        """Return the function that turns raw predictions into predictions, and its output dtype."""
-        return self._get_loss().inverse_link, np.float64
+    def _prediction(self) -> OutputTransform:
+        """Return how raw predictions become the result of `predict`."""
+        return OutputTransform(self._get_loss().inverse_link)
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -451,38 +478,36 @@ class TreeEstimator(RunParameters, Estimator):
         open_rows(X).require_poolable(f"{type(self).__name__}.score")
         return score_predictions(self, y, predict(Rows(X)), weight)
 
-    def _check_offset(self, offset: Any, action: str) -> None:
+    def _check_offset(self, offset: object, action: str) -> None:
         if self._has_offset and offset is None:
             raise IncompatibleError(
                 f"{type(self).__name__} was fitted with an offset, and needs one to {action}: pass "
                 "offset=, with zeros if you want none. A search passes it on only with "
                 "scikit-learn's metadata routing and set_score_request(offset=True)"
             )
-        if offset is not None and (n_outputs := self._get_loss().n_outputs) > 1:
+        if offset is None:
+            return
+        n_outputs = self._get_loss().n_outputs
+        if n_outputs > 1:
             raise IncompatibleError(
                 f"offset is not supported for more than two classes, and y has {n_outputs}: "
                 "pass it as a feature instead"
             )
 
-    def _map_raw_predictions(
-        self,
-        X: Any,
-        function: Callable[[Array], Any],
-        dtype: Any,
-        width: int = 0,
-        offset: Any = None,
-    ) -> Any:
-        """Apply a function to the raw predictions for X, which have shape (n, K)."""
+    def _map_raw_predictions(self, X: Any, output: OutputTransform, offset: Any = None) -> Any:
+        """Compute the raw predictions for X, add the offset if there is one, and transform them."""
         self._check_offset(offset, "predict")
+        function, dtype, width = output
         apply = partial(_apply, function, self._ensemble)
         if offset is None:
             return self._map_rows(apply, X, dtype, width)
+
         rows = self._open_rows(X)
         offset = unwrap_array(offset, "offset")
-        self._feature_schema.check_width(
-            np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))[1]
-        )
-        if (joined := map_paired_partitions(_append_offset, rows.X, offset)) is not None:
+        shape = np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))
+        self._feature_schema.check_width(shape[1])
+        joined = map_paired_partitions(_append_offset, rows.X, offset)
+        if joined is not None:
             # As a column of the frame, the offset stays with its rows, and so does the result.
             columns = range(width) if width else None
             return map_frame(partial(_apply_with_last_column, apply), joined, dtype, columns)
@@ -492,7 +517,9 @@ class TreeEstimator(RunParameters, Estimator):
             raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
         features = rows.X if rows.dataset is None else rows.features(self)
         lazy = align_row_chunks(**lazy_arrays(X=features, offset=offset))
-        return map_row_blocks(apply, with_whole_samples(lazy["X"]), dtype, width, lazy["offset"])
+        return map_row_blocks(
+            apply, with_whole_samples(lazy["X"]), dtype, width, column=lazy["offset"]
+        )
 
 
 @with_parameters
@@ -513,25 +540,23 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n, K)."""
         check_is_fitted(self)
-        return self._map_raw_predictions(X, *self._probabilities())
+        return self._map_raw_predictions(X, self._probabilities())
 
-    def _probabilities(self) -> tuple[Callable[[Array], Any], Any, int]:
-        """Return the function that turns raw predictions into class probabilities.
-
-        The result is a tuple of that function, its output dtype and the number of classes.
-        """
+    def _probabilities(self) -> OutputTransform:
+        """Return how raw predictions become class probabilities."""
         n_classes = len(self.classes_)
-        return partial(_predict_probabilities, self._get_loss(), n_classes), np.float64, n_classes
+        to_probabilities = partial(_predict_probabilities, self._get_loss(), n_classes)
+        return OutputTransform(to_probabilities, width=n_classes)
 
-    def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
-        return partial(_predict_labels, self._get_loss(), self.classes_), self.classes_.dtype
+    def _prediction(self) -> OutputTransform:
+        to_labels = partial(_predict_labels, self._get_loss(), self.classes_)
+        return OutputTransform(to_labels, dtype=self.classes_.dtype)
 
     def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
         weighted, encoder = self._encode_target(summary)
         classes = np.asarray(summary.classes)
-        if self._get_warm_start_ensemble() is not None and not np.array_equal(
-            classes, self.classes_
-        ):
+        is_warm_start = self._get_warm_start_ensemble() is not None
+        if is_warm_start and not np.array_equal(classes, self.classes_):
             raise DataError(
                 f"{type(self).__name__}(warm_start=True) continues a model of the classes "
                 f"{self.classes_.tolist()}, but y has {classes.tolist()}: set warm_start=False"
@@ -553,12 +578,13 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
         return EncodeTarget(), np.array([summary.target_moments.mean])
 
     def _check_target(self, summary: DataSummary) -> None:
-        if math.sqrt(summary.target_moments.sum_of_squares() / summary.weight) > _MAX_TARGET:
+        root_mean_square = math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
+        if root_mean_square > _MAX_TARGET:
             raise DataError(f"y has values above {_MAX_TARGET:.2g}: rescale the target")
 
 
 def _apply(
-    function: Callable[[Array], Any], ensemble: Ensemble, X: Any, offset: Any = None
+    function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: Any = None
 ) -> NDArray[Any]:
     raw_predictions = ensemble.raw_predict(X)
     if offset is not None:
@@ -570,19 +596,20 @@ def _append_offset(part: Any, offset: Any) -> Any:
     return part.assign(**{_OFFSET_COLUMN: check_offset(offset, len(part))})
 
 
-def _apply_with_last_column(apply: Callable[[Any, Any], Any], X: Any) -> Any:
-    return apply(X[:, :-1], as_dense(X[:, [-1]])[:, 0])
+def _apply_with_last_column(apply: Callable[[Any, Any], Any], X: BlockMatrix) -> Any:
+    offset = as_dense(X[:, [-1]])[:, 0]
+    return apply(X[:, :-1], offset)
 
 
 def _predict_probabilities(loss: Loss, n_classes: int, raw_predictions: Array) -> Array:
-    return (
-        loss.inverse_link(raw_predictions) if n_classes > 1 else np.ones((len(raw_predictions), 1))
-    )
+    if n_classes > 1:
+        return loss.inverse_link(raw_predictions)
+    return np.ones((len(raw_predictions), 1))
 
 
 def _predict_labels(loss: Loss, classes: NDArray[Any], raw_predictions: Array) -> NDArray[Any]:
     return np.asarray(classes[loss.inverse_link(raw_predictions).argmax(axis=1)])
 
 
-def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: Any) -> Array:
+def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: BlockMatrix) -> Array:
     return compute_shap_values(ensemble, X).reshape(X.shape[0], *shape)

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal, Self
 
 import dask.array as da
 import numpy as np
+from numpy.typing import NDArray
 from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
@@ -18,8 +19,9 @@ from dask_dml._data.block_source import ArraySource, DaskSource
 from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import map_row_blocks
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.param_validation import (
     Count,
     Fraction,
@@ -40,23 +42,31 @@ from dask_dml.ensemble._bagging import (
     TargetRange,
     predict_out_of_bag,
 )
-from dask_dml.ensemble._base import TrainedEnsemble, TreeClassifier, TreeEstimator, TreeRegressor
+from dask_dml.ensemble._base import (
+    OutputTransform,
+    TrainedEnsemble,
+    TreeClassifier,
+    TreeEstimator,
+    TreeRegressor,
+)
 from dask_dml.ensemble._block_state import InitBlockState
 from dask_dml.ensemble._booster import round_mantissa
+from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._kernels.impurity import ImpuritySettings
 from dask_dml.ensemble._kernels.sparse_histograms import CellFormat
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, IncompatibleError
 
-_FUNCTIONS = {"sqrt": math.sqrt, "log2": math.log2}
+_MAX_FEATURES_RULES = {"sqrt": math.sqrt, "log2": math.log2}
 # Sums of weights and of targets are integers. Their expected totals stay below this, which leaves
 # room for a bootstrap sample that is larger than expected.
 _MAX_TOTAL = 2.0**56
+_MIN_UNIT_EXPONENT = -400  # The square of a unit must not underflow.
 # We warn if a bootstrap sample has fewer distinct samples than the square root of its size, by more
 # than this margin.
 _FEW_SAMPLES = 5
 _MAX_SPREAD = float(np.finfo(np.float32).max)
-_SAME_LOSS = 1e-6  # the relative difference that rounding can cause
+_LOSS_RTOL = 1e-6  # the relative difference that rounding can cause
 
 
 @with_parameters
@@ -147,7 +157,8 @@ class BaseForest(TreeEstimator):
             If the target has missing values.
         """
         self._check_arguments()
-        if self._get_warm_start_ensemble() is not None and self.n_iter_ == self.n_estimators:
+        is_warm_start = self._get_warm_start_ensemble() is not None
+        if is_warm_start and self.n_iter_ == self.n_estimators:
             warn_at_call_site(
                 "Warm-start fitting without increasing n_estimators does not fit new trees. Raise "
                 "n_estimators, or set warm_start=False",
@@ -177,82 +188,95 @@ class BaseForest(TreeEstimator):
         n_outputs = self._get_loss().n_outputs
         binner = initial.binner
         if len(initial.trees):
+            # This undoes the division by the number of trees at the end of the previous fit.
             summed = replace(initial.trees, values=initial.trees.values * self.n_iter_)
             setup = setup._replace(initial=replace(initial, trees=summed))
-        factors = encoder.class_weight
-        weight = summary.weight if factors is None else float(summary.class_weight @ factors)
-        weight = float(round_mantissa(weight))
-        n_rows = summary.n_rows
-        # The total weight that each tree is trained on, and the weight of one unit of its integers.
-        total = float(self._count_bootstrap_samples(n_rows, weight))
-        weight_unit = 1.0
-        if not self.bootstrap:
-            total = weight
-            weight_unit = _choose_unit(weight)
-        target_range = TargetRange(0.0, 0.0)
-        n_classes = max(len(summary.classes), 2)
-        if not is_classifier(self):
-            target_range = setup.executor.run_round(FindTargetRange()).total
-            n_classes = 0
-            is_warm = len(initial.trees) > 0
-            self._target_range = self._target_range + target_range if is_warm else target_range
-        spread = target_range.highest - target_range.lowest
-        if not spread < _MAX_SPREAD:
+        target_range = self._learn_target_range(setup)
+        min_samples_split = self._count_samples("min_samples_split", summary.n_rows)
+        parameters = self._tree_parameters(setup, min_samples_split)
+        objective = self._make_objective(setup, parameters, encoder, target_range)
+        init_step = InitBlockState(ForestBlockState, encoder, binner.layout, summary.row_chunks)
+        # Constant features have been left out, so we draw the same fraction of the others.
+        fraction = self._count_features(binner.n_features) / binner.n_features
+        n_features = math.ceil(fraction * len(binner.columns) - 1e-9)
+        # Of two classes, only the second has an output.
+        prior = round_mantissa(mean[-n_outputs:])
+        return ForestSolver(
+            setup,
+            parameters=parameters,
+            init_step=init_step,
+            max_iter=self._max_iter,
+            objective=objective,
+            n_features=n_features,
+            prior=prior,
+        )
+
+    def _learn_target_range(self, setup: TrainingSetup) -> TargetRange:
+        """Return the range of a regressor's target in this fit, and record that of all its fits."""
+        if is_classifier(self):
+            return TargetRange(lowest=0.0, highest=0.0)
+        target_range = setup.executor.run_round(FindTargetRange()).total
+        is_warm_start = len(setup.initial.trees) > 0
+        self._target_range = self._target_range + target_range if is_warm_start else target_range
+        if not target_range.highest - target_range.lowest < _MAX_SPREAD:
             raise DataError(
                 "y or sample_weight has values that are too large to compute with: rescale them"
             )
-        parameters = self._tree_parameters(setup, self._count_samples("min_samples_split", n_rows))
+        return target_range
+
+    def _make_objective(
+        self,
+        setup: TrainingSetup,
+        parameters: TreeParameters,
+        encoder: EncodeTarget,
+        target_range: TargetRange,
+    ) -> ForestObjective:
+        """Decide how samples are drawn, and in which integer units they are summed."""
+        summary = setup.summary
+        data_weight = summary.weight
+        if encoder.class_weight is not None:
+            data_weight = float(summary.class_weight @ encoder.class_weight)
+        data_weight = float(round_mantissa(data_weight))
+        if self.bootstrap:  # Each draw has a weight of 1.
+            tree_weight = float(self._count_bootstrap_samples(summary.n_rows, data_weight))
+            weight_unit = 1.0
+            rate = tree_weight / data_weight
+        else:
+            tree_weight = data_weight
+            weight_unit = _choose_unit(data_weight)
+            rate = 0.0
+
+        n_classes = max(len(summary.classes), 2) if is_classifier(self) else 0
+        spread = target_range.highest - target_range.lowest
         settings = ImpuritySettings(
             n_classes=n_classes,
             is_logarithmic=getattr(self, "criterion", "") in ("entropy", "log_loss", "poisson"),
             min_samples_split=float(parameters.min_samples_split),
             min_samples_leaf=float(parameters.min_samples_leaf),
-            min_weight_leaf=self.min_weight_fraction_leaf * total,
-            min_gain=self.min_impurity_decrease * total,
+            min_weight_leaf=self.min_weight_fraction_leaf * tree_weight,
+            min_gain=self.min_impurity_decrease * tree_weight,
             weight_unit=weight_unit,
-            target_unit=_choose_unit(spread * total),
+            target_unit=_choose_unit(spread * tree_weight),
             origin=target_range.lowest,
             has_rounded_weights=not self.bootstrap,
         )
-        cell_format = CellFormat(max(n_classes - 1, 0).bit_length(), n_rows.bit_length())
-        rate = total / weight if self.bootstrap else 0.0
-        objective = ForestObjective(np.zeros(n_outputs), 0, setup.seed, rate, settings, cell_format)
-        init_step = InitBlockState(ForestBlockState, encoder, binner.layout, summary.row_chunks)
-        # Constant features have been left out, so we draw the same fraction of the others.
-        fraction = self._count_features(binner.n_features) / binner.n_features
-        n_features = math.ceil(fraction * len(binner.columns) - 1e-9)
-        prior = round_mantissa(mean[-n_outputs:])
-        return ForestSolver(
-            setup, parameters, init_step, self._max_iter, objective, n_features, prior
+        cell_format = CellFormat(
+            class_bits=max(n_classes - 1, 0).bit_length(), count_bits=summary.n_rows.bit_length()
+        )
+        return ForestObjective(
+            baseline=np.zeros(self._get_loss().n_outputs),
+            n_trees=0,  # The solver sets this for each batch.
+            seed=setup.seed,
+            rate=rate,
+            settings=settings,
+            cell_format=cell_format,
         )
 
     def _keep_out_of_bag_predictions(self, training: TrainedEnsemble) -> None:
         """Set the attribute with the out-of-bag predictions, which is lazy for lazy data."""
-        solver, state, source = training
-        query = replace(solver.recall(state), last=None)
-        width = len(state.baseline)
-        if isinstance(source, ArraySource):
-            data = source.X, source.y, source.sample_weight
-            raw: Any = predict_out_of_bag(solver.init_step, query, 0, *data)
-        else:
-            assert isinstance(source, DaskSource)
-            (bins,) = source.parts
-            chunks = source.y.chunks[0]
-            step = replace(solver.init_step, row_chunks=chunks)
-            predict = sent_once_if_large(partial(predict_out_of_bag, step, query))
-            numbers = da.arange(len(chunks), chunks=1)
-            weight = source.sample_weight
-            raw = da.blockwise(
-                *(_predict_block, "ik", predict, None, numbers, "i", bins, "ij", source.y, "i"),
-                *(weight, None if weight is None else "i"),
-                new_axes={"k": width},
-                adjust_chunks={"i": chunks},
-                align_arrays=False,
-                meta=np.empty((0, 0)),
-            )
-        n_classes = len(getattr(self, "classes_", ()))
-        convert = self._probabilities()[0] if n_classes else self._prediction()[0]
-        predictions = map_row_blocks(convert, raw, np.float64, n_classes)
+        raw = _predict_raw_out_of_bag(training)
+        output = self._probabilities() if is_classifier(self) else self._prediction()
+        predictions = map_row_blocks(output.function, raw, np.float64, output.width)
         setattr(self, self._oob_name, predictions)
         if isinstance(raw, np.ndarray) and np.isnan(raw).any():
             warn_at_call_site(
@@ -261,9 +285,10 @@ class BaseForest(TreeEstimator):
                 UserWarning,
             )
         if callable(self.oob_score):
-            y, predicted = compute(source.y, predictions)
+            y, predicted = compute(training.source.y, predictions)
             has_votes = ~np.isnan(predicted.reshape(len(y), -1)[:, 0])
-            predicted = self.classes_[predicted.argmax(axis=1)] if n_classes else predicted
+            if is_classifier(self):
+                predicted = self.classes_[predicted.argmax(axis=1)]
             self.oob_score_ = float(self.oob_score(y[has_votes], predicted[has_votes]))
 
     def _check_warm_start_rows(self, training: TrainedEnsemble) -> None:
@@ -272,7 +297,7 @@ class BaseForest(TreeEstimator):
         sums = training.solver.initial_sums
         if not (self.warm_start and self.oob_score) or sums is None:
             return
-        if abs(sums.mean_loss - self._oob_loss) > _SAME_LOSS * self._oob_loss:
+        if abs(sums.mean_loss - self._oob_loss) > _LOSS_RTOL * self._oob_loss:
             warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
                 "order, so the out-of-bag results may include rows that the earlier trees were "
@@ -284,7 +309,8 @@ class BaseForest(TreeEstimator):
         """Warn if a few samples have so much weight that the others are hardly ever drawn."""
         trees = training.state.trees
         n_rows = sum(training.source.row_chunks)
-        n_drawn = float(trees.weights[trees.roots[-1, 0]])
+        last_root = trees.roots[-1, 0]
+        n_drawn = float(trees.weights[last_root])
         has_weights = getattr(training.source, "sample_weight", None) is not None
         if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):
             return
@@ -314,10 +340,11 @@ class BaseForest(TreeEstimator):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
+        # These conversions raise for invalid arguments, whatever the size of the data.
         self._count_features(1)
-        self._count_bootstrap_samples(1, 1.0)
+        self._count_bootstrap_samples(n_rows=1, weight=1.0)
         for name in ("min_samples_leaf", "min_samples_split"):
-            self._count_samples(name, 1)
+            self._count_samples(name, n_rows=1)
         if not (callable(self.oob_score) or isinstance(self.oob_score, bool | np.bool_)):
             raise wrong_argument(self, "oob_score", "True, False or a function")
         if self.max_samples is not None and not self.bootstrap:
@@ -337,14 +364,13 @@ class BaseForest(TreeEstimator):
     def _count_samples(self, name: str, n_rows: int) -> int:
         """Convert the parameter ``name``, a number or a fraction, to a number of samples."""
         wanted = getattr(self, name)
-        if (
-            isinstance(wanted, Real)
-            and not isinstance(wanted, Integral)
-            and 0.0 < float(wanted) <= 1.0
-        ):
-            return math.ceil(float(wanted) * n_rows)
-        if isinstance(wanted, Real) and float(wanted) >= 1.0 and float(wanted).is_integer():
-            return int(float(wanted))
+        if isinstance(wanted, Real):
+            value = float(wanted)
+            is_fraction = not isinstance(wanted, Integral) and 0.0 < value <= 1.0
+            if is_fraction:
+                return math.ceil(value * n_rows)
+            if value >= 1.0 and value.is_integer():
+                return int(value)
         raise wrong_argument(self, name, "an integer >= 1, or a number above 0 and at most 1")
 
     def _count_bootstrap_samples(self, n_rows: int, weight: float) -> int:
@@ -363,8 +389,8 @@ class BaseForest(TreeEstimator):
         wanted: Any = self.max_features
         if wanted is None:
             return n
-        if isinstance(wanted, str) and wanted in _FUNCTIONS:
-            return max(int(_FUNCTIONS[wanted](n)), 1)
+        if isinstance(wanted, str) and wanted in _MAX_FEATURES_RULES:
+            return max(int(_MAX_FEATURES_RULES[wanted](n)), 1)
         is_count = isinstance(wanted, Integral)
         if is_count and wanted >= 1:
             return min(int(wanted), n)
@@ -376,12 +402,60 @@ class BaseForest(TreeEstimator):
 
 def _choose_unit(total: float) -> float:
     """Return the power of two in whose multiples a sum of this size is counted."""
-    return math.ldexp(1.0, max(math.frexp(total / _MAX_TOTAL)[1], -400))
+    _, exponent = math.frexp(total / _MAX_TOTAL)
+    return math.ldexp(1.0, max(exponent, _MIN_UNIT_EXPONENT))
+
+
+def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
+    """Return the raw out-of-bag predictions of the training data, (n, K); lazy if the data is."""
+    solver, state, source = training
+    query = replace(solver.recall(state), last=None)
+    if isinstance(source, ArraySource):
+        return predict_out_of_bag(
+            solver.init_step,
+            query,
+            number=0,
+            bins=source.X,
+            y=source.y,
+            weight=source.sample_weight,
+        )
+
+    assert isinstance(source, DaskSource)
+    (bins,) = source.parts
+    chunks = source.y.chunks[0]
+    step = replace(solver.init_step, row_chunks=chunks)
+    predict = sent_once_if_large(partial(predict_out_of_bag, step, query))
+    block_numbers = da.arange(len(chunks), chunks=1)
+    weight_axes = None if source.sample_weight is None else "i"
+    # Each argument is followed by its axes: i for samples, j for features and k for outputs.
+    return da.blockwise(
+        _predict_block,
+        "ik",
+        predict,
+        None,
+        block_numbers,
+        "i",
+        bins,
+        "ij",
+        source.y,
+        "i",
+        source.sample_weight,
+        weight_axes,
+        new_axes={"k": len(state.baseline)},
+        adjust_chunks={"i": chunks},
+        align_arrays=False,
+        meta=np.empty((0, 0)),
+    )
 
 
 def _predict_block(
-    predict: Callable[..., Array], number: Any, bins: list[Any], y: Any, weight: Any
+    predict: Callable[..., Array],
+    number: NDArray[np.int64],
+    bins: list[BlockMatrix],
+    y: NDArray[Any],
+    weight: Array | None,
 ) -> Array:
+    """Call ``predict`` from `blockwise`, which passes the number and the bins in sequences of 1."""
     return predict(int(number[0]), bins[0], y, weight)
 
 
@@ -482,13 +556,12 @@ class RandomForestRegressor(BaseForest, TreeRegressor):
     def _check_target(self, summary: DataSummary) -> None:
         super()._check_target(summary)
         if self.criterion == "poisson":
-            summary.check_mean_target(f"{type(self).__name__}(criterion='poisson')", 1.0)
+            summary.check_mean_target(f"{type(self).__name__}(criterion='poisson')", power=1.0)
 
-    def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
+    def _prediction(self) -> OutputTransform:
         # Rounding errors could take the average of the trees just outside the range of the target.
-        return partial(
-            _clip_to_range, self._target_range.lowest, self._target_range.highest
-        ), np.float64
+        target_range = self._target_range
+        return OutputTransform(partial(_clip_to_range, target_range.lowest, target_range.highest))
 
     def _state(self) -> dict[str, Any]:
         target_range = [self._target_range.lowest, self._target_range.highest]
@@ -496,4 +569,5 @@ class RandomForestRegressor(BaseForest, TreeRegressor):
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
-        self._target_range = TargetRange(*map(float, state.get("target_range", ("-inf", "inf"))))
+        lowest, highest = state.get("target_range", (-math.inf, math.inf))
+        self._target_range = TargetRange(float(lowest), float(highest))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from copy import copy
 from dataclasses import field, replace
 from functools import partial, reduce
@@ -49,7 +49,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import rollback_on_error
-from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor
+from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import BoostingSettings, BoostingSolver, round_mantissa
@@ -217,13 +217,13 @@ class BaseHistGradientBoosting(TreeEstimator):
         """
         self._check_arguments()
         check_same_coordinates(X=X, X_val=X_val)
-        rows = replace(
-            self._open_training(X, y, sample_weight), offset=unwrap_array(offset, "offset")
-        )
+        rows = self._open_training(X, y, sample_weight)
+        rows = replace(rows, offset=unwrap_array(offset, "offset"))
         validation = self._open_validation_set(X_val, y_val, sample_weight_val, offset_val)
         if validation is not None and (offset is None) != (offset_val is None):
             raise IncompatibleError("with X_val, give both offset and offset_val, or neither")
         self._check_scored_data(rows if validation is None else validation)
+
         solver, state, _ = self._grow(rows, partial(self._make_solver, rows, validation))
         assert isinstance(solver, BoostingSolver)
         self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
@@ -242,8 +242,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:
         given = {"y_val": y, "sample_weight_val": sample_weight, "offset_val": offset}
         if X is None:
-            if name := next((name for name, value in given.items() if value is not None), None):
-                raise IncompatibleError(f"{name} is provided, but X_val was not provided")
+            for name, value in given.items():
+                if value is not None:
+                    raise IncompatibleError(f"{name} is provided, but X_val was not provided")
             return None
         if not self.early_stopping:
             raise IncompatibleError(
@@ -276,7 +277,9 @@ class BaseHistGradientBoosting(TreeEstimator):
         scoring = self.scoring
         if scoring is None or is_passthrough_scorer(scoring):
             scoring = "accuracy" if is_classifier(self) else "r2"
-        return None if isinstance(scoring, str) and scoring == "loss" else get_scorer(scoring)
+        if isinstance(scoring, str) and scoring == "loss":
+            return None
+        return get_scorer(scoring)
 
     def _make_solver(
         self, rows: Rows, validation: Rows | None, setup: TrainingSetup
@@ -287,30 +290,60 @@ class BaseHistGradientBoosting(TreeEstimator):
         encoder, mean = self._encode(summary)
         binner = initial.binner
         loss = self._get_loss()
-        fraction = 0.0
         self._check_offset(rows.offset, "fit")
+
+        # The validation set is either given, or set aside from the training data.
         self.do_early_stopping_ = self._decide_early_stopping(
-            summary.n_rows, validation is not None
+            summary.n_rows, has_validation_set=validation is not None
         )
+        fraction = 0.0
         if self.do_early_stopping_ and validation is None and self.validation_fraction is not None:
             fraction = _compute_exact_fraction(summary.n_rows, self.validation_fraction, seed)
         init_step = InitBlockState(
-            BoostingBlockState, encoder, binner.layout, summary.row_chunks, fraction, seed
+            BoostingBlockState,
+            encoder=encoder,
+            layout=binner.layout,
+            row_chunks=summary.row_chunks,
+            validation_fraction=fraction,
+            seed=seed,
         )
         blocks = tuple[Block, ...]()
         if validation is not None:
             blocks = self._load_validation_set(validation, binner, encoder, summary)
-        weights = [each.target_and_weight(self)[1] for each in (rows, validation) if each]
-        has_weights = any(each is not None for each in (*weights, encoder.class_weight))
+
+        has_weights = encoder.class_weight is not None
+        for data in (rows, validation):
+            if data is not None:
+                _, weight = data.target_and_weight(self)
+                has_weights |= weight is not None
         stopping = self._make_early_stopping(
-            len(initial.trees) // loss.n_outputs, bool(blocks or fraction), has_weights
+            n_initial=len(initial.trees) // loss.n_outputs,
+            has_validation_set=len(blocks) > 0 or fraction > 0.0,
+            has_weights=has_weights,
         )
-        if self.do_early_stopping_ and stopping.score_name and stopping.block_scorer is None:
+        scorer_needs_model = stopping.score_name != "" and stopping.block_scorer is None
+        if self.do_early_stopping_ and scorer_needs_model:
             parts = self._select_scored_parts(rows, validation, init_step)
             stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
-        baseline = (
-            initial.baseline if len(initial.trees) else round_mantissa(loss.best_constant(mean))
+
+        is_warm_start = len(initial.trees) > 0
+        baseline = initial.baseline if is_warm_start else round_mantissa(loss.best_constant(mean))
+        settings = self._make_settings(loss, binner)
+        objective = BoostingObjective(
+            loss, baseline, subsample=self.subsample, seed=seed, scorer=stopping.block_scorer
         )
+        return BoostingSolver(
+            setup,
+            parameters=self._tree_parameters(setup),
+            init_step=init_step,
+            max_iter=self.max_iter,
+            objective=objective,
+            settings=settings,
+            stopping=stopping,
+            validation_blocks=blocks,
+        )
+
+    def _make_settings(self, loss: Loss, binner: Binner) -> BoostingSettings:
         splits = SplitSettings(
             l1_regularization=float(self.l1_regularization),
             l2_regularization=float(self.l2_regularization),
@@ -318,25 +351,22 @@ class BaseHistGradientBoosting(TreeEstimator):
             min_hessian_leaf=float(self.min_hessian_leaf),
             min_gain=float(self.min_gain_to_split),
         )
-        has_formula = isinstance(loss, DevianceLoss) or loss.link == "logit"
-        settings = BoostingSettings(
-            splits,
-            self.learning_rate,
-            self.max_features_per_tree,
-            self.max_features,
-            self._get_interaction_groups(binner),
-            is_baseline_exact=has_formula and not self._has_offset,
+        has_closed_form_baseline = isinstance(loss, DevianceLoss) or loss.link == "logit"
+        return BoostingSettings(
+            splits=splits,
+            learning_rate=self.learning_rate,
+            tree_feature_fraction=self.max_features_per_tree,
+            node_feature_fraction=self.max_features,
+            interaction_groups=self._get_interaction_groups(binner),
+            is_baseline_exact=has_closed_form_baseline and not self._has_offset,
         )
-        objective = BoostingObjective(loss, baseline, self.subsample, seed, stopping.block_scorer)
-        common = setup, self._tree_parameters(setup), init_step, self.max_iter
-        return BoostingSolver(*common, objective, settings, stopping, blocks)
 
     def _decide_early_stopping(self, n_rows: int, has_validation_set: bool) -> bool:
         is_wanted = has_validation_set or self.early_stopping not in ("auto", False)
-        if self._get_loss().has_value or self._get_scorer() is not None:
-            return is_wanted or (
-                self.early_stopping == "auto" and n_rows > _AUTO_EARLY_STOPPING_ROWS
-            )
+        has_score = self._get_loss().has_value or self._get_scorer() is not None
+        if has_score:
+            is_automatic = self.early_stopping == "auto" and n_rows > _AUTO_EARLY_STOPPING_ROWS
+            return is_wanted or is_automatic
         if is_wanted:
             raise IncompatibleError(
                 f"{type(self).__name__}(loss=<function>) gives only gradients and hessians, so "
@@ -349,16 +379,23 @@ class BaseHistGradientBoosting(TreeEstimator):
         self, n_initial: int, has_validation_set: bool, has_weights: bool
     ) -> EarlyStopping:
         # A model that was loaded from disk has no curve.
-        curve = getattr(self, "_curve", np.full((n_initial, 4), np.nan))[:n_initial]
-        patience = self.n_iter_no_change * self.do_early_stopping_
+        curve = getattr(self, "_curve", np.full((n_initial, SCORES.stop), np.nan))[:n_initial]
+        patience = self.n_iter_no_change if self.do_early_stopping_ else 0
         scorer = self._get_scorer()
-        stopping = EarlyStopping(patience, self.tol, curve, has_validation_set, int(self.verbose))
+        stopping = EarlyStopping(
+            patience=patience,
+            tol=self.tol,
+            initial_curve=curve,
+            has_validation_set=has_validation_set,
+            verbose=int(self.verbose),
+        )
         if scorer is None:
             return stopping
         name = self.scoring if isinstance(self.scoring, str) else "score"
         block_scorer = None
         if self.do_early_stopping_:
             self._check_signature(scorer, has_weights)
+        # A scorer that does not suit the model is refused even without early stopping.
         if uses_only_predictions(scorer):
             try:
                 classes = self.classes_ if is_classifier(self) else None
@@ -393,16 +430,19 @@ class BaseHistGradientBoosting(TreeEstimator):
     ) -> list[Rows | None]:
         """Return the training and the validation samples for a scorer that takes the model."""
         parts: list[Rows | None] = [None, validation]
-        if not rows.is_lazy:
-            y, weight = (v if v is None else np.ravel(v) for v in rows.target_and_weight(self))
-            step = replace(init_step, row_chunks=(sum(init_step.row_chunks),))
-            samples: BlockSamples = step(Block(0, None, y, weight)).samples
-            for part, indices in enumerate(select_scored_rows(samples)):
-                if len(indices):
-                    given = rows.X, y, samples.weight
-                    parts[part] = Rows(
-                        *(v if v is None else safe_indexing(v, indices) for v in given)
-                    )
+        if rows.is_lazy:
+            return parts
+        y, weight = rows.target_and_weight(self)
+        y = np.ravel(y)
+        if weight is not None:
+            weight = np.ravel(weight)
+        # Treating all rows as one block selects the same samples as the blocks of the fit do.
+        step = replace(init_step, row_chunks=(sum(init_step.row_chunks),))
+        samples: BlockSamples = step(Block(0, X=None, y=y, sample_weight=weight)).samples
+        for part, indices in enumerate(select_scored_rows(samples)):
+            if len(indices):
+                part_weight = None if samples.weight is None else samples.weight[indices]
+                parts[part] = Rows(safe_indexing(rows.X, indices), y[indices], part_weight)
         return parts
 
     def _score_trees(
@@ -410,11 +450,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     ) -> tuple[float, ...]:
         """Call the user's scorer on a copy of this model that has the trees so far."""
         model = copy(self)
+        model._ensemble = Ensemble(binner, trees, baseline)
+        model.n_iter_ = len(trees) // len(baseline)
         scores = []
-        model._ensemble, model.n_iter_ = (
-            Ensemble(binner, trees, baseline),
-            len(trees) // len(baseline),
-        )
         for part in parts:
             if part is None:
                 scores.append(math.nan)
@@ -433,6 +471,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             raw = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(raw.feature_names))
         except DataError as error:
+            # Make the error name the argument that the user passed, such as y_val and not y.
             message, n_renamed = re.subn(
                 r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
             )
@@ -440,14 +479,15 @@ class BaseHistGradientBoosting(TreeEstimator):
                 raise DataError(message) from None
             remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
             raise DataError(f"X_val does not match X: {error}. {remedy}") from error
+
         source = bin_source(raw, binner)
         blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
-        val_summary = reduce(
-            add, map(BinnedSummaryQuery(self._target_kind, source.feature_names), blocks)
-        )
+        summarize = BinnedSummaryQuery(self._target_kind, source.feature_names)
+        val_summary = reduce(add, map(summarize, blocks))
         if val_summary.weight <= 0.0:
             raise DataError("sample_weight_val is zero in every row: give some a positive weight")
-        if unknown := sorted({*val_summary.classes.tolist()} - {*summary.classes.tolist()}):
+        unknown = sorted(set(val_summary.classes.tolist()) - set(summary.classes.tolist()))
+        if unknown:
             raise DataError(
                 f"y_val has the classes {unknown}, which do not occur in y: add samples of these "
                 "classes to X and y, or remove them from X_val and y_val"
@@ -455,7 +495,13 @@ class BaseHistGradientBoosting(TreeEstimator):
         self._check_target(val_summary)
         # As in scikit-learn, class weights are not applied to the validation set.
         encoder = replace(encoder, class_weight=None)
-        step = InitBlockState(BoostingBlockState, encoder, binner.layout, source.row_chunks, 1.0)
+        step = InitBlockState(
+            BoostingBlockState,
+            encoder=encoder,
+            layout=binner.layout,
+            row_chunks=source.row_chunks,
+            validation_fraction=1.0,
+        )
         return tuple(block.after([step]) for block in blocks)
 
     def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
@@ -481,6 +527,8 @@ class BaseHistGradientBoosting(TreeEstimator):
                 f"interaction_cst={given!r}: use feature indices from 0 to {n_columns - 1}"
             )
         groups.append(frozenset(range(n_columns)) - listed)
+
+        # The binner reorders the features, and drops those that cannot be split.
         positions = {int(column): position for position, column in enumerate(binner.columns)}
         return tuple(frozenset(positions[c] for c in group if c in positions) for group in groups)
 
@@ -488,12 +536,14 @@ class BaseHistGradientBoosting(TreeEstimator):
         super()._check_arguments()
         if isinstance(self.interaction_cst, str):
             check_choice(self, "interaction_cst", "pairwise", "no_interactions")
-        scoring, loss = self.scoring, getattr(self, "loss")  # noqa: B009 - a field of the subclasses
-        is_name = isinstance(scoring, str) and scoring in ("loss", *get_scorer_names())
-        if not (scoring is None or callable(scoring) or is_name):
+        scoring = self.scoring
+        loss = getattr(self, "loss")  # noqa: B009 - a field of the subclasses
+        is_scoring_name = isinstance(scoring, str) and scoring in ("loss", *get_scorer_names())
+        if not (scoring is None or callable(scoring) or is_scoring_name):
             expected = "'loss', a name from sklearn.metrics.get_scorer_names(), a callable or None"
             raise wrong_argument(self, "scoring", expected)
-        if not (callable(loss) or (isinstance(loss, str) and loss in self._loss_names)):
+        is_loss_name = isinstance(loss, str) and loss in self._loss_names
+        if not (callable(loss) or is_loss_name):
             names = ", ".join(map(repr, self._loss_names))
             raise wrong_argument(self, "loss", f"{names} or a function", IncompatibleError)
         if not isinstance(self.verbose, Integral):
@@ -530,7 +580,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             If the model was fitted with an offset, and none is given.
         """
         check_is_fitted(self)
-        return as_predictions(self._map_raw_predictions(X, *self._prediction(), 0, offset), self)
+        return as_predictions(self._map_raw_predictions(X, self._prediction(), offset), self)
 
     @supervised
     def score(
@@ -542,12 +592,10 @@ class BaseHistGradientBoosting(TreeEstimator):
     def staged_predict(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the predictions after each iteration, as arrays of shape (n,)."""
         check_is_fitted(self)
-        yield from self._map_stages(X, offset, *self._prediction())
+        yield from self._map_stages(X, offset, self._prediction())
 
-    def _map_stages(
-        self, X: Any, offset: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
-    ) -> Iterator[Any]:
-        """For each boosting iteration, yield ``function`` applied to the raw predictions so far."""
+    def _map_stages(self, X: Any, offset: Any, output: OutputTransform) -> Iterator[Any]:
+        """For each iteration, yield the transformed raw predictions of the trees so far."""
         self._check_offset(offset, "predict")
         rows = self._open_rows(X)
         ensemble = self._ensemble
@@ -556,7 +604,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             for n_iter in range(1, self.n_iter_ + 1):
                 shorter = copy(self)
                 shorter._ensemble = self._truncate(n_iter)
-                yield shorter._map_raw_predictions(rows, function, dtype, width, offset)
+                yield shorter._map_raw_predictions(rows, output, offset)
             return
         bins = self._map_rows(ensemble.binner, rows, np.uint8)
         n_rows = bins.shape[0]
@@ -565,7 +613,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         for first in range(0, len(ensemble.trees), n_outputs):
             trees = ensemble.trees.take(first, first + n_outputs)
             trees.add_predictions(bins, ensemble.binner.layout, raw_predictions)
-            yield np.array(function(raw_predictions.T))
+            yield np.array(output.function(raw_predictions.T))
 
 
 def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
@@ -575,7 +623,8 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
     pick a fraction that lies between two of the sorted hashes. ``wanted`` is either a fraction or a
     number of samples.
     """
-    fraction = wanted if wanted < 1.0 else wanted / n_rows
+    is_count = wanted >= 1.0
+    fraction = wanted / n_rows if is_count else wanted
     n_ranked = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
     n_drawn = math.ceil(round(fraction * n_ranked, 6))
     if n_drawn >= n_ranked:
@@ -583,7 +632,7 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
             f"validation_fraction={wanted:g} leaves no rows for training, as there are only "
             f"{n_rows}: use more rows or a smaller fraction, or set early_stopping=False"
         )
-    if n_ranked < n_rows and wanted >= 1.0:
+    if n_ranked < n_rows and is_count:
         return fraction
     ranks = np.sort(rank_rows(np.arange(n_ranked), seed)).astype(np.float64)
     return float(ranks[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
@@ -626,27 +675,27 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     def predict_proba(self, X: Any, *, offset: Any = None) -> Any:
         """Predict class probabilities, shape (n, K)."""
         check_is_fitted(self)
-        return self._map_raw_predictions(X, *self._probabilities(), offset)
+        return self._map_raw_predictions(X, self._probabilities(), offset)
 
     def decision_function(self, X: Any, *, offset: Any = None) -> Any:
         """Return the raw predictions, of shape (n,), or (n, K) for K > 2 classes."""
         check_is_fitted(self)
-        return self._map_raw_predictions(X, *self._decisions(), offset)
+        return self._map_raw_predictions(X, self._decisions(), offset)
 
-    def _decisions(self) -> tuple[Callable[[Array], Any], Any, int]:
+    def _decisions(self) -> OutputTransform:
         if len(self.classes_) <= 2:
-            return partial(np.squeeze, axis=1), np.float64, 0
-        return np.asarray, np.float64, len(self.classes_)
+            return OutputTransform(partial(np.squeeze, axis=1))
+        return OutputTransform(np.asarray, width=len(self.classes_))
 
     def staged_decision_function(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `decision_function` after each iteration."""
         check_is_fitted(self)
-        yield from self._map_stages(X, offset, *self._decisions())
+        yield from self._map_stages(X, offset, self._decisions())
 
     def staged_predict_proba(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `predict_proba` after each iteration."""
         check_is_fitted(self)
-        yield from self._map_stages(X, offset, *self._probabilities())
+        yield from self._map_stages(X, offset, self._probabilities())
 
 
 @constructor_explains_foreign_names
@@ -704,8 +753,12 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
     def _get_loss(self) -> Loss:
         if callable(self.loss):
             return CustomLoss(self.loss)
-        options = float(self.quantile or 0.0), float(self.delta), float(self.power)
-        return make_regression_loss(self.loss, *options)
+        return make_regression_loss(
+            self.loss,
+            quantile=float(self.quantile or 0.0),
+            delta=float(self.delta),
+            power=float(self.power),
+        )
 
     def _check_target(self, summary: DataSummary) -> None:
         super()._check_target(summary)
