@@ -6,6 +6,7 @@ They follow the conventions described in `_matrix.kernels`.
 from __future__ import annotations
 
 import functools
+import math
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +24,8 @@ _FLOAT32_EPS = float(np.finfo(np.float32).eps)
 # Between these bounds, squared norms neither underflow nor overflow in float32.
 _MIN_SQUARE = 1e-30
 _MAX_SQUARE = 1e30
+# The rows of the output of `find_two_lowest_scores`.
+_LOWEST, _SECOND_LOWEST, _ROW_SQUARE = range(3)
 
 
 class _Centers(NamedTuple):
@@ -73,25 +76,36 @@ def assign_rows(
     relative to the origin, shape (k, p).
     """
     k, p = centers.shape
-    n_panels = -(-k // PANEL_CENTERS)
-    n_padded = -(-p // LANES) * LANES
-    exact = np.zeros((n_panels * PANEL_CENTERS, n_padded))
+    n_padded = math.ceil(p / LANES) * LANES
+    prepared = _prepare_centers(centers - origin, n_padded)
     padded_origin = np.zeros(n_padded)
-    exact[:k, :p] = centers - origin
     padded_origin[:p] = origin
-    with np.errstate(over="ignore"):
-        squares = (exact * exact).sum(axis=1)
-        panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
-        half_squares = np.where(np.arange(len(exact)) < k, 0.5 * squares, np.inf)
-        single = (np.ascontiguousarray(each, np.float32) for each in (panels, half_squares))
-        prepared = _Centers(exact, squares, *single)
     weights = np.zeros(k)
     sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = _AssignmentArrays(weights, sums, labels[rows], distance2[rows])
-        _kernel(piece.dtype)(piece, piece_weight, padded_origin, prepared, out)
+        _kernel(piece.dtype)(piece, piece_weight, origin=padded_origin, prepared=prepared, out=out)
     return weights, sums[:, :p].copy()
+
+
+def _prepare_centers(centers: Array, n_padded: int) -> _Centers:
+    """Pad the centers to whole panels and to ``n_padded`` features, and lay them out."""
+    k, p = centers.shape
+    n_panels = math.ceil(k / PANEL_CENTERS)
+    exact = np.zeros((n_panels * PANEL_CENTERS, n_padded))
+    exact[:k, :p] = centers
+    is_padding = np.arange(len(exact)) >= k
+    with np.errstate(over="ignore"):
+        squares = (exact * exact).sum(axis=1)
+        panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
+        half_squares = np.where(is_padding, np.inf, 0.5 * squares)
+        return _Centers(
+            exact=exact,
+            squares=squares,
+            panels=np.ascontiguousarray(panels, np.float32),
+            half_squares=np.ascontiguousarray(half_squares, np.float32),
+        )
 
 
 @functools.cache
@@ -110,7 +124,11 @@ def _kernel(dtype: Any) -> Any:
 
 
 def _assign(
-    X: Any, weight: Array, origin: Array, prepared: _Centers, out: _AssignmentArrays
+    X: NDArray[np.floating],
+    weight: Array,
+    origin: Array,
+    prepared: _Centers,
+    out: _AssignmentArrays,
 ) -> None:
     """Find the nearest centers in float32, and check close calls in float64.
 
@@ -129,12 +147,13 @@ def _assign(
     n_padded = len(origin)
     rows = np.zeros((TILE_ROWS, n_padded))
     tile = np.zeros((p, TILE_ROWS), np.float32)
-    found = np.zeros((3, TILE_ROWS), np.float32)
+    scores = np.zeros((3, TILE_ROWS), np.float32)
     best = np.zeros(TILE_ROWS, np.int32)
-    largest = squares.max()
+    largest_square = squares.max()
     tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
         n = min(TILE_ROWS, n_rows - start)
+        # 1. Copy a tile of rows relative to the origin, and score it in float32.
         for r in range(n):
             at = (start + r) * p
             if at + n_padded > X.size:  # SIMD loads would read past the end of the array.
@@ -145,26 +164,31 @@ def _assign(
                 shifted = load(X, at + j) - load(origin, j)
                 store(rows, r * n_padded + j, blend(shifted, splat(0.0), p - j))
         if k > 1:
-            find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, found, best)
+            find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, scores, best)
+
         for r in range(n):
+            # 2. Accept the best center, or compare all of them in float64.
             nearest = np.int64(best[r])
             i = start + r
-            row_square = 1.0 * found[2, r]
+            row_square = np.float64(scores[_ROW_SQUARE, r])
             # A center that is nearer than the best one cannot have a larger squared norm than this.
-            bound = row_square + min(largest, 8.0 * row_square + 2.0 * squares[nearest])
-            is_clear = found[1, r] - found[0, r] > tolerance * bound
-            least = _compute_distance2(rows, r, centers, nearest)
-            if k > 1 and not (is_clear and _MIN_SQUARE < bound < _MAX_SQUARE):
+            bound = row_square + min(largest_square, 8.0 * row_square + 2.0 * squares[nearest])
+            has_clear_lead = scores[_SECOND_LOWEST, r] - scores[_LOWEST, r] > tolerance * bound
+            least_distance2 = _compute_distance2(rows, r, centers, nearest)
+            fits_float32 = _MIN_SQUARE < bound < _MAX_SQUARE
+            if k > 1 and not (has_clear_lead and fits_float32):
                 nearest = np.int64(0)
-                least = _compute_distance2(rows, r, centers, 0)
+                least_distance2 = _compute_distance2(rows, r, centers, 0)
                 for c in range(1, k):
                     other = _compute_distance2(rows, r, centers, c)
-                    if other < least:
+                    if other < least_distance2:
                         nearest = np.int64(c)
-                        least = other
+                        least_distance2 = other
+
+            # 3. Add the row to its cluster.
             w = weight[i] if len(weight) > 0 else 1.0
             labels[i] = nearest
-            distance2[i] = least
+            distance2[i] = least_distance2
             weights[nearest] += w
             for j in range(0, p, LANES):
                 to = nearest * n_padded + j
@@ -197,31 +221,43 @@ def assign_sparse_rows(
     by_feature = np.subtract(centers.T, shift[:, None], order="C")
     weights = np.zeros(len(centers))
     sums = np.zeros(centers.shape)
-    rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
-    kernel(*rows, shift, by_feature, _AssignmentArrays(weights, sums, labels, distance2))
+    kernel(
+        X.data,
+        X.indices,
+        X.indptr,
+        weight=np.empty(0) if weight is None else weight,
+        shift=shift,
+        centers=by_feature,
+        out=_AssignmentArrays(weights, sums, labels, distance2),
+    )
     for cluster_weight, cluster_sum in zip(weights, sums, strict=True):
         cluster_sum -= cluster_weight * unshifted
     return weights, sums
 
 
 @functools.cache
-def _sparse_kernel(value: Any, index: Any) -> Any:
-    rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1)
-    return compiled(
-        _assign_sparse, types.void(*rows, read_only(1), read_only(2), _ASSIGNMENT_ARRAYS)
-    )
+def _sparse_kernel(value_dtype: np.dtype[np.floating], index_dtype: np.dtype[np.integer]) -> Any:
+    data = read_only(1, value_dtype)
+    indices = read_only(1, index_dtype)
+    vector = read_only(1)
+    signature = types.void(data, indices, indices, vector, vector, read_only(2), _ASSIGNMENT_ARRAYS)
+    return compiled(_assign_sparse, signature)
 
 
 def _assign_sparse(
-    data: Any,
-    indices: Any,
-    indptr: Any,
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    indptr: NDArray[np.integer],
     weight: Array,
     shift: Array,
     centers: Array,
     out: _AssignmentArrays,
 ) -> None:
+    """Assign each CSR row x to the center c with the lowest score ``|c|**2 / 2 - x @ c``.
+
+    ``centers`` has shape (p, k), and ``shift`` has already been subtracted from it.
+    """
     weights = out.weights
     sums = out.sums
     labels = out.labels
@@ -257,5 +293,6 @@ def _assign_sparse(
             sum_squares += (x - center) * (x - center)
             covered += center * center
             sums[nearest, j] += w * x
-        labels[i], distance2[i] = nearest, sum_squares + max(squares[nearest] - covered, 0.0)
+        labels[i] = nearest
+        distance2[i] = sum_squares + max(squares[nearest] - covered, 0.0)
         weights[nearest] += w

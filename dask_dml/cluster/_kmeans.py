@@ -30,6 +30,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
 from dask_dml._utils.threads import map_row_batches
@@ -147,21 +148,22 @@ class KMeans(
             If there are fewer samples than clusters, or if X has missing or infinite values.
         """
         self._check_arguments()
-        rows = open_rows(X, None, sample_weight)
+        rows = open_rows(X, sample_weight=sample_weight)
         with self._open_run(rows) as run:
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             solver = self._make_solver(rows.is_pinned, summary.total)
             state, passes = run.train(solver, run.describe(type(self).__name__), summary)
         self.n_iter_ = state.n_iter
         self.n_passes_ = passes
-        last = state if self._has_centers else state.second
-        self.cluster_centers_ = last.centers.astype(rows.dtype)
-        self.inertia_ = last.value
+        # Unless centers were given, Lloyd's algorithm ran second, after the seeding.
+        lloyd = state if self._has_given_centers else state.second
+        self.cluster_centers_ = lloyd.centers.astype(rows.dtype)
+        self.inertia_ = lloyd.value
         self.labels_ = self.predict(X)
-        if last.n_filled < self.n_clusters:
+        if lloyd.n_filled < self.n_clusters:
             hidden = f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
             warnings.warn(
-                f"Number of distinct clusters ({last.n_filled}) found smaller than n_clusters "
+                f"Number of distinct clusters ({lloyd.n_filled}) found smaller than n_clusters "
                 f"({self.n_clusters}). Possibly due to duplicate points in X"
                 f"{hidden if rows.is_pinned else ''}. Ask for fewer clusters",
                 ConvergenceWarning,
@@ -189,17 +191,21 @@ class KMeans(
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
         check_is_fitted(self)
-        rows = open_rows(X, None, sample_weight)
+        rows = open_rows(X, sample_weight=sample_weight)
         features = rows.X if rows.dataset is None else rows.dataset.X
         if isinstance(rows.dataset, OwnedDataset) or not has_column_chunks(features):
             return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))
+
+        # With chunks of columns, each distance has to be summed over several blocks.
         inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
         _, weight = rows.without_target().target_and_weight(self)
         if weight is not None:
             weight = lazy_arrays(y=inertias, sample_weight=weight)["sample_weight"]
             weight = refuse_missing(ravel_column(weight, "sample_weight"), "sample_weight")
-            inertias = da.multiply(*align_row_chunks(inertias, sample_weight=weight).values())
-        return -float(compute(inertias.sum())[0])
+            inertias, weight = align_row_chunks(inertias, sample_weight=weight).values()
+            inertias = da.multiply(inertias, weight)
+        (inertia,) = compute(inertias.sum())
+        return -float(inertia)
 
     def _sum_distances(self, finish: Callable[[Array], NDArray[Any]]) -> ColumnSum:
         """Return a function that applies ``finish`` to the squared distances to all centers."""
@@ -217,7 +223,7 @@ class KMeans(
         return tags
 
     @property
-    def _has_centers(self) -> bool:
+    def _has_given_centers(self) -> bool:
         return not (isinstance(self.init, str) or callable(self.init))
 
     def _count_inits(self, n_rows: int, n_features: int) -> int:
@@ -234,10 +240,10 @@ class KMeans(
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        for name in ("n_clusters", "max_iter", "n_init"):
-            value = getattr(self, name)
-            if not (name == "n_init" and value == "auto"):
-                check_scalar(value, f"KMeans({name}=...)", Integral, min_val=1)
+        check_scalar(self.n_clusters, "KMeans(n_clusters=...)", Integral, min_val=1)
+        check_scalar(self.max_iter, "KMeans(max_iter=...)", Integral, min_val=1)
+        if self.n_init != "auto":
+            check_scalar(self.n_init, "KMeans(n_init=...)", Integral, min_val=1)
         if isinstance(self.init, str | None):
             check_choice(self, "init", "k-means||", "k-means++", "random")
         if self.algorithm == "elkan" and self.n_clusters == 1:
@@ -254,7 +260,7 @@ class KMeans(
             )
         center_shift_tol = self.tol * float(summary.variance.mean())
         lloyd = PartyLloyd if is_pinned else Lloyd
-        if self._has_centers:
+        if self._has_given_centers:
             if self.n_init not in ("auto", 1):
                 warn_at_call_site(
                     "Explicit initial center position passed: performing only one init in KMeans "
@@ -268,20 +274,29 @@ class KMeans(
                 "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
                 "parties (owners=): leave init out, or give the initial centers as an array"
             )
-        seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
+        random = check_random_state(self.random_state or 0)
+        seed = int(random.randint(np.iinfo(np.int32).max // 2))
         n_init = self._count_inits(summary.n_rows, len(summary.mean))
-        starts = Starts(self.init, self.n_clusters, n_init, self.max_iter, seed)
+        starts = Starts(
+            init=self.init,
+            n_clusters=self.n_clusters,
+            n_init=n_init,
+            max_iter=self.max_iter,
+            seed=seed,
+        )
         seeding = Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
         return SequentialSolver(
             seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, center_shift_tol)
         )
 
 
-def _predict_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
-    n_rows = max(_PIECE_VALUES // X.shape[1], 1) if isinstance(X, np.ndarray) else X.shape[0]
-    pieces = map_row_batches(partial(Nearest, centers=centers), X, max(n_rows, 1))
-    check_finite(np.concatenate([each.distance2 for each in pieces])[:, None], X, names)
-    return np.concatenate([each.labels for each in pieces])
+def _predict_labels(X: BlockMatrix, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
+    batch_rows = _PIECE_VALUES // X.shape[1] if isinstance(X, np.ndarray) else X.shape[0]
+    batches = map_row_batches(partial(Nearest, centers=centers), X, max(batch_rows, 1))
+    # A missing or infinite value shows in the distances, which are quicker to check than X.
+    distance2 = np.concatenate([batch.distance2 for batch in batches])
+    check_finite(distance2[:, None], X, names)
+    return np.concatenate([batch.labels for batch in batches])
 
 
 def _select_nearest(distance2: Array) -> NDArray[np.int32]:

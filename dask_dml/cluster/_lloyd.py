@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Self
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
@@ -19,6 +20,7 @@ from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
 from dask_dml._matrix.operations import (
+    BlockMatrix,
     as_csr,
     as_dense,
     matrix_nbytes,
@@ -41,18 +43,18 @@ def choose_origin(centers: Array) -> Array:
     return np.array(np.partition(centers, middle, axis=0)[middle], np.float64)
 
 
-def dense(rows: Any) -> Array:
+def dense(rows: BlockMatrix) -> Array:
     """Convert a small dense or sparse matrix to a dense float64 array."""
     return np.asarray(as_dense(rows), np.float64)
 
 
-def stack_mixed_rows(parts: Sequence[Any]) -> Any:
+def stack_mixed_rows(parts: Sequence[BlockMatrix]) -> Any:
     """Stack matrices vertically. The result is sparse if any of them is sparse."""
     is_dense = all(isinstance(part, np.ndarray) for part in parts)
-    return stack_rows(parts if is_dense else [*map(as_csr, parts)])
+    return stack_rows(parts if is_dense else [as_csr(part) for part in parts])
 
 
-def _dense_or_csr(X: Any) -> Any:
+def _dense_or_csr(X: BlockMatrix) -> Any:
     return X if isinstance(X, np.ndarray) else as_csr(X)
 
 
@@ -83,11 +85,16 @@ class Nearest:
     """
 
     def __init__(
-        self, X: Any, centers: Array, weight: Array | None = None, origin: Array | None = None
+        self,
+        X: BlockMatrix,
+        centers: Array,
+        weight: Array | None = None,
+        origin: Array | None = None,
     ) -> None:
         from dask_dml.cluster._kernel import assign_rows, assign_sparse_rows
 
-        X, (n_rows, n_columns) = _dense_or_csr(X), X.shape
+        n_rows, n_columns = X.shape
+        rows = _dense_or_csr(X)
         centers = np.asarray(centers, np.float64)
         if centers.shape[1:] != (n_columns,) or not len(centers):  # Kernels do not check bounds.
             raise DataError(
@@ -97,16 +104,15 @@ class Nearest:
         origin = choose_origin(centers) if origin is None else origin.copy()
         self.labels = np.empty(n_rows, np.int32)
         self.distance2 = np.empty(n_rows)
-        arguments = weight, centers, origin, self.labels, self.distance2
-        if isinstance(X, np.ndarray):
-            sums = assign_rows(X, *arguments)
-        else:
-            sums = assign_sparse_rows(X, *arguments)
+        assign = assign_rows if isinstance(rows, np.ndarray) else assign_sparse_rows
+        cluster_weights, sums = assign(
+            rows, weight, centers, origin, labels=self.labels, distance2=self.distance2
+        )
         inertia = self.distance2 if weight is None else weight * self.distance2
-        self.sums = ClusterSums(*sums, float(inertia.sum()))
+        self.sums = ClusterSums(cluster_weights, sums, float(inertia.sum()))
 
 
-def compute_squared_distances(X: Any, centers: Array) -> Array:
+def compute_squared_distances(X: BlockMatrix, centers: Array) -> Array:
     """Return the squared distance from each sample to each center, shape (n, k)."""
     X = _dense_or_csr(X)
     return np.stack([Nearest(X, center[None]).distance2 for center in centers], axis=1)
@@ -157,7 +163,9 @@ class PartyAssignment(Query[PartySums]):
         weight = np.ones(len(labels)) if weight is None else weight
         inertias = np.bincount(labels, weight * nearest.distance2, k).astype(np.float64)
         is_small = np.bincount(labels[weight > 0.0], minlength=k) < MIN_GROUP_ROWS
-        sums.weight[is_small] = sums.sums[is_small] = inertias[is_small] = 0
+        sums.weight[is_small] = 0
+        sums.sums[is_small] = 0
+        inertias[is_small] = 0
         return PartySums(sums.weight, sums.sums, sums.inertia, inertias)
 
 
@@ -195,7 +203,13 @@ class SelectedRows:
         best = np.argsort(-keys, kind="stable")[: self.n_rows]
         rows = stack_mixed_rows([self.rows, other.rows])[best]
         weight = np.concatenate([self.weight, other.weight])[best]
-        return type(self)(self.n_rows, keys[best], rows, weight, self.total + other.total)
+        return type(self)(
+            n_rows=self.n_rows,
+            keys=keys[best],
+            rows=rows,
+            weight=weight,
+            total=self.total + other.total,
+        )
 
     @property
     def nbytes(self) -> int:
@@ -239,20 +253,30 @@ class SelectDistantRows(Query[SelectedRows]):
         else:
             first = sum(self.row_chunks[: block.number])
             ranks = rank_rows(np.arange(first, first + len(weight)), self.seed)
-            draws = np.log((ranks + 0.5) / 2.0**64)
-            np.divide(draws, sampling_weight, out=keys, where=sampling_weight > 0.0)
-        n_others = max(len(keys) - self.n_rows, 0)
-        lowest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
-        best = np.flatnonzero((keys >= lowest) & (keys > -np.inf))
-        best = best[np.argsort(-keys[best], kind="stable")[: self.n_rows]]
+            uniform = (ranks + 0.5) / 2.0**64
+            np.divide(np.log(uniform), sampling_weight, out=keys, where=sampling_weight > 0.0)
+        best = _select_largest(keys, self.n_rows)
         rows = _dense_or_csr(take_rows(X, best)).astype(np.float64)
         return SelectedRows(
-            self.n_rows, keys[best], rows, weight[best], float(sampling_weight.sum())
+            n_rows=self.n_rows,
+            keys=keys[best],
+            rows=rows,
+            weight=weight[best],
+            total=float(sampling_weight.sum()),
         )
 
     def finish(self, total: SelectedRows) -> SelectedRows:
         check_sampled_rows(total.rows)
         return total
+
+
+def _select_largest(keys: Array, n: int) -> NDArray[np.intp]:
+    """Return the indices of the n largest keys above -inf, largest first and ties in order."""
+    n_others = max(len(keys) - n, 0)
+    lowest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
+    candidates = np.flatnonzero((keys >= lowest) & (keys > -np.inf))
+    order = np.argsort(-keys[candidates], kind="stable")
+    return candidates[order[:n]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -281,30 +305,32 @@ class Lloyd(Solver[LloydState]):
         self._origin = choose_origin(initial_centers)
 
     def start(self) -> LloydState:
-        none = np.empty(0)
-        return LloydState(centers=self._initial_centers, pending=ClusterSums(none, none, 0.0))
+        no_sums = ClusterSums(weight=np.empty(0), sums=np.empty(0), inertia=0.0)
+        return LloydState(centers=self._initial_centers, pending=no_sums)
 
     def ask(self, state: LloydState) -> Query[Any]:
-        if state.is_between:
-            return SelectDistantRows(state.centers, len(state.centers) - state.n_filled)
+        if state.is_between:  # The last assignment left some clusters empty.
+            n_empty = len(state.centers) - state.n_filled
+            return SelectDistantRows(state.centers, n_rows=n_empty)
         return Assignment(state.centers, self._origin)
 
-    def tell(self, state: LloydState, query: Query[Any], result: Any) -> LloydState:
+    def tell(
+        self, state: LloydState, query: Query[Any], result: ClusterSums | SelectedRows
+    ) -> LloydState:
         if isinstance(result, SelectedRows):
-            return self._move(
-                state, _relocate_empty_clusters(state.pending, state.centers, self._origin, result)
-            )
+            sums = _relocate_empty_clusters(state.pending, state.centers, self._origin, result)
+            return self._move_centers(state, sums)
         state = replace(state, value=result.inertia, n_filled=int(np.count_nonzero(result.weight)))
         if state.ending:
             return replace(state, reason=state.ending)
         if result.weight.all():
-            return self._move(state, result)
+            return self._move_centers(state, result)
         return self._handle_empty(state, result)
 
     def _handle_empty(self, state: LloydState, sums: ClusterSums) -> LloydState:
         return replace(state, pending=sums, is_between=True)
 
-    def _move(self, state: LloydState, sums: ClusterSums) -> LloydState:
+    def _move_centers(self, state: LloydState, sums: ClusterSums) -> LloydState:
         centers = sums.means(state.centers, self._origin)
         n_iter = state.n_iter + 1
         center_shift = float(((centers - state.centers) ** 2).sum())
@@ -330,7 +356,7 @@ class PartyLloyd(Lloyd):
         return PartyAssignment(state.centers, self._origin)
 
     def _handle_empty(self, state: LloydState, sums: ClusterSums) -> LloydState:
-        return self._move(state, sums)
+        return self._move_centers(state, sums)
 
 
 def _relocate_empty_clusters(
@@ -347,7 +373,8 @@ def _relocate_empty_clusters(
         source = int(((centers - row) ** 2).sum(axis=1).argmin())
         term = w * (row - origin)
         if weight[source] > w:
-            weight[source], sums[source] = weight[source] - w, sums[source] - term
+            weight[source] -= w
+            sums[source] -= term
             weight[cluster] = w
             sums[cluster] = term
     return ClusterSums(weight, sums, assigned.inertia)

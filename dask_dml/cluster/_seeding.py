@@ -26,6 +26,7 @@ from sklearn.cluster import kmeans_plusplus
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import MIN_GROUP_ROWS, Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (
     Nearest,
@@ -43,9 +44,14 @@ from dask_dml.errors import DataError
 # Number of sampling passes ("draws") that k-means|| makes. The first is an ordinary random sample.
 # Later ones favor samples that are far from the centers and from the samples added since.
 _N_DRAWS = 3
+# The first draw has at most this many rows and bytes, unless the clusters need more rows.
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
-_MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each k-means run on the subsample
+_MIN_ROWS_PER_CLUSTER = 20
+# A k-means run on the subsample ends after this many iterations, or once an iteration leaves more
+# than this fraction of the inertia.
+_MAX_SAMPLE_ITER = 50
+_STALLED_FRACTION = 0.9999
 # Federated data is first divided into this many small clusters for each cluster requested.
 _POINTS_PER_CENTER = 4
 # To split a cluster, we place two new centers on opposite sides of its mean. Their distance from
@@ -89,34 +95,34 @@ class Starts:
         if n_points < k:  # This happens if fewer than k samples have a positive weight.
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
-            return self._best(points, weight)
+            return self._run_starts(points, weight)
         # Skip features that are zero in all points, because the centers are zero there too. With
         # hashed text, this applies to most features.
-        used = np.union1d(points.indices, [0])
+        used = np.union1d(points.indices, [0])  # At least one feature must remain.
         centers = np.zeros((k, n_features))
-        centers[:, used] = self._best(points[:, used], weight)
+        centers[:, used] = self._run_starts(points[:, used], weight)
         return centers
 
-    def _best(self, points: Any, weight: Array) -> Array:
-        best = np.empty(0)
+    def _run_starts(self, points: Any, weight: Array) -> Array:
+        best_centers = np.empty(0)
         best_inertia = np.inf
         for start in range(self.n_init):
-            centers = self._start(points, weight, self.seed + start)
+            centers = self._initialize_centers(points, weight, self.seed + start)
             inertia = np.inf
             origin = choose_origin(centers)
             for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
                 sums = Nearest(points, centers, weight, origin).sums
-                before = inertia
+                previous_inertia = inertia
                 centers = sums.means(centers, origin)
                 inertia = sums.inertia
-                if inertia > 0.9999 * before:
+                if inertia > _STALLED_FRACTION * previous_inertia:
                     break
             if inertia < best_inertia:
-                best = centers
+                best_centers = centers
                 best_inertia = inertia
-        return best
+        return best_centers
 
-    def _start(self, points: Any, weight: Array, seed: int) -> Array:
+    def _initialize_centers(self, points: Any, weight: Array, seed: int) -> Array:
         k = self.n_clusters
         random = np.random.RandomState(seed)
         if callable(self.init):
@@ -130,20 +136,27 @@ class Starts:
         )
         centers = dense(points[chosen])
         n_swaps = self.swaps_per_center * k
-        return _local_search(points, weight, centers, n_swaps, seed) if n_swaps else centers
+        if not n_swaps:
+            return centers
+        return _local_search(points, weight, centers, n_swaps=n_swaps, seed=seed)
 
 
 def _shift_to_origin(points: Any) -> Any:
     """Shift the points close to the origin, so that scikit-learn computes accurate distances."""
     if isinstance(points, np.ndarray):
         return points - points[0]
+    # Only columns that store a value in every row can be shifted without losing sparsity.
     is_full = np.bincount(points.indices, minlength=points.shape[1]) == points.shape[0]
+    (first_point,) = dense(points[[0]])
+    shift = np.where(is_full, first_point, 0.0)
     moved = points.copy()
-    moved.data -= (dense(points[[0]])[0] * is_full)[points.indices]
+    moved.data -= shift[points.indices]
     return moved
 
 
-def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: int) -> Array:
+def _local_search(
+    rows: BlockMatrix, weight: Array, centers: Array, n_swaps: int, seed: int
+) -> Array:
     """Improve the centers by local search.
 
     Each step replaces the least useful center with a distant sample, if that lowers the inertia.
@@ -151,23 +164,30 @@ def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: 
     centers = centers.copy()
     generator = np.random.default_rng(seed)
     distance2 = compute_squared_distances(rows, centers)
-    first, nearest, second = _find_two_nearest(distance2)
+    labels, nearest, second = _find_two_nearest(distance2)
     for _ in range(n_swaps):
+        # Draw a candidate, with a probability proportional to its part of the inertia.
         cumulative = (weight * nearest).cumsum()
-        if not cumulative[-1] > 0.0:
+        inertia = cumulative[-1]
+        if not inertia > 0.0:
             break
-        (row,) = dense(
-            rows[[cumulative.searchsorted(generator.random() * cumulative[-1], "right")]]
+        drawn = cumulative.searchsorted(generator.random() * inertia, "right")
+        (candidate,) = dense(rows[[drawn]])
+        to_candidate = Nearest(rows, candidate[None]).distance2
+
+        # With the candidate added, find the center whose removal would cost the least.
+        with_candidate = np.minimum(nearest, to_candidate)
+        without_nearest = np.minimum(second, to_candidate)
+        removal_cost = np.bincount(
+            labels, weight * (without_nearest - with_candidate), len(centers)
         )
-        new = Nearest(rows, row[None]).distance2
-        with_new = np.minimum(nearest, new)
-        loss = np.bincount(first, weight * (np.minimum(second, new) - with_new), len(centers))
-        worst = int(loss.argmin())
-        if (weight * with_new).sum() + loss[worst] < cumulative[-1]:
-            changed = np.flatnonzero(np.minimum(distance2[:, worst], new) <= second)
-            centers[worst] = row
-            distance2[:, worst] = new
-            first[changed], nearest[changed], second[changed] = _find_two_nearest(
+        worst = int(removal_cost.argmin())
+        if (weight * with_candidate).sum() + removal_cost[worst] < inertia:
+            # Only rows that have the old or the new center among their two nearest are affected.
+            changed = np.flatnonzero(np.minimum(distance2[:, worst], to_candidate) <= second)
+            centers[worst] = candidate
+            distance2[:, worst] = to_candidate
+            labels[changed], nearest[changed], second[changed] = _find_two_nearest(
                 distance2[changed]
             )
     return centers
@@ -176,10 +196,10 @@ def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: 
 def _find_two_nearest(distance2: Array) -> tuple[NDArray[np.intp], Array, Array]:
     """Return the index of each row's smallest entry, that entry, and the second smallest."""
     others = distance2.copy()
-    every = np.arange(len(distance2))
-    first = distance2.argmin(axis=1)
-    others[every, first] = np.inf
-    return first, distance2[every, first], others.min(axis=1)
+    all_rows = np.arange(len(distance2))
+    labels = distance2.argmin(axis=1)
+    others[all_rows, labels] = np.inf
+    return labels, distance2[all_rows, labels], others.min(axis=1)
 
 
 # -- initialization from a subsample --------------------------------------------------------------
@@ -234,15 +254,18 @@ class Seeding(Solver[SeedingState]):
         self._starts = starts
         self._row_chunks = summary.row_chunks
         self._n_features = len(summary.mean)
-        # Each stored value of a sparse row counts twice, because it also needs a column index.
-        row_nbytes = 8 * min(2 * summary.longest_row or self._n_features, self._n_features)
-        self._n_sample = max(min(_SAMPLE_ROWS, _SAMPLE_BYTES // row_nbytes), 20 * starts.n_clusters)
+        n_row_values = self._n_features
+        if summary.longest_row:
+            # Each stored value of a sparse row counts twice, because it also needs a column index.
+            n_row_values = min(2 * summary.longest_row, n_row_values)
+        max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_row_values))
+        self._n_sample = max(max_rows, _MIN_ROWS_PER_CLUSTER * starts.n_clusters)
 
     def start(self) -> SeedingState:
-        none = np.empty((0, self._n_features))
+        no_rows = np.empty((0, self._n_features))
         return SeedingState(
-            centers=none,
-            sample=StoredRows.of(none),
+            centers=no_rows,
+            sample=StoredRows.of(no_rows),
             n_drawn=np.empty(0, np.intp),
             totals=np.empty(0),
         )
@@ -251,7 +274,9 @@ class Seeding(Solver[SeedingState]):
         n_draws = len(state.n_drawn)
         n_rows = 2 * self._starts.n_clusters if n_draws else self._n_sample
         seed = self._starts.seed + n_draws
-        return SelectDistantRows(self._seeds(state, n_draws), n_rows, seed, self._row_chunks)
+        return SelectDistantRows(
+            self._reference_points(state, n_draws), n_rows, seed, self._row_chunks
+        )
 
     def tell(
         self, state: SeedingState, query: Query[SelectedRows], result: SelectedRows
@@ -266,20 +291,21 @@ class Seeding(Solver[SeedingState]):
             totals=np.append(state.totals, result.total),
         )
         n_draws = len(state.n_drawn)
-        has_all = n_new < result.n_rows
+        has_all_rows = n_new < result.n_rows
         if n_draws == 1:
-            weight = result.weight if has_all else np.ones(n_new)
-            if has_all or starts.init not in ("k-means||", "k-means++"):
+            # A true subsample was drawn by weight, so its rows must not be weighted again.
+            weight = result.weight if has_all_rows else np.ones(n_new)
+            if has_all_rows or starts.init not in ("k-means||", "k-means++"):
                 return replace(state, centers=starts.best(rows, weight), reason=CONVERGED)
             # Rough centers are enough to tell which samples are far from them.
             rough = replace(starts, n_init=1, swaps_per_center=0)
             return replace(state, centers=rough.best(rows, weight))
-        if n_draws < _N_DRAWS and not has_all:
+        if n_draws < _N_DRAWS and not has_all_rows:
             return replace(state, value=result.total)
-        centers = starts.best(rows, self._weights(state))
+        centers = starts.best(rows, self._importance_weights(state))
         return replace(state, value=result.total, centers=centers, reason=CONVERGED)
 
-    def _seeds(self, state: SeedingState, n_draws: int) -> Array:
+    def _reference_points(self, state: SeedingState, n_draws: int) -> Array:
         """Return the reference points for sampling pass number ``n_draws``, counting from 0.
 
         That pass favors samples that are far from these points. They are the centers fitted after
@@ -290,13 +316,13 @@ class Seeding(Solver[SeedingState]):
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])
 
-    def _weights(self, state: SeedingState) -> Array:
+    def _importance_weights(self, state: SeedingState) -> Array:
         """Return importance weights: the inverse of each sample's probability of being drawn."""
         rows = state.sample.rows(self._n_features)
         sampling_weight = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
         for draw in range(1, len(state.n_drawn)):
             if state.totals[draw] > 0.0:
-                distance2 = Nearest(rows, self._seeds(state, draw)).distance2
+                distance2 = Nearest(rows, self._reference_points(state, draw)).distance2
                 sampling_weight += state.n_drawn[draw] * distance2 / state.totals[draw]
         return np.asarray(1.0 / sampling_weight)
 
@@ -331,7 +357,9 @@ class Splitting(Solver[SplittingState]):
         n_visible = summary.n_rows // (4 * MIN_GROUP_ROWS * len(summary.row_chunks))
         k = starts.n_clusters
         self._n_points = max(min(_POINTS_PER_CENTER * k, n_visible), k)
-        self._n_rounds = 2 * math.ceil(math.log2(self._n_points)) + 3
+        # Each doubling takes two rounds. We allow for a spare one, and add a final round.
+        n_doublings = math.ceil(math.log2(self._n_points))
+        self._n_rounds = 2 * (n_doublings + 1) + 1
 
     def start(self) -> SplittingState:
         return SplittingState(centers=self._origin[None])
@@ -351,6 +379,7 @@ class Splitting(Solver[SplittingState]):
             )
         means = result.means(state.centers, self._origin)
         weight = result.weight
+        # This is each cluster's inertia about its mean, and not about its previous center.
         scatter = result.inertias - weight * ((means - state.centers) ** 2).sum(axis=1)
         means = means[is_filled]
         weight = weight[is_filled]
@@ -360,12 +389,17 @@ class Splitting(Solver[SplittingState]):
             return replace(state, centers=self._starts.best(means, weight), reason=CONVERGED)
         if state.n_rounds % 2 == 0:
             return state
+        return replace(state, centers=self._split_clusters(means, weight, scatter, state.n_rounds))
+
+    def _split_clusters(self, means: Array, weight: Array, scatter: Array, n_rounds: int) -> Array:
+        """Return centers in which the clusters with the most scatter have two, close together."""
         split = np.argsort(-scatter, kind="stable")[: self._n_points - len(means)]
         split = split[scatter[split] > 0.0]
-        random = np.random.default_rng([self._starts.seed, state.n_rounds])
+        random = np.random.default_rng([self._starts.seed, n_rounds])
         offset = self._spread * random.normal(size=(len(split), len(self._spread)))
+        # Scale each random direction to a small fraction of its cluster's radius.
         length2 = np.maximum((offset**2).sum(axis=1), np.finfo(np.float64).eps ** 4)
         offset *= _SPLIT_OFFSET * np.sqrt(scatter[split] / weight[split] / length2)[:, None]
-        halves = means[split] + offset
-        means[split] -= offset
-        return replace(state, centers=np.concatenate([means, halves]))
+        centers = np.concatenate([means, means[split] + offset])
+        centers[split] -= offset
+        return centers
