@@ -29,6 +29,7 @@ from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._matrix.operations import empty_csr
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
+from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.recommendation._interactions import (
@@ -43,6 +44,9 @@ from dask_dml.recommendation._interactions import (
 from dask_dml.recommendation._ranking import check_k, find_best
 from dask_dml.recommendation._solver import ALSObjective, ALSSolver, FixedSide, RowMoments
 
+# The default regularization. For ratings, its unit is their standard deviation.
+_IMPLICIT_PENALTY = 20.0
+_RATINGS_PENALTY = 12.0
 _CHUNK_ENTRIES = 1_000_000  # entries in each chunk of the training matrix
 # A partition of the recommendations computes at most this many scores, and returns this many rows.
 _PARTITION_SCORES = 1e9
@@ -140,27 +144,34 @@ class ALS(RunParameters, Estimator):
         self._check_arguments()
         if y is not None and self.value is None:
             raise IncompatibleError("ALS.fit takes no y: name a column of X, as in ALS(value=...)")
-        schema = self._layout
+        schema = self._table_schema
         frame = open_interactions(X, schema.columns)
-        if not (ids := schema.find_ids(frame)).n_rows:
+        ids = schema.find_ids(frame)
+        if not ids.n_rows:
             raise DataError("X has no rows: pass at least one interaction")
         n_users = len(ids.users)
         n_items = len(ids.items)
+        n_factors = int(self.n_factors)
+
         with self._open_run(self._stack_sides(frame, ids)) as run:
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            objective = self._choose_objective(
-                *run.executor.run_round(RowMoments(range(n_users))).total
+            counts, sums, squares = run.executor.run_round(RowMoments(range(n_users))).total
+            objective = self._choose_objective(counts, sums, squares)
+            solver = ALSSolver(
+                objective,
+                n_users=n_users,
+                n_items=n_items,
+                n_factors=n_factors,
+                max_iter=int(self.max_iter),
+                seed=draw_seed(self.random_state),
             )
-            seed = draw_seed(self.random_state)
-            k = int(self.n_factors)
-            max_iter = int(self.max_iter)
-            solver = ALSSolver(objective, n_users, n_items, k, max_iter, seed)
             state, passes = run.train(solver, run.describe("alternating least squares"), summary)
+
         self.__dict__.pop("_user_cache", None)  # It would keep the previous factors in memory.
         self.user_ids_ = ids.users
         self.item_ids_ = ids.items
-        self.user_factors_, self.user_biases_ = _split_biases(state.solved, k)
-        self.item_factors_, self.item_biases_ = _split_biases(state.items, k)
+        self.user_factors_, self.user_biases_ = _split_biases(state.solved, n_factors)
+        self.item_factors_, self.item_biases_ = _split_biases(state.items, n_factors)
         self.mean_ = objective.mean
         self.regularization_ = objective.regularization
         self.n_iter_ = state.n_iter
@@ -223,21 +234,27 @@ class ALS(RunParameters, Estimator):
             If `items` has ids of the wrong type, or none that the model knows.
         """
         scorer = self._make_scorer().restrict_to(items)
-        known = self._index_users()
+        fitted_users = self._index_users()
         k = check_k(k)
-        ids = known.ids if users is None else _as_ids(users, "users")
-        vectors = known.get_vectors(ids.to_series(name="users"))
-        schema = replace(self._layout, value=None)
-        pairs = pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
-        pairs = open_interactions(pairs, schema.columns, "exclude")
-        if users is not None and not is_dask_frame(pairs):
-            pairs = filter_by_ids(pairs, self.user, ids)  # The others need not go to the cluster.
-        edges, seen = scorer.shuffle(schema, pairs, ids, k)
+        ids = fitted_users.ids if users is None else _as_ids(users, "users")
+        vectors = fitted_users.get_vectors(ids.to_series(name="users"))
+        schema = replace(self._table_schema, value=None)
+        excluded_pairs = (
+            pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
+        )
+        excluded_pairs = open_interactions(excluded_pairs, schema.columns, "exclude")
+        if users is not None and not is_dask_frame(excluded_pairs):
+            excluded_pairs = filter_by_ids(
+                excluded_pairs, self.user, ids
+            )  # The others need not go to the cluster.
+
+        # One task ranks the items for each range of users.
+        edges, excluded = scorer.shuffle(schema, excluded_pairs, ids, k)
         shared = as_delayed(scorer)
         rank = delayed(_Scorer.rank, pure=False)
         parts = [
             rank(shared, as_delayed(ids[start:stop]), as_delayed(vectors[start:stop]), matrix, k)
-            for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
+            for (start, stop), matrix in zip(pairwise(edges), excluded, strict=True)
         ]
         return scorer.to_frame(parts, ids)
 
@@ -270,20 +287,19 @@ class ALS(RunParameters, Estimator):
         """
         scorer = self._make_scorer().restrict_to(items)
         k = check_k(k)
-        schema = self._layout
+        schema = self._table_schema
         frame = open_interactions(X, schema.columns)
         ids = _as_index(schema.find_ids(frame).users)
         if not is_dask_frame(frame):
             entries = schema.encode(frame, ids, scorer.items)
-            return scorer.fold_in(
-                ids, schema.to_matrix([entries], (len(ids), len(scorer.items))), k
-            )
-        edges, seen = scorer.shuffle(schema, frame, ids, k)
+            matrix = schema.to_matrix([entries], shape=(len(ids), len(scorer.items)))
+            return scorer.fold_in(ids, matrix, k)
+        edges, interactions = scorer.shuffle(schema, frame, ids, k)
         shared = as_delayed(scorer)
         fold_in = delayed(_Scorer.fold_in, pure=False)
         parts = [
             fold_in(shared, as_delayed(ids[start:stop]), matrix, k)
-            for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
+            for (start, stop), matrix in zip(pairwise(edges), interactions, strict=True)
         ]
         return scorer.to_frame(parts, ids)
 
@@ -306,18 +322,21 @@ class ALS(RunParameters, Estimator):
             If an item was not in the training data.
         """
         check_is_fitted(self)
-        known = _as_index(self.item_ids_)
+        all_items = _as_index(self.item_ids_)
         given = _as_ids(items, "items")
-        positions = find_positions(known, given.to_series(name="items"))
-        if len(unknown := given[positions < 0]):
+        positions = find_positions(all_items, given.to_series(name="items"))
+        unknown = given[positions < 0]
+        if len(unknown):
             raise DataError(f"the items {unknown[:5].tolist()} are unknown: pass some of item_ids_")
         norms = np.linalg.norm(self.item_factors_, axis=1, keepdims=True)
-        units = self.item_factors_ / np.where(norms > 0.0, norms, np.float32(1.0))
-        own = csr_array(
-            (np.ones(len(given)), (np.arange(len(given)), positions)), (len(given), len(known))
+        unit_vectors = self.item_factors_ / np.where(norms > 0.0, norms, np.float32(1.0))
+        # An item is not listed as similar to itself.
+        queries = np.arange(len(given))
+        itself = csr_array(
+            (np.ones(len(given)), (queries, positions)), shape=(len(given), len(all_items))
         )
-        best = find_best(units[positions], units, own, check_k(k))
-        return _label(best, {self.item: given, "similar_item": known})
+        best = find_best(unit_vectors[positions], unit_vectors, excluded=itself, k=check_k(k))
+        return _label(best, {self.item: given, "similar_item": all_items})
 
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()
@@ -325,7 +344,7 @@ class ALS(RunParameters, Estimator):
         return state
 
     @property
-    def _layout(self) -> Schema:
+    def _table_schema(self) -> Schema:
         return Schema(self.user, self.item, self.value, bool(self.implicit))
 
     def _stack_sides(self, frame: Any, ids: Ids) -> Rows:
@@ -333,11 +352,10 @@ class ALS(RunParameters, Estimator):
 
         Rows are dealt out to the chunks in turn, so that each gets its share of the popular items.
         """
-        schema = self._layout
+        schema = self._table_schema
         n_rows = len(ids.users) + len(ids.items)
         n_parts = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_rows)
-        numbers = [np.arange(part, n_rows, n_parts) for part in range(n_parts)]
-        lengths = tuple(map(len, numbers))
+        lengths = tuple(len(range(part, n_rows, n_parts)) for part in range(n_parts))
         width = max(len(ids.users), len(ids.items))
         edges = np.cumsum((0, *lengths))
         encode = partial(
@@ -348,26 +366,34 @@ class ALS(RunParameters, Estimator):
         y = da.concatenate([da.arange(part, n_rows, n_parts, chunks=-1) for part in range(n_parts)])
         # Every chunk depends on the whole table, so it is computed once and kept.
         client = self._runtime()._client()
-        is_here = client in (None, "local") and not is_dask_frame(frame)
-        scheduler = "threads" if is_here else None if client in (None, "local") else client
-        return Rows(*dask.persist(X, y, scheduler=scheduler, optimize_graph=False))
+        scheduler = client
+        if client in (None, "local"):
+            scheduler = None if is_dask_frame(frame) else "threads"
+        X, y = dask.persist(X, y, scheduler=scheduler, optimize_graph=False)
+        return Rows(X, y)
 
-    def _choose_objective(self, counts: Any, sums: Any, squares: Any) -> ALSObjective:
-        if not (n_pairs := int(counts.sum())):
+    def _choose_objective(
+        self, counts: NDArray[np.int64], sums: Array, squares: Array
+    ) -> ALSObjective:
+        """Set the constants of the loss, given the `RowMoments` of the users."""
+        n_pairs = int(counts.sum())
+        if not n_pairs:
             raise DataError(f"column {self.value!r} is 0 in every row: pass positive counts")
         mean = 0.0 if self.implicit else float(sums.sum() / n_pairs)
         # With few pairs, the usual penalty would shrink all factors to zero.
-        default = min(20.0, 0.1 * math.sqrt(n_pairs))
-        if not self.implicit:
-            spread = math.sqrt(max(squares.sum() / n_pairs - mean**2, 0.0)) or 1.0
-            default = min(12.0, 0.05 * math.sqrt(n_pairs)) * spread
+        if self.implicit:
+            default = min(_IMPLICIT_PENALTY, 0.1 * math.sqrt(n_pairs))
+        else:
+            variance = squares.sum() / n_pairs - mean**2
+            spread = 1.0 if variance <= 0.0 else math.sqrt(variance)
+            default = min(_RATINGS_PENALTY, 0.05 * math.sqrt(n_pairs)) * spread
         penalty = float(self.regularization or default)
         return ALSObjective(bool(self.implicit), float(self.confidence), penalty, mean)
 
     def _make_scorer(self) -> _Scorer:
         check_is_fitted(self)
         return _Scorer(
-            schema=self._layout,
+            schema=self._table_schema,
             objective=ALSObjective(
                 bool(self.implicit), float(self.confidence), self.regularization_, self.mean_
             ),
@@ -387,8 +413,10 @@ class ALS(RunParameters, Estimator):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        columns = self._layout.columns
-        if len(set(columns)) < len(columns) or {self.user, self.item} & {"rank", "score"}:
+        columns = self._table_schema.columns
+        has_duplicates = len(set(columns)) < len(columns)
+        reserved_names = {self.user, self.item} & {"rank", "score"}
+        if has_duplicates or reserved_names:
             raise IncompatibleError(
                 f"ALS got the columns {columns}, but user, item and value must differ, and the ids "
                 "cannot be called 'rank' or 'score': rename a column"
@@ -402,9 +430,9 @@ class ALS(RunParameters, Estimator):
         super()._restore(state)
         require(self.regularization_ > 0.0 and math.isfinite(self.mean_), "the objective")
         for side in ("user", "item"):
-            ids, factors, biases = (
-                getattr(self, f"{side}_{n}_") for n in ("ids", "factors", "biases")
-            )
+            ids = getattr(self, f"{side}_ids_")
+            factors = getattr(self, f"{side}_factors_")
+            biases = getattr(self, f"{side}_biases_")
             require(ids.ndim == 1 and len(ids) and _as_index(ids).is_unique, f"{side}_ids")
             check_arrays(np.float32, (len(ids), self.n_factors), factors=factors)
             check_arrays(np.float32, (len(ids),), biases=biases)
@@ -466,7 +494,9 @@ class _Scorer:
         positions = find_positions(self.items, given.to_series(name="items"))
         if given.dtype == object:
             # In a list of mixed types, ids of the wrong type would pass for unknown items.
-            for example in {type(each): each for each in given[positions < 0]}.values():
+            # Looking up one of each type by itself raises the error for them.
+            example_by_type = {type(item): item for item in given[positions < 0]}
+            for example in example_by_type.values():
                 find_positions(self.items, pd.Series([example], name="items"))
         if not (positions >= 0).any():
             raise DataError(
@@ -475,41 +505,52 @@ class _Scorer:
             )
         return replace(self, allowed=np.unique(positions[positions >= 0]))
 
-    def predict(self, known: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
+    def predict(self, fitted_users: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
         positions = find_positions(self.items, pairs[self.schema.item])
-        users = known.get_vectors(pairs[self.schema.user])
-        items = self.item_vectors[positions] * (positions >= 0)[:, None]
+        users = fitted_users.get_vectors(pairs[self.schema.user])
+        is_known = positions >= 0
+        items = self.item_vectors[positions] * is_known[:, None]  # The mask zeroes unknown items.
         products = np.einsum("ij,ij->i", users[:, :-1], items[:, :-1], dtype=np.float64)
-        return pd.Series(products + users[:, -1] + items[:, -1] + self.objective.mean, pairs.index)
+        user_biases = users[:, -1]
+        item_biases = items[:, -1]
+        return pd.Series(products + user_biases + item_biases + self.objective.mean, pairs.index)
 
     def shuffle(
         self, schema: Schema, frame: Any, users: pd.Index, k: int
     ) -> tuple[list[int], list[Any]]:
         """Divide users into ranges, and return their edges and each one's Delayed interactions."""
         n_items = len(self.items if self.allowed is None else self.allowed)
-        work = len(users) * max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
-        n_parts = max(min(math.ceil(work), _MAX_PARTS, len(users)), 1)
+        parts_per_user = max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
+        n_needed = math.ceil(len(users) * parts_per_user)
+        n_parts = max(min(n_needed, _MAX_PARTS, len(users)), 1)
         edges = [part * len(users) // n_parts for part in range(n_parts + 1)]
         encode = partial(schema.encode, users=users, items=self.items)
         return edges, schema.shuffle(frame, encode, edges, len(self.items))
 
-    def rank(self, users: pd.Index, vectors: NDArray[Any], excluded: Any, k: int) -> pd.DataFrame:
+    def rank(
+        self, users: pd.Index, vectors: NDArray[np.float32], excluded: csr_array, k: int
+    ) -> pd.DataFrame:
         """Return the best items of the users that have these vectors."""
         queries = vectors.copy()
         queries[:, -1] = 1.0  # picks up the item's bias
-        best = find_best(queries, self.item_vectors, excluded, k, self.allowed)
+        best = find_best(queries, self.item_vectors, excluded=excluded, k=k, allowed=self.allowed)
+        # The user's bias and the mean do not affect the order, so they are added afterwards.
         offsets = vectors[best["query"], -1] + np.float64(self.objective.mean)
         best = best.assign(score=best["score"].astype(np.float64) + offsets)
         return _label(best, {self.schema.user: users, self.schema.item: self.items})
 
-    def fold_in(self, users: pd.Index, interactions: Any, k: int) -> pd.DataFrame:
+    def fold_in(self, users: pd.Index, interactions: csr_array, k: int) -> pd.DataFrame:
         """Solve for the vectors of new users, and return their best items."""
-        width = self.item_vectors.shape[1] - self.objective.is_implicit
+        width = self.item_vectors.shape[1]
+        if self.objective.is_implicit:
+            width -= 1  # The bias stays zero.
         vectors = np.zeros((len(users), self.item_vectors.shape[1]), np.float32)
         with single_threaded_blas():
             fixed = FixedSide.of(self.item_vectors[:, :width], self.objective)
-            vectors[:, :width] = fixed.solve(interactions)[0] @ fixed.rotation.T
-        vectors[np.diff(interactions.indptr) == 0] = self.average_user
+            rotated, _ = fixed.solve(interactions)
+            vectors[:, :width] = rotated @ fixed.rotation.T
+        has_no_items = np.diff(interactions.indptr) == 0
+        vectors[has_no_items] = self.average_user
         return self.rank(users, vectors, interactions, k)
 
     def to_frame(self, parts: list[Any], users: pd.Index) -> Any:
@@ -525,21 +566,36 @@ class _Scorer:
 
 def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
     """Replace the row numbers in a result of `find_best` by two named columns of ids."""
-    named = zip(ids.items(), ("query", "item"), strict=True)
-    columns = {name: index.take(best[numbers].to_numpy()) for (name, index), numbers in named}
+    columns = {}
+    for name, numbered_column in zip(ids, ("query", "item"), strict=True):
+        columns[name] = ids[name].take(best[numbered_column].to_numpy())
     return pd.DataFrame(columns | {"rank": best["rank"], "score": best["score"]})
 
 
 def _encode_both_sides(
     schema: Schema, users: pd.Index, items: pd.Index, edges: NDArray[Any], part: pd.DataFrame
 ) -> Entries:
-    rows, columns, values = schema.encode(part, users, items)
-    turns, chunks = np.divmod(np.concatenate([rows, len(users) + columns]), len(edges) - 1)
-    return Entries(edges[chunks] + turns, np.concatenate([columns, rows]), np.tile(values, 2))
+    """Return two entries for each interaction: one in its user's row, and one in its item's.
+
+    The items' rows follow the users'. They are dealt out in turn to the chunks, which start at
+    ``edges``; see `ALS._stack_sides`.
+    """
+    user_numbers, item_numbers, values = schema.encode(part, users, items)
+    row_numbers = np.concatenate([user_numbers, len(users) + item_numbers])
+    row_in_chunk, chunk = np.divmod(row_numbers, len(edges) - 1)
+    return Entries(
+        rows=edges[chunk] + row_in_chunk,
+        columns=np.concatenate([item_numbers, user_numbers]),
+        values=np.tile(values, 2),
+    )
 
 
-def _split_biases(vectors: NDArray[Any], n_factors: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    return np.ascontiguousarray(vectors[:, :n_factors]), vectors[:, n_factors:].sum(axis=1)
+def _split_biases(
+    vectors: NDArray[np.float32], n_factors: int
+) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+    factors = np.ascontiguousarray(vectors[:, :n_factors])
+    biases = vectors[:, n_factors:].sum(axis=1)  # zeros if there is no column for them
+    return factors, biases
 
 
 def _as_index(ids: Any) -> pd.Index:
@@ -547,11 +603,11 @@ def _as_index(ids: Any) -> pd.Index:
     return index
 
 
-def _as_ids(given: Any, argument: str) -> pd.Index:
+def _as_ids(given: object, argument: str) -> pd.Index:
     (values,) = compute(given)
     if not pd.api.types.is_list_like(values) or getattr(values, "ndim", 1) != 1:
         raise TypeError(f"{argument} must be a list of ids, got {type(given).__name__}")
-    return _as_index([*values]).unique()
+    return _as_index(list(values)).unique()
 
 
 def _call(part: Any, function: Any) -> Any:

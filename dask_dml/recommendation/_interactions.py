@@ -42,12 +42,13 @@ def open_interactions(table: Any, columns: Sequence[str], argument: str = "X") -
         raise DataError(
             f"{argument} is a {type(table).__name__}: pass a DataFrame with the columns {columns}"
         )
-    if missing := [name for name in columns if name not in frame.columns]:
+    missing = [name for name in columns if name not in frame.columns]
+    if missing:
         raise DataError(
-            f"{argument} has no column {missing[0]!r}, only {[*frame.columns][:20]}: rename one, "
-            "or pass its name as user=, item= or value="
+            f"{argument} has no column {missing[0]!r}, only {list(frame.columns)[:20]}: rename "
+            "one, or pass its name as user=, item= or value="
         )
-    return frame[[*columns]]
+    return frame[list(columns)]
 
 
 def list_partitions(frame: Any) -> list[Any]:
@@ -55,18 +56,19 @@ def list_partitions(frame: Any) -> list[Any]:
     return delayed_partitions(frame) if is_dask_frame(frame) else [as_delayed(frame)]
 
 
-def as_delayed(value: Any) -> Any:
+def as_delayed(value: object) -> Any:
     """Put a large value into a task graph once, without hashing it."""
     return delayed(value, traverse=False, pure=False)
 
 
-def find_positions(ids: pd.Index, column: Any) -> NDArray[np.intp]:
+def find_positions(ids: pd.Index, column: pd.Series[Any]) -> NDArray[np.intp]:
     """Return the position in ``ids`` of each value of a Series, or -1 if it is unknown."""
     given = pd.Index(np.asarray(column) if column.dtype == "category" else column)
     positions = _look_up(ids, given)
     is_any_known = (positions >= 0).any()
     if is_any_known or ids.dtype == object or given.isna().all():
         return positions
+    # No id matched, which may be because numbers are compared with text.
     if is_numeric_dtype(ids) != is_numeric_dtype(given.infer_objects()):
         raise DataError(
             f"the ids in {column.name!r} are {given.dtype}, but the model knows ids of type "
@@ -76,6 +78,7 @@ def find_positions(ids: pd.Index, column: Any) -> NDArray[np.intp]:
 
 
 def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
+    """Return ``ids.get_indexer(given)``, but look a few ids up one by one if that is faster."""
     # For another dtype, even int32 for int64, `get_indexer` converts and hashes all ids anew.
     is_converted = given.dtype != ids.dtype
     are_few = len(given) * _IDS_PER_LOOKUP < len(ids)
@@ -84,7 +87,7 @@ def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
     if not (is_converted and are_few and is_exact):
         return ids.get_indexer(given)
     codes, distinct = given.factorize()
-    positions = [ids.get_loc(each) if each in ids else -1 for each in distinct]
+    positions = [ids.get_loc(value) if value in ids else -1 for value in distinct]
     return np.array([*positions, -1], np.intp).take(codes)  # A missing value has the code -1.
 
 
@@ -138,7 +141,8 @@ class Schema:
     def find_ids(self, frame: Any) -> Ids:
         """Check a table, and return its ids in sorted order."""
         if is_dask_frame(frame):
-            ids = compute_sum([*map(delayed(self._check, pure=False), list_partitions(frame))])
+            check = delayed(self._check, pure=False)
+            ids = compute_sum([check(part) for part in list_partitions(frame)])
         else:
             ids = self._check(frame)
         return Ids(_sort(np.asarray(ids.users)), _sort(np.asarray(ids.items)), ids.n_rows)
@@ -163,7 +167,8 @@ class Schema:
     def _read_values(self, part: pd.DataFrame) -> NDArray[np.float64]:
         if self.value is None:
             return np.ones(len(part))
-        if not is_numeric_dtype(column := part[self.value]):
+        column = part[self.value]
+        if not is_numeric_dtype(column):
             raise DataError(f"column {self.value!r} is {column.dtype}: convert it to numbers")
         return column.to_numpy(np.float64)
 
@@ -172,25 +177,37 @@ class Schema:
         rows = find_positions(users, part[self.user])
         columns = find_positions(items, part[self.item])
         values = self._read_values(part)
-        is_kept = (rows >= 0) & (columns >= 0) & ((values > 0.0) | (not self.is_implicit))
+        is_kept = (rows >= 0) & (columns >= 0)
+        if self.is_implicit:
+            is_kept &= values > 0.0
         return Entries(rows[is_kept], columns[is_kept], values[is_kept])
 
     def to_matrix(self, pieces: Sequence[Entries], shape: tuple[int, int]) -> csr_array:
         """Join entries. The counts of a repeated pair are added, and its ratings are averaged."""
-        rows, columns, values = map(np.concatenate, zip(*pieces, strict=True))
-        if not np.array_equal(values, np.round(2.0 * values) / 2.0):
-            # Such sums are rounded, so their order must not depend on the order of the rows.
+        rows = np.concatenate([piece.rows for piece in pieces])
+        columns = np.concatenate([piece.columns for piece in pieces])
+        values = np.concatenate([piece.values for piece in pieces])
+        # Multiples of 0.5 add up exactly. Other values are sorted, so that the rounding of their
+        # sums does not depend on the order of the rows.
+        are_sums_exact = np.array_equal(values, np.round(2.0 * values) / 2.0)
+        if not are_sums_exact:
             order = np.lexsort((values, columns, rows))
             rows = rows[order]
             columns = columns[order]
             values = values[order]
         matrix = csr_array((values, (rows, columns)), shape)
-        if not self.is_implicit and matrix.nnz < len(values):
-            matrix.data /= csr_array((np.ones(len(values)), (rows, columns)), shape).data
+        has_repeats = matrix.nnz < len(values)
+        if has_repeats and not self.is_implicit:
+            counts = csr_array((np.ones(len(values)), (rows, columns)), shape)
+            matrix.data /= counts.data
         return matrix
 
     def shuffle(
-        self, frame: Any, encode: Callable[[Any], Entries], edges: Sequence[int], width: int
+        self,
+        frame: Any,
+        encode: Callable[[pd.DataFrame], Entries],
+        edges: Sequence[int],
+        width: int,
     ) -> list[Any]:
         """Return a Delayed matrix for each range of rows between two ``edges``.
 
@@ -206,14 +223,17 @@ class Schema:
         ]
 
 
-def _split(encode: Callable[[Any], Entries], part: Any, edges: Sequence[int]) -> list[Entries]:
+def _split(
+    encode: Callable[[pd.DataFrame], Entries], part: pd.DataFrame, edges: Sequence[int]
+) -> list[Entries]:
+    """Encode a partition, and return its entries for each range of rows between two ``edges``."""
     rows, columns, values = encode(part)
-    ranges = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
-    order = np.argsort(ranges, kind="stable")
-    ends = np.cumsum(np.bincount(ranges, minlength=len(edges) - 1))
+    range_of_entry = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
+    order = np.argsort(range_of_entry, kind="stable")
+    ends = np.cumsum(np.bincount(range_of_entry, minlength=len(edges) - 1))
     return [
-        Entries(rows[own] - start, columns[own], values[own])
-        for start, own in zip(edges[:-1], np.split(order, ends[:-1]), strict=True)
+        Entries(rows[selected] - start, columns[selected], values[selected])
+        for start, selected in zip(edges[:-1], np.split(order, ends[:-1]), strict=True)
     ]
 
 
@@ -221,4 +241,4 @@ def _sort(ids: NDArray[Any]) -> NDArray[Any]:
     try:
         return np.asarray(pd.Index(ids, tupleize_cols=False).sort_values())
     except TypeError:  # the ids have several types
-        return ids[np.argsort([*map(repr, ids)])]
+        return ids[np.argsort([repr(value) for value in ids])]

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._matrix.kernels.jit import borrowing, lazy_jit, read_only, writable
 from dask_dml._matrix.kernels.simd import LANES, load, prefetch, splat, store, total
+from dask_dml._utils.typing import Array
 
 _F32 = np.dtype(np.float32)
 _I64 = np.dtype(np.int64)
 # The squared preconditioned residual estimates how much further a row's loss can fall. Conjugate
 # gradients stop when it is below this fraction both of its initial value and of the loss.
 _TOLERANCE = 1e-3
+_TINY = 1e-200  # If the initial value is below this, the solution is zero.
 _PREFETCH_DISTANCE = 4
-_SCANNED = 64  # Scores are compared with the threshold in runs of this length, using SIMD.
+_RUN_LENGTH = 64  # Scores are compared with the threshold in runs of this length, using SIMD.
 
 
 @borrowing
-def _dot(a: Any, offset: int, b: Any) -> float:
+def _dot(a: NDArray[np.floating], offset: int, b: Array) -> float:
+    """Return the dot product of ``b`` with the values of ``a`` from a flat index onwards."""
     sums = splat(0.0)
     for j in range(0, len(b), LANES):
         sums += load(a, offset + j) * load(b, j)
@@ -27,26 +29,34 @@ def _dot(a: Any, offset: int, b: Any) -> float:
 
 
 @borrowing
-def _add_scaled(out: Any, factor: float, a: Any, offset: int) -> None:
+def _add_scaled(out: Array, factor: float, a: NDArray[np.floating], offset: int) -> None:
+    """Add ``factor`` times the values of ``a``, from a flat index onwards, to ``out``."""
     factors = splat(factor)
     for j in range(0, len(out), LANES):
         store(out, j, load(out, j) + factors * load(a, offset + j))
 
 
 @lazy_jit(
-    *(read_only(1, _I64), read_only(1, _I64), read_only(1), read_only(1)),
-    *(read_only(2, _F32), read_only(1), read_only(1), writable(2, _F32), writable(1)),
+    read_only(1, _I64),
+    read_only(1, _I64),
+    read_only(1),
+    read_only(1),
+    read_only(2, _F32),
+    read_only(1),
+    read_only(1),
+    writable(2, _F32),
+    writable(1),
 )
 def solve_rows(
-    indptr: Any,
-    indices: Any,
-    weights: Any,
-    targets: Any,
-    other: Any,
-    diagonal: Any,
-    mean_square: Any,
-    factors: Any,
-    losses: Any,
+    indptr: NDArray[np.int64],
+    indices: NDArray[np.int64],
+    weights: Array,
+    targets: Array,
+    other: NDArray[np.float32],
+    diagonal: Array,
+    mean_square: Array,
+    factors: NDArray[np.float32],
+    losses: Array,
 ) -> None:
     """For each row of a CSR matrix, solve ``(diag(diagonal) + sum w v v^T) x = sum t v``.
 
@@ -58,12 +68,15 @@ def solve_rows(
     k = other.shape[1]
     x = np.empty(k)
     residual = np.empty(k)
-    inverse = np.empty(k)
+    preconditioner = np.empty(k)
     direction = np.empty(k)
     product = np.empty(k)
+    preconditioned = np.empty(k)
     for row in range(len(factors)):
         first = indptr[row]
         stop = indptr[row + 1]
+
+        # At x = 0, the residual is the right-hand side.
         weight = 0.0
         x[:] = 0.0
         residual[:] = 0.0
@@ -74,32 +87,43 @@ def solve_rows(
             _add_scaled(residual, targets[entry], other, indices[entry] * k)
             weight += max(weights[entry], 0.0)
         for j in range(k):
-            inverse[j] = 1.0 / (diagonal[j] + weight * mean_square[j])
-            direction[j] = residual[j] * inverse[j]
-        size = initial = _dot(residual, 0, direction)
-        for _ in range(k if size > 1e-200 else 0):
+            preconditioner[j] = 1.0 / (diagonal[j] + weight * mean_square[j])
+            direction[j] = residual[j] * preconditioner[j]
+        norm2 = _dot(residual, 0, direction)
+        initial_norm2 = norm2
+
+        max_steps = k if norm2 > _TINY else 0
+        for _ in range(max_steps):
+            # Multiply the direction by the matrix, which is never formed.
             for j in range(k):
                 product[j] = diagonal[j] * direction[j]
             for entry in range(first, stop):
                 offset = indices[entry] * k
                 _add_scaled(product, weights[entry] * _dot(other, offset, direction), other, offset)
-            step = size / _dot(product, 0, direction)
-            losses[row] -= step * size
+
+            # Step to the minimum along the direction.
+            step = norm2 / _dot(product, 0, direction)
+            losses[row] -= step * norm2
             _add_scaled(x, step, direction, 0)
             _add_scaled(residual, -step, product, 0)
+
+            # Stop, or choose the next direction.
             for j in range(k):
-                product[j] = residual[j] * inverse[j]
-            size, before = _dot(residual, 0, product), size
-            if size <= _TOLERANCE * min(initial, losses[row]):
+                preconditioned[j] = residual[j] * preconditioner[j]
+            previous_norm2 = norm2
+            norm2 = _dot(residual, 0, preconditioned)
+            if norm2 <= _TOLERANCE * min(initial_norm2, losses[row]):
                 break
             for j in range(k):
-                direction[j] = product[j] + size / before * direction[j]
+                direction[j] = preconditioned[j] + norm2 / previous_norm2 * direction[j]
         for j in range(k):
             factors[row, j] = x[j]
 
 
 @borrowing
-def _replace_worst(scores: Any, items: Any, score: float, item: int) -> None:
+def _replace_worst(
+    scores: NDArray[np.float32], items: NDArray[np.int64], score: float, item: int
+) -> None:
     """Replace the root of a heap. The root has the lowest score, and among ties the last item."""
     node = 0
     while 2 * node + 1 < len(scores):
@@ -109,16 +133,29 @@ def _replace_worst(scores: Any, items: Any, score: float, item: int) -> None:
             child = right
         if (score, -item) <= (scores[child], -items[child]):
             break
-        scores[node], items[node], node = scores[child], items[child], child
+        scores[node] = scores[child]
+        items[node] = items[child]
+        node = child
     scores[node] = score
     items[node] = item
 
 
 @lazy_jit(
-    *(read_only(2, _F32), read_only(1, _I64), read_only(1, _I64), read_only(1, _I64)),
-    *(writable(2, _F32), writable(2, _I64)),
+    read_only(2, _F32),
+    read_only(1, _I64),
+    read_only(1, _I64),
+    read_only(1, _I64),
+    writable(2, _F32),
+    writable(2, _I64),
 )
-def keep_best(tile: Any, items: Any, indptr: Any, excluded: Any, scores: Any, best: Any) -> None:
+def keep_best(
+    tile: NDArray[np.float32],
+    items: NDArray[np.int64],
+    indptr: NDArray[np.int64],
+    excluded: NDArray[np.int64],
+    scores: NDArray[np.float32],
+    best: NDArray[np.int64],
+) -> None:
     """Merge the scores of some users and ``items`` into each user's heap of best items.
 
     ``indptr`` and ``excluded`` are a CSR pattern of the items to leave out, with sorted indices.
@@ -127,16 +164,20 @@ def keep_best(tile: Any, items: Any, indptr: Any, excluded: Any, scores: Any, be
         row = tile[user]
         heap = scores[user]
         heap_items = best[user]
-        own = excluded[indptr[user] : indptr[user + 1]]
-        for first in range(0, len(row), _SCANNED):
-            run = row[first : first + _SCANNED]
+        user_excluded = excluded[indptr[user] : indptr[user + 1]]
+        for first in range(0, len(row), _RUN_LENGTH):
+            run = row[first : first + _RUN_LENGTH]
             threshold = heap[0]
+            # Most runs have no better score. This branch-free count finds that out with SIMD.
             n_above = np.int32(0)
             for j in range(len(run)):
                 n_above = np.int32(n_above + (run[j] > threshold))
-            for j in range(len(run) if n_above else 0):
+            if n_above == 0:
+                continue
+            for j in range(len(run)):
                 if run[j] > heap[0]:
                     item = items[first + j]
-                    position = np.searchsorted(own, item)
-                    if position == len(own) or own[position] != item:
+                    position = np.searchsorted(user_excluded, item)
+                    is_excluded = position < len(user_excluded) and user_excluded[position] == item
+                    if not is_excluded:
                         _replace_worst(heap, heap_items, run[j], item)

@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
+from scipy.sparse import csr_array
 
 from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import is_dask_frame
@@ -23,17 +24,17 @@ _TILE_USERS = 256
 _TILE_ITEMS = 512
 
 
-def check_k(k: Any) -> int:
+def check_k(k: object) -> int:
     """Return the length of a ranking, or raise ValueError."""
-    if not isinstance(k, Integral) or k < 1:
+    if not isinstance(k, Integral) or int(k) < 1:
         raise ValueError(f"k must be an integer >= 1, got {k!r}")
     return int(k)
 
 
 def find_best(
-    queries: NDArray[Any],
-    items: NDArray[Any],
-    excluded: Any,
+    queries: NDArray[np.float32],
+    items: NDArray[np.float32],
+    excluded: csr_array,
     k: int,
     allowed: NDArray[np.intp] | None = None,
 ) -> pd.DataFrame:
@@ -45,9 +46,9 @@ def find_best(
     """
     from dask_dml.recommendation._kernels import keep_best
 
-    numbers = np.arange(len(items), dtype=np.int64)
+    item_numbers = np.arange(len(items), dtype=np.int64)
     if allowed is not None:
-        numbers = numbers[allowed]
+        item_numbers = item_numbers[allowed]
         items = items[allowed]
     shape = (len(queries), min(k, len(items)))
     scores = np.full(shape, -np.inf, np.float32)
@@ -56,14 +57,25 @@ def find_best(
     indices = excluded.indices.astype(np.int64)
     with single_threaded_blas():
         for first in range(0, len(queries), _TILE_USERS):
-            own = slice(first, first + _TILE_USERS)
+            tile_users = slice(first, first + _TILE_USERS)
             for start in range(0, len(items), _TILE_ITEMS):
-                some = slice(start, start + _TILE_ITEMS)
-                tile = queries[own] @ items[some].T
-                keep_best(tile, numbers[some], indptr[first:], indices, scores[own], best[own])
+                tile_items = slice(start, start + _TILE_ITEMS)
+                tile = queries[tile_users] @ items[tile_items].T
+                keep_best(
+                    tile,
+                    items=item_numbers[tile_items],
+                    indptr=indptr[first:],
+                    excluded=indices,
+                    scores=scores[tile_users],
+                    best=best[tile_users],
+                )
+
+    # Each row is a heap, which has the score -inf in the places that no item has filled.
     order = np.lexsort((best, -scores))
-    scores[:], best[:] = np.take_along_axis(scores, order, 1), np.take_along_axis(best, order, 1)
-    rows, positions = np.nonzero(is_found := scores > -np.inf)
+    scores[:] = np.take_along_axis(scores, order, axis=1)
+    best[:] = np.take_along_axis(best, order, axis=1)
+    is_found = scores > -np.inf
+    rows, positions = np.nonzero(is_found)
     return pd.DataFrame(
         {"query": rows, "item": best[is_found], "rank": positions + 1, "score": scores[is_found]}
     )
@@ -127,18 +139,18 @@ def ranking_metrics(
         .reset_index()
     )
     served = counts.merge(best[["user"]].drop_duplicates(), on="user")
-    parts = [
+    # A hit's part in each metric depends only on its rank and on its user's relevant items.
+    hit_counts, n_users, n_served, min_rank, max_rank = compute(
         hits.merge(counts, on="user").groupby(["rank", "n_relevant"]).size(),
         counts["n_relevant"].size,
         served["n_relevant"].size,
         best["rank"].min(),
         best["rank"].max(),
-    ]
-    by_kind, n_users, n_served, first, last = compute(*parts)
+    )
     if not n_users:
         raise DataError("test has no rows: pass the interactions that were held out")
-    if not pd.isna(first) and first < 1:
-        raise DataError(f"recommended has the rank {first}, but the best item must have rank 1")
+    if not pd.isna(min_rank) and min_rank < 1:
+        raise DataError(f"recommended has the rank {min_rank}, but the best item must have rank 1")
     if n_served < n_users:
         warnings.warn(
             f"recommended has no rows for {n_users - n_served:,} of the {n_users:,} users in test, "
@@ -147,16 +159,23 @@ def ranking_metrics(
             UserWarning,
             stacklevel=2,
         )
-    k = k or (1 if pd.isna(last) else int(last))
-    found = by_kind.sort_index().rename("n").reset_index().query(f"rank <= {k}")
-    n_hits = found["n"]
-    ranks = found["rank"]
-    possible = found["n_relevant"].clip(upper=k)
-    ideal = np.cumsum(1.0 / np.log2(np.arange(k) + 2.0))[possible.to_numpy(int) - 1]
+    if k is None:
+        k = 1 if pd.isna(max_rank) else int(max_rank)
+    return _average_metrics(hit_counts, n_users, k)
+
+
+def _average_metrics(hit_counts: pd.Series[int], n_users: int, k: int) -> dict[str, float]:
+    """Compute the metrics from the numbers of hits, which are indexed by rank and n_relevant."""
+    hits = hit_counts.sort_index().rename("n").reset_index().query(f"rank <= {k}")
+    n_hits = hits["n"]
+    ranks = hits["rank"]
+    max_hits = hits["n_relevant"].clip(upper=k)
+    discounts = 1.0 / np.log2(np.arange(k) + 2.0)
+    ideal_gain = np.cumsum(discounts)[max_hits.to_numpy(int) - 1]
     sums = {
-        "recall": n_hits / possible,
+        "recall": n_hits / max_hits,
         "precision": n_hits / k,
-        "ndcg": n_hits / np.log2(ranks + 1.0) / ideal,
+        "ndcg": n_hits / np.log2(ranks + 1.0) / ideal_gain,
     }
     return {name: float(values.sum() / n_users) for name, values in sums.items()}
 
@@ -168,12 +187,14 @@ def _match_ids(best: Any, relevant: Any) -> list[Any]:
     """
     dtypes = {}
     for name in relevant.columns:
-        kinds = [getattr(t[name].dtype, "categories", t[name]).dtype for t in (best, relevant)]
-        if len({*map(is_numeric_dtype, kinds)}) > 1 and not any(map(is_object_dtype, kinds)):
+        kinds = [_get_id_dtype(best[name]), _get_id_dtype(relevant[name])]
+        is_only_one_numeric = is_numeric_dtype(kinds[0]) != is_numeric_dtype(kinds[1])
+        if is_only_one_numeric and not any(map(is_object_dtype, kinds)):
             raise DataError(
                 f"the ids in {name!r} are {kinds[0]} in recommended, but {kinds[1]} in test: "
                 "convert them with astype"
             )
+        # Concatenation finds a dtype that can hold both.
         dtypes[name] = pd.concat([pd.Series(dtype=kind) for kind in kinds]).dtype
     names = dict(zip(dtypes, ("user", "item"), strict=True))
     tables = [table.astype(dtypes).rename(columns=names) for table in (best, relevant)]
@@ -183,3 +204,9 @@ def _match_ids(best: Any, relevant: Any) -> list[Any]:
 
     with dask.config.set({"dataframe.convert-string": False}):
         return [t if is_dask_frame(t) else dd.from_pandas(t, 1, sort=False) for t in tables]
+
+
+def _get_id_dtype(column: Any) -> Any:
+    """Return the dtype of a column, or that of its categories if it is categorical."""
+    dtype = column.dtype
+    return dtype.categories.dtype if isinstance(dtype, pd.CategoricalDtype) else dtype

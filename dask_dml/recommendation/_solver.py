@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.sparse import csr_array
 
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
@@ -35,10 +36,16 @@ class ALSObjective(NamedTuple):
     regularization: float
     mean: float  # of the ratings; 0 for implicit feedback
 
+    @property
+    def n_biases(self) -> int:
+        """How many columns follow the factors: only ratings have a bias."""
+        return 0 if self.is_implicit else 1
+
     def penalties(self, width: int) -> Array:
         """Return the penalty on the square of each column of the factors."""
         penalties = np.full(width, self.regularization)
-        penalties[-1] = self.regularization if self.is_implicit else _BIAS_PENALTY
+        if not self.is_implicit:
+            penalties[-1] = _BIAS_PENALTY
         return penalties
 
 
@@ -60,49 +67,71 @@ class FixedSide:
     def of(cls, factors: NDArray[np.float32], objective: ALSObjective) -> Self:
         """Prepare factors of shape (n, k)."""
         n_rows, width = factors.shape
-        n_biases = int(not objective.is_implicit)
-        k = width - n_biases
-        spectrum, vectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))
-        rotation = np.eye(width, width + -width % _PADDING, dtype=np.float32)
-        rotation[:k, :k] = vectors
+        k = width - objective.n_biases
+        n_padded = math.ceil(width / _PADDING) * _PADDING
+        # The eigenvectors of the Gram matrix make the columns orthogonal, and its eigenvalues are
+        # then their sums of squares.
+        eigenvalues, eigenvectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))
+        rotation = np.eye(width, n_padded, dtype=np.float32)
+        rotation[:k, :k] = eigenvectors
         columns = factors @ rotation
-        squares = np.zeros(rotation.shape[1])
-        columns[:, k:width], squares[:k], squares[k:width] = 1.0, np.maximum(spectrum, 0.0), n_rows
-        return cls(objective, columns, squares, factors[:, k:].ravel(), rotation[:, :width])
+        squares = np.zeros(n_padded)
+        squares[:k] = np.maximum(eigenvalues, 0.0)
+        # A column of ones takes the place of the biases, if there are any.
+        columns[:, k:width] = 1.0
+        squares[k:width] = n_rows
+        return cls(
+            objective,
+            columns=columns,
+            squares=squares,
+            biases=factors[:, k:].ravel(),
+            rotation=rotation[:, :width],
+        )
 
     @property
     def nbytes(self) -> int:
         """The size in bytes."""
         return self.columns.nbytes + self.biases.nbytes
 
-    def solve(self, matrix: Any) -> tuple[NDArray[np.float32], Array]:
+    def solve(self, matrix: csr_array) -> tuple[NDArray[np.float32], Array]:
         """Return the best factors of a CSR matrix's rows, in the rotated basis, and the losses."""
         from dask_dml.recommendation._kernels import solve_rows
 
         objective = self.objective
-        n_rows, width = (matrix.shape[0], len(self.rotation))
+        n_rows = matrix.shape[0]
+        width = len(self.rotation)
         indptr = matrix.indptr.astype(np.int64)
         indices = matrix.indices.astype(np.int64)
         diagonal = np.ones(len(self.squares))
         diagonal[:width] = objective.penalties(width)
         if objective.is_implicit:
-            targets = at_zero = objective.confidence * matrix.data
+            # The diagonal counts every pair with a weight of 1, and an interaction adds the rest.
+            targets = objective.confidence * matrix.data
+            loss_at_zero = targets
             weights = targets - 1.0
             diagonal = diagonal + self.squares
         else:
             targets = matrix.data - objective.mean - self.biases[indices]
             weights = np.ones(len(targets))
-            at_zero = targets**2
+            loss_at_zero = targets**2
         factors = np.empty((n_rows, len(diagonal)), np.float32)
-        losses = sum_per_row(matrix, at_zero)
+        losses = sum_per_row(matrix, loss_at_zero)
         mean_square = self.squares / len(self.columns)
         solve_rows(
-            indptr, indices, weights, targets, self.columns, diagonal, mean_square, factors, losses
+            indptr,
+            indices,
+            weights=weights,
+            targets=targets,
+            other=self.columns,
+            diagonal=diagonal,
+            mean_square=mean_square,
+            factors=factors,
+            losses=losses,
         )
         return factors[:, :width], losses
 
 
-def sum_per_row(matrix: Any, values: Array) -> Array:
+def sum_per_row(matrix: csr_array, values: Array) -> Array:
     """Sum one value per entry of a CSR matrix over each row."""
     rows = np.repeat(np.arange(matrix.shape[0]), np.diff(matrix.indptr))
     return np.asarray(np.bincount(rows, values, matrix.shape[0]), np.float64)
@@ -116,17 +145,20 @@ class SideQuery(Query[Any]):
 
     is_bulky = True
 
-    def __call__(self, block: Block) -> dict[int, tuple[Any, ...]]:
+    def __call__(self, block: Block) -> dict[int, tuple[NDArray[Any], ...]]:
         first, stop = np.searchsorted(block.y, (self.numbers.start, self.numbers.stop))
         return {block.number: (block.y[first:stop], *self.evaluate(block.X[first:stop]))}
 
-    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+    def evaluate(self, matrix: csr_array) -> tuple[NDArray[Any], ...]:
         """Return arrays with one row for each row of a CSR matrix."""
         raise NotImplementedError
 
-    def finish(self, total: dict[int, tuple[Any, ...]]) -> list[NDArray[Any]]:
-        parts = [*total.values()]
-        arrays = [np.empty((len(self.numbers), *a.shape[1:]), a.dtype) for a in parts[0][1:]]
+    def finish(self, total: dict[int, tuple[NDArray[Any], ...]]) -> list[NDArray[Any]]:
+        """Assemble the blocks' pieces of each array, in the order of the row numbers."""
+        parts = list(total.values())
+        _, *examples = parts[0]
+        n_rows = len(self.numbers)
+        arrays = [np.empty((n_rows, *example.shape[1:]), example.dtype) for example in examples]
         for numbers, *pieces in parts:
             for array, piece in zip(arrays, pieces, strict=True):
                 array[numbers - self.numbers.start] = piece
@@ -136,7 +168,7 @@ class SideQuery(Query[Any]):
 class RowMoments(SideQuery):
     """Returns each row's number of entries, and the sums of its values and of their squares."""
 
-    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+    def evaluate(self, matrix: csr_array) -> tuple[NDArray[Any], ...]:
         return (
             np.diff(matrix.indptr),
             sum_per_row(matrix, matrix.data),
@@ -154,7 +186,7 @@ class SolveSide(SideQuery):
     def label(self) -> str:
         return "items" if self.numbers.start else "users"
 
-    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+    def evaluate(self, matrix: csr_array) -> tuple[NDArray[Any], ...]:
         return self.fixed.solve(matrix)
 
 
@@ -179,20 +211,23 @@ class ALSSolver(Solver[ALSState]):
     seed: int
 
     def start(self) -> ALSState:
-        shape = self.n_items, self.n_factors + (not self.objective.is_implicit)
+        shape = self.n_items, self.n_factors + self.objective.n_biases
         items = np.random.default_rng(self.seed).standard_normal(shape, np.float32)
         items[:, self.n_factors :] = 0.0
         return ALSState(solved=items * np.float32(0.1 / math.sqrt(self.n_factors)))
 
     def ask(self, state: ALSState) -> SolveSide:
-        sides = range(self.n_users), range(self.n_users, self.n_users + self.n_items)
-        return SolveSide(sides[state.n_rounds % 2], FixedSide.of(state.solved, self.objective))
+        users = range(self.n_users)
+        items = range(self.n_users, self.n_users + self.n_items)
+        side = users if state.n_rounds % 2 == 0 else items
+        return SolveSide(side, FixedSide.of(state.solved, self.objective))
 
     def tell(self, state: ALSState, query: Any, answer: list[Any]) -> ALSState:
         solved, losses = answer
         fixed = query.fixed
         n_factors = self.n_factors
         is_last = state.n_rounds == 2 * self.max_iter
+        # The losses include the penalty of the solved side, but not that of the fixed one.
         penalty = self.objective.regularization * fixed.squares[:n_factors].sum()
         value = float(losses.sum() + penalty + _BIAS_PENALTY * np.square(fixed.biases).sum())
         if not (math.isfinite(value) and np.isfinite(solved).all()):
