@@ -39,7 +39,7 @@ def second_derivative(terms, row):
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @given(st.data())
-def test_residual_is_the_derivative_of_the_loss(loss, data):
+def test_gradient_is_the_derivative_of_the_loss(loss, data):
     scores = data.draw(scores_of(loss, st.floats(-15, 15)))
     target = targets_of(loss, np.random.default_rng(data.draw(st.integers(0, 99))), len(scores))
     terms = evaluate(loss, scores.copy(), target, 1)
@@ -56,7 +56,7 @@ def test_residual_is_the_derivative_of_the_loss(loss, data):
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @given(st.data())
-def test_second_derivative_is_that_of_the_residual_and_is_within_its_bound(loss, data):
+def test_second_derivative_is_that_of_the_gradient_and_is_within_its_bound(loss, data):
     scores = data.draw(scores_of(loss, st.floats(-15, 15)))
     target = targets_of(loss, np.random.default_rng(data.draw(st.integers(0, 99))), len(scores))
     terms = evaluate(loss, scores.copy(), target, 2)
@@ -94,7 +94,7 @@ def test_the_loss_is_finite_and_convex_for_scores_of_any_size(loss, data):
 
 
 @given(arrays(np.float64, 8, elements=ANY_SIZE), st.integers(0, 1))
-def test_log_loss_keeps_its_digits_for_scores_of_any_size(scores, label):
+def test_log_loss_keeps_its_precision_for_scores_of_any_size(scores, label):
     terms = evaluate(LogisticLoss(), scores[:, None].copy(), np.full(8, label), 2)
     wide = np.abs(scores).astype(np.longdouble)
     right = (scores >= 0.0) == (label == 1)
@@ -111,7 +111,7 @@ def test_log_loss_keeps_its_digits_for_scores_of_any_size(scores, label):
 @given(
     arrays(np.float64, (8, 4), elements=ANY_SIZE), arrays(np.int32, 8, elements=st.integers(0, 3))
 )
-def test_multinomial_loss_is_that_of_the_softmax_and_keeps_its_digits(scores, target):
+def test_multinomial_loss_is_that_of_the_softmax_and_keeps_its_precision(scores, target):
     terms = evaluate(MultinomialLoss(4), scores.copy(), target, 1)
     wide = scores.astype(np.longdouble)
     rows = np.arange(8)

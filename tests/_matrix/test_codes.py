@@ -46,7 +46,7 @@ LOSSES = [
     has_intercept=st.booleans(),
     seed=st.integers(0, 2**16),
 )
-def test_sums_are_those_of_the_indicators(
+def test_sums_are_those_of_the_one_hot_encoding(
     n, m, sizes, order, loss, dtype, is_centered, has_intercept, seed
 ):
     rng = np.random.default_rng(seed)
@@ -88,7 +88,7 @@ def test_a_category_that_every_row_has_vanishes_when_it_is_centered():
 
 
 @pytest.mark.parametrize("columns", [[], [0], [1, 2, 5, 8], [4], list(range(9))], ids=str)
-def test_some_columns_stay_codes(columns):
+def test_selecting_columns_keeps_the_codes(columns):
     rng = np.random.default_rng(0)
     codes = np.stack([rng.integers(-1, size, 50) for size in (3, 4)], axis=1).astype(np.int32)
     block = CategoricalBlock(rng.normal(size=(50, 2)), codes, (3, 4))

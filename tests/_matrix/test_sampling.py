@@ -24,7 +24,7 @@ def made(n, p, deviation=2.0, n_classes=2):
 
 
 @given(n=st.integers(1, 5000), share=st.floats(1e-4, 1.0))
-def test_a_draw_has_its_share_of_the_rows_each_once(n, share):
+def test_a_sample_has_its_fraction_of_the_rows_without_repeats(n, share):
     rows = sample_rows(n, share)
     assert len(rows) == np.ceil(share * n)
     assert np.all(np.diff(rows) > 0)
@@ -72,7 +72,7 @@ def test_a_gram_matrix_of_some_rows_comes_with_the_gradient_of_all(loss, columns
         assert left[0] >= -1e-12 * left[-1]
 
 
-def test_rows_with_a_large_curvature_are_drawn_more_often():
+def test_rows_with_a_large_hessian_are_drawn_more_often():
     X, y = made(4_000, 300, 200.0)
     theta = np.append(X[y == 1].mean(axis=0) - X[y == 0].mean(axis=0), 0.0)[None] * 200.0
     request = Request(LogisticLoss(), theta, np.zeros(300), 2)

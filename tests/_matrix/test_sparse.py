@@ -121,7 +121,7 @@ FORMS = {
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("form", FORMS)
-def test_bits_do_not_depend_on_the_form_of_the_matrix(form, dtype):
+def test_results_do_not_depend_on_the_form_of_the_matrix(form, dtype):
     X, y, weight = make_block(700, 12, dtype=dtype)
     asked = request(LogisticLoss(), 12, center=np.full(12, 0.3))
     plain = block_statistics(asked, X, target_of(LogisticLoss(), y), weight)
@@ -134,7 +134,7 @@ def test_bits_do_not_depend_on_the_form_of_the_matrix(form, dtype):
 
 
 @pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)], ids=repr)
-def test_held_out_rows_are_scored_like_dense_ones(loss, monkeypatch):
+def test_sparse_validation_rows_are_scored_like_dense_ones(loss, monkeypatch):
     X, y, weight = make_block(700, 12)
     dense = X.toarray()
     target = target_of(loss, y)
@@ -159,7 +159,7 @@ def test_stored_zeros_add_nothing():
 
 
 @pytest.mark.parametrize("loss", [LogisticLoss(), SquaredLoss()], ids=repr)
-def test_a_full_column_far_from_zero_keeps_its_digits_where_it_is_centered(loss):
+def test_a_full_column_far_from_zero_keeps_its_precision_where_it_is_centered(loss):
     X, y, _ = make_block(500, 5)
     X = X.toarray()
     X[:, 2] += 1e9
@@ -174,7 +174,7 @@ def test_a_full_column_far_from_zero_keeps_its_digits_where_it_is_centered(loss)
     assert_close(mine, exact, 1e3)
 
 
-def test_a_column_with_one_zero_keeps_its_digits_where_it_is_centered():
+def test_a_column_with_one_zero_keeps_its_precision_where_it_is_centered():
     n = 400
     x = np.full(n, 1e3)
     x[7] = 0.0
@@ -221,7 +221,7 @@ def test_a_wide_block_never_becomes_dense(loss, monkeypatch):
         ("indptr", -1, 10**6, "row pointers from 0 to 1000000"),
     ],
 )
-def test_a_damaged_matrix_is_refused_by_the_survey(name, place, value, said):
+def test_a_damaged_matrix_is_refused_by_the_data_summary(name, place, value, said):
     X, y, _ = make_block(50, 4)
     getattr(X, name)[place] = value
     with pytest.raises(DataError, match=f"X of block 3 is not a valid CSR matrix: .*{said}"):

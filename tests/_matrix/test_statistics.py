@@ -176,7 +176,7 @@ def test_a_merge_overflows_only_if_its_result_does():
     assert (Moments(1, 9e153) + Moments(1, -9e153)).scatter == pytest.approx(1.62e308)
 
 
-def test_a_light_outlier_does_not_cost_the_mean_its_digits():
+def test_a_light_outlier_does_not_cost_the_mean_its_precision():
     light = Moments(1e-30, 1e12)
     heavy = Moments(1.0, 0.1)
     assert (light + heavy).mean == (heavy + light).mean == 0.1

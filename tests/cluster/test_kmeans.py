@@ -125,7 +125,7 @@ def test_rows_may_be_fewer_than_clusters_if_some_are_equal():
 @pytest.mark.parametrize(
     ("last", "form"), [*((last, np.asarray) for last in range(5)), (1, scipy.sparse.csr_array)]
 )
-def test_an_interrupted_fit_goes_on_to_the_same_bits(last, form, tmp_path):
+def test_an_interrupted_fit_resumes_to_an_identical_model(last, form, tmp_path):
     def interrupt(event):
         if isinstance(event, RoundEnded) and event.round == last:
             raise InterruptedError
@@ -216,7 +216,7 @@ def test_sparse_rows_stay_sparse():
 
 
 @pytest.mark.parametrize("init", ["random", lambda X, n_clusters, random_state: X[:n_clusters]])
-def test_other_initial_centers_find_distant_groups(init):
+def test_other_initial_centers_find_distant_clusters(init):
     X = np.random.default_rng(0).normal(size=(200, 2)) + np.repeat([[0.0], [20.0]], 100, axis=0)
     model = KMeans(2, init=init).fit(da.from_array(X, chunks=(50, 2)))
     np.testing.assert_allclose(np.sort(model.cluster_centers_[:, 0]), [0.0, 20.0], atol=0.5)

@@ -84,7 +84,7 @@ def test_other_columns_at_prediction_are_named(make, convert):
 @pytest.mark.parametrize(
     "n_levels", [70_000, pytest.param(1_000_000, marks=pytest.mark.exhaustive)]
 )
-def test_too_many_levels_are_refused(make, convert, n_levels):
+def test_too_many_categories_are_refused(make, convert, n_levels):
     frame = pd.DataFrame({"id": pd.Categorical(np.arange(n_levels).astype(str))})
     with pytest.raises(
         DataError, match=f"'id' has {n_levels:,} categories.*: merge rare categories"
@@ -93,13 +93,13 @@ def test_too_many_levels_are_refused(make, convert, n_levels):
 
 
 @pytest.mark.parametrize("make_regressor", [HistGradientBoostingRegressor, RandomForestRegressor])
-def test_text_is_no_number(make_regressor, convert):
+def test_text_features_are_refused(make_regressor, convert):
     with pytest.raises(DataError, match=r"y .*and numbers are needed.*use a classifier"):
         make_regressor().fit(convert(X), convert(Y))
 
 
 @pytest.mark.slow(quick_cases=1)
-def test_classes_and_levels_only_among_held_out_rows(convert):
+def test_classes_and_categories_only_in_the_validation_set(convert):
     model = BOOSTING(early_stopping=True)
     other = X[:20].assign(kind=pd.Categorical(["unseen"] * 20))
     labels = Y[:20]

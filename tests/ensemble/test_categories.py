@@ -89,7 +89,7 @@ def test_columns_may_be_chosen_by_name_number_or_mask(shops, chosen):
         np.testing.assert_array_equal(np.asarray(model.predict_proba(given)), expected)
 
 
-def test_levels_may_be_numbers_or_booleans(shops):
+def test_categories_may_be_numbers_or_booleans(shops):
     X, y, _ = shops
     numbers = X["shop"].cat.rename_categories(lambda name: int(name[1:]) - 7)
     X = X.assign(shop=numbers, is_new=pd.Series(y == 1).astype("category"))
@@ -101,7 +101,7 @@ def test_levels_may_be_numbers_or_booleans(shops):
     np.testing.assert_array_equal(model.predict_proba(row), model.predict_proba(X)[:1])
 
 
-def test_new_levels_count_as_missing(shops):
+def test_new_categories_count_as_missing(shops):
     X, y, _ = shops
     model = HistGradientBoostingClassifier(**SETTINGS).fit(X, y)
     new = X.assign(shop="new")
@@ -111,7 +111,7 @@ def test_new_levels_count_as_missing(shops):
 
 
 @pytest.mark.slow
-def test_a_column_may_have_thousands_of_levels():
+def test_a_column_may_have_thousands_of_categories():
     rng = np.random.default_rng(0)
     shop = rng.integers(0, 2000, 100_000)
     effect = rng.normal(size=2000)
@@ -193,7 +193,7 @@ def stored_shops(tmp_path):
 
 
 @pytest.mark.slow
-def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
+def test_categories_of_a_dataset_are_split_into_subsets(stored_shops, tmp_path):
     table, dataset = stored_shops
     X = table[["x", "shop"]]
     y = table["y"]

@@ -108,7 +108,7 @@ def test_a_regressor_scores_weighted_rows_of_a_dataset_by_r2(table, tmp_path):
     assert model.score(rows) == pytest.approx(expected)
 
 
-def test_the_history_has_the_losses_of_training_and_held_out_rows(table):
+def test_the_history_has_the_losses_of_the_training_and_validation_sets(table):
     model = make_trees(early_stopping=True).fit(*table)
     history = model.history_
     np.testing.assert_array_equal(history["objective"], -model.train_score_[1:])

@@ -29,7 +29,7 @@ Y = np.maximum(X[:, 0], X[:, 1]) + 0.3 * RNG.normal(size=3_000)
 
 @pytest.mark.parametrize("n_large", [0, 1, 600, 20_000])
 @pytest.mark.parametrize("large_curvature", [7.0, 3e4])
-def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
+def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     n_rows = 20_000
     is_whole = large_curvature == 7.0
     derivatives = np.full((n_rows, 2), [-0.01, 1.0 if is_whole else 0.3], np.float32)
@@ -102,7 +102,7 @@ def test_boosting_resolves_the_other_targets_beside_a_huge_one():
     assert np.median(np.abs(ours - Y[2_000:])) < 1.2 * np.median(np.abs(theirs - Y[2_000:]))
 
 
-def test_nodes_are_counted_in_turns_if_their_sums_are_large(monkeypatch):
+def test_large_histograms_are_built_in_several_requests(monkeypatch):
     models = RandomForestRegressor(2), HistGradientBoostingRegressor(max_iter=2)
     expected = tuple(model.fit(X[:300], Y[:300])._ensemble for model in models)
     monkeypatch.setattr("dask_dml.ensemble._solver.MAX_HISTOGRAM_BYTES", 10_000)

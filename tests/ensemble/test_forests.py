@@ -94,7 +94,7 @@ def test_warm_start_adds_the_trees_of_a_larger_forest():
 
 
 @pytest.mark.slow
-def test_siblings_draw_columns_apart_from_each_other():
+def test_siblings_draw_features_independently():
     X, y = draw_rows(200, 0)
     settings = {"max_leaf_nodes": 4, "max_depth": 2, "max_features": 1, "bootstrap": False}
     trees = RandomForestRegressor(300, **settings).fit(X, y)._ensemble.trees
@@ -115,7 +115,7 @@ def test_thresholds_are_in_the_middle_between_the_rows_of_a_node(highest, expect
     np.testing.assert_allclose(model.predict([[0.0, 60.0], [0.0, 90.0]]), expected, atol=1e-6)
 
 
-def test_a_tree_of_all_rows_learns_them_by_heart():
+def test_a_tree_of_all_rows_fits_them_exactly():
     X, y = draw_rows(300, 0, 4)
     model = RandomForestClassifier(1, bootstrap=False, max_leaf_nodes=None).fit(X, y)
     np.testing.assert_array_equal(model.predict(X), y)

@@ -90,7 +90,7 @@ def test_class_weights_are_weights_of_rows():
 
 
 @pytest.mark.slow
-def test_rows_without_weight_teach_nothing():
+def test_rows_without_weight_do_not_affect_the_trees():
     X = [[1, 0], [1, 0], [1, 0], [0, 1], [0, 1]]
     y = [0, 0, 1, 0, 0]
     for kind in (HistGradientBoostingClassifier, HistGradientBoostingRegressor):
@@ -116,7 +116,7 @@ def test_predictions_follow_monotonic_constraints(loss, constraints):
 
 
 @pytest.mark.slow
-def test_columns_of_different_groups_do_not_act_together():
+def test_columns_of_different_groups_do_not_interact():
     X = np.random.default_rng(0).random((800, 3))
     y = X[:, 0] + X[:, 1] + 5.0 * X[:, 0] * X[:, 1] + X[:, 2]
 
@@ -132,7 +132,7 @@ def test_columns_of_different_groups_do_not_act_together():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
-def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
+def test_a_warm_start_ends_with_the_same_model_as_one_fit(loss):
     X, y = draw_rows(1_000, 0)
     settings = {"early_stopping": True, "random_state": 3, "subsample": 0.5, "max_features": 0.5}
     whole = HistGradientBoostingRegressor(loss, max_iter=9, **settings).fit(X, y)
@@ -147,7 +147,7 @@ def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("is_lazy", [False, True])
-def test_rows_beside_x_stop_the_fit_and_grow_no_trees(is_lazy):
+def test_x_val_is_used_for_early_stopping_and_not_for_training(is_lazy):
     X, score = draw_rows(1_000, 0)
     y = score > 1.0
     other_X = np.random.default_rng(1).normal(size=(200, 6))

@@ -66,7 +66,7 @@ def fit(request):
 
 
 @pytest.mark.slow(quick_cases=1)
-def test_a_block_that_knows_the_last_query_needs_no_more_than_the_news(fit):
+def test_an_up_to_date_block_needs_only_the_delta_of_a_query(fit):
     block, (first, *others) = forget(fit.block), fit.queries
     found = [first(block), *(query.delta(block) for query in others)]
     assert all(map(same_bits, found, fit.answers))

@@ -58,7 +58,7 @@ def test_trees_do_not_depend_on_the_layout_of_a_dataset(tmp_path, chunks):
     assert same_bits(found.fit(stored)._ensemble, expected._ensemble)
 
 
-def test_rows_of_owners_are_refused_before_any_is_read(tmp_path):
+def test_federated_rows_are_refused_before_any_is_read(tmp_path):
     owners = ["north", "south"]
     for owner in owners:
         dml.write_dataset(tmp_path / owner, X, CLASS)
@@ -122,7 +122,7 @@ def interrupt(model, last, *data):
 
 
 @pytest.mark.slow
-def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
+def test_an_interrupted_fit_resumes_to_the_same_trees(tmp_path):
     settings = SETTINGS | {"max_iter": 60, "n_iter_no_change": 3, "learning_rate": 0.2}
     expected = HistGradientBoostingClassifier(**settings).fit(X, CLASS, WEIGHT)
     assert 5 < expected.n_iter_ < 60
@@ -137,7 +137,7 @@ def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_interrupted_forest_goes_on_to_the_same_trees(tmp_path, monkeypatch):
+def test_an_interrupted_forest_resumes_to_the_same_trees(tmp_path, monkeypatch):
     # Two trees grow at a time.
     monkeypatch.setattr(forests, "_GROWING_BYTES", 4e4)
     settings = {"n_estimators": 6, "max_leaf_nodes": 8}

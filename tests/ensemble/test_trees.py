@@ -66,7 +66,7 @@ def test_predictions_are_those_of_a_walk_from_node_to_node(ensemble):
     np.testing.assert_array_equal(ensemble.raw_predict(X)[:, 0], [walk(ensemble, row) for row in X])
 
 
-def test_predictions_do_not_depend_on_the_rows_beside_them(ensemble):
+def test_predictions_do_not_depend_on_the_other_rows_of_a_batch(ensemble):
     X, _ = draw_rows(9_000, 2)
     parts = np.split(X, [1, 3, 40, 1_064, 3_000])
     alone = np.concatenate([ensemble.raw_predict(part) for part in parts])

@@ -222,7 +222,7 @@ def test_a_model_whose_factors_do_not_match_its_ids_is_not_loaded(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_interrupted_fit_resumes_to_the_same_bits(model, tmp_path):
+def test_an_interrupted_fit_resumes_to_an_identical_model(model, tmp_path):
     def interrupt(event):
         if getattr(event, "round", -1) == 3:
             raise KeyboardInterrupt

@@ -72,7 +72,7 @@ def test_a_request_allocates_nothing_for_other_users(fitted, given):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["str", "int64"])
-def test_nor_does_a_request_to_a_loaded_or_unpickled_model(dtype, tmp_path):
+def test_a_loaded_or_unpickled_model_allocates_nothing_for_other_users(dtype, tmp_path):
     few = fit_clicks(N_FEW, dtype)
     many = fit_clicks(N_MANY, dtype)
     many.save(tmp_path / "model")
