@@ -429,23 +429,17 @@ def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
     weight_axes = None if source.sample_weight is None else "i"
     # Each argument is followed by its axes: i for samples, j for features and k for outputs.
     return da.blockwise(
-        _predict_block,
-        "ik",
-        predict,
-        None,
-        block_numbers,
-        "i",
-        bins,
-        "ij",
-        source.y,
-        "i",
-        source.sample_weight,
-        weight_axes,
+        _predict_block, "ik",
+        predict, None,
+        block_numbers, "i",
+        bins, "ij",
+        source.y, "i",
+        source.sample_weight, weight_axes,
         new_axes={"k": len(state.baseline)},
         adjust_chunks={"i": chunks},
         align_arrays=False,
         meta=np.empty((0, 0)),
-    )
+    )  # fmt: skip
 
 
 def _predict_block(
@@ -455,7 +449,7 @@ def _predict_block(
     y: NDArray[Any],
     weight: Array | None,
 ) -> Array:
-    """Call ``predict`` from `blockwise`, which passes the number and the bins in sequences of 1."""
+    """Unwrap the block's number and bins, which `blockwise` passes as sequences of one item."""
     return predict(int(number[0]), bins[0], y, weight)
 
 
