@@ -67,7 +67,7 @@ class _BlockwiseModel:
         names = rows.names if expects_names and rows.dataset is not None else None
         features = rows.collections("an estimator of another package").X
         empty = self._make_empty_result(method)
-        predict = partial(_predict, self._fitted, method, names, empty)
+        predict = partial(_predict, model=self._fitted, method=method, names=names, empty=empty)
         if is_of_frame(features):
             columns = range(empty.shape[1]) if empty.ndim == 2 else None
             return map_frame(predict, open_blocks(features), empty.dtype, columns)
@@ -84,8 +84,9 @@ class _BlockwiseModel:
 
 
 def _predict(
-    model: BaseEstimator, method: str, names: list[str] | None, empty: NDArray[Any], X: Any
+    X: Any, *, model: BaseEstimator, method: str, names: list[str] | None, empty: NDArray[Any]
 ) -> NDArray[Any]:
+    """Apply a method to a block. ``empty`` is its result for no rows, which sets the shape."""
     if not X.shape[0]:  # scikit-learn rejects empty input
         return empty
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):

@@ -17,7 +17,8 @@ def with_example(wrapper: F, inputs: dict[str, Any], call: str, output: str) -> 
     that statement prints.
     """
     name = wrapper.__name__
-    module = "dask_dml.metrics" + ".pairwise" * wrapper.__module__.endswith("pairwise")
+    is_pairwise = wrapper.__module__.endswith("pairwise")
+    module = "dask_dml.metrics.pairwise" if is_pairwise else "dask_dml.metrics"
     description = (inspect.getdoc(wrapper) or "").partition("\nExamples\n")[0]
     statements = [
         "import dask.array as da",

@@ -8,7 +8,7 @@ from typing import Any
 import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
-from sklearn.base import is_classifier, is_clusterer
+from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 
 from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.runtime import default_runtime, get_runtime
@@ -28,7 +28,12 @@ from dask_dml.metrics._summary import finish_metrics, sum_metrics
 
 @supervised
 def evaluate(
-    model: Any, X: Any, y: Any = None, sample_weight: Any = None, *, pos_label: Label | None = None
+    model: BaseEstimator,
+    X: Any,
+    y: Any = None,
+    sample_weight: Any = None,
+    *,
+    pos_label: Label | None = None,
 ) -> dict[str, float]:
     """Compute all the common metrics of a fitted model in one pass over the data.
 
@@ -97,17 +102,20 @@ def evaluate(
     return metrics
 
 
-def open_test_set(model: Any, X: Any, y: Any, sample_weight: Any) -> Rows:
+def open_test_set(model: BaseEstimator, X: Any, y: Any, sample_weight: Any) -> Rows:
     """Open the data arguments of `evaluate`. Files are parsed like the model's training data."""
     first_step = list_first_steps(model)[0]
     check_coordinates(model, X)
     check_coordinates(first_step, X)
     if are_table_files(X):
         X = open_for_model(first_step, X).frame
-    return open_rows(*open_with_target(X, y), sample_weight)
+    X, y = open_with_target(X, y)
+    return open_rows(X, y, sample_weight)
 
 
-def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredSamples:
+def score_rows(
+    model: BaseEstimator, X: Any, y: Any = None, sample_weight: Any = None
+) -> ScoredSamples:
     """Load a test set's targets and weights, and the model's outputs, into this process.
 
     The scores are those of `compute_scores`. See `evaluate` for the arguments.
@@ -115,7 +123,7 @@ def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> 
     return _collect_scores(model, _open_scores(model, open_rows(X, y, sample_weight)))
 
 
-def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
+def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
     # Parties that split the data by columns already share their predictions and labels.
     if not isinstance(rows.dataset, OwnedDataset):
         rows.require_poolable("an evaluation")
@@ -127,27 +135,28 @@ def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
         read = partial(placement.reader.read, rows.dataset.target_party.name)
-        y = read(y) if isinstance(y, da.Array) else y
-        sample_weight = (
-            read(sample_weight) if isinstance(sample_weight, da.Array) else sample_weight
-        )
+        if isinstance(y, da.Array):
+            y = read(y)
+        if isinstance(sample_weight, da.Array):
+            sample_weight = read(sample_weight)
         scores = placement.pin(scores)
     return open_columns(
         y=y, scores=scores, sample_weight=sample_weight, predicted_labels=predicted_labels
     )
 
 
-def _collect_scores(model: Any, columns: dict[str, Any]) -> ScoredSamples:
+def _collect_scores(model: BaseEstimator, columns: dict[str, Any]) -> ScoredSamples:
     columns = compute_known_columns(**columns)
-    return ScoredSamples(**columns | {"y": flatten_labels(model, columns["y"])})
+    scored = ScoredSamples(**columns)
+    return scored._replace(y=flatten_labels(model, scored.y))
 
 
-def flatten_labels(model: Any, y: NDArray[Any]) -> NDArray[Any]:
+def flatten_labels(model: BaseEstimator, y: NDArray[Any]) -> NDArray[Any]:
     """Ravel a classifier's labels to shape (n,) if they were given as a column vector."""
     return y[:, 0] if is_classifier(model) and y.shape[1:] == (1,) else y
 
 
-def compute_scores(model: Any, X: Any) -> Any:
+def compute_scores(model: BaseEstimator, X: Any) -> Any:
     """Return the predictions of a regressor, or the scores of a classifier.
 
     The scores are log-odds for binary classification and log-probabilities for multiclass. For a
@@ -172,7 +181,7 @@ def compute_scores(model: Any, X: Any) -> Any:
     return logarithms[:, 1] - logarithms[:, 0] if logarithms.shape[1] == 2 else logarithms
 
 
-def predict_labels(model: Any, X: Any) -> Any:
+def predict_labels(model: BaseEstimator, X: Any) -> Any:
     """Return a classifier's predicted labels, if they cannot be derived from its decision scores.
 
     Returns None for a regressor, and for a classifier known to predict the top-scoring class.
@@ -181,7 +190,7 @@ def predict_labels(model: Any, X: Any) -> Any:
     return model.predict(X) if is_classifier(model) and not _returns_log_odds(last) else None
 
 
-def _returns_log_odds(model: Any) -> bool:
+def _returns_log_odds(model: BaseEstimator) -> bool:
     """Whether `decision_function` returns log-odds, which are more precise than probabilities."""
     return bool(getattr(model, "_has_log_odds", False))
 
@@ -190,4 +199,5 @@ def compute_metrics(outputs: Outputs, scored: ScoredSamples) -> dict[str, float]
     """Compute the metrics from the result of `score_rows`; see `evaluate`."""
     plan = Plan()
     blocks = [scored if len(scored.y) else None]
-    return finish_metrics(plan.compute(sum_metrics(plan, blocks, outputs)), outputs)
+    totals = plan.compute(sum_metrics(plan, blocks, outputs))
+    return finish_metrics(totals, outputs)

@@ -56,7 +56,7 @@ def split_model(model: BaseEstimator) -> SplitModel:
     elif hasattr(last, "best_estimator_"):
         inner = split_model(last.best_estimator_)
     else:
-        return SplitModel(transformers, last, None)
+        return SplitModel(transformers, last, threshold_classifier=None)
     return SplitModel(
         transformers=[*transformers, *inner.transformers],
         predictor=inner.predictor,
@@ -114,7 +114,8 @@ def copy_for_blocks(model: Any) -> Any:
         return type(model)(map(copy_for_blocks, model))
     if not any(hasattr(model, method) for method in ("fit", "predict", "predict_proba")):
         return model
-    copied = deepcopy(model) if hasattr(model, "transformers_") else copy(model)
+    is_column_transformer = hasattr(model, "transformers_")
+    copied = deepcopy(model) if is_column_transformer else copy(model)
     state = vars(copied)
     for name in _NESTING_ATTRIBUTES & state.keys():
         state[name] = copy_for_blocks(state[name])

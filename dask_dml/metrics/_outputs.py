@@ -94,8 +94,8 @@ class Outputs:
         if self.threshold is None:
             return (scores > 0.0).astype(np.intp)
         index = self.threshold.index
-        own_scores = scores if index == 1 else -scores
-        return np.where(own_scores >= self.threshold.value, index, 1 - index)
+        class_scores = scores if index == 1 else -scores
+        return np.where(class_scores >= self.threshold.value, index, 1 - index)
 
 
 def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Outputs:
@@ -109,8 +109,9 @@ def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Ou
     classes = predictor.classes_
     threshold = None
     if threshold_classifier is not None:
-        threshold, own_label = _read_threshold(threshold_classifier)
-        pos_label = own_label if pos_label is None else pos_label
+        threshold, threshold_label = _read_threshold(threshold_classifier)
+        if pos_label is None:
+            pos_label = threshold_label
     return Outputs(
         classes=classes,
         has_probabilities=hasattr(predictor, "predict_proba"),
@@ -154,7 +155,8 @@ def _describe_regressor(model: BaseEstimator) -> Outputs:
     if loss in _QUANTILE_LOSSES:
         names = ("quantile", "quantile_alpha", "alpha")
         quantile = float(np.squeeze(_get_first(parameters, names, _LIGHTGBM_QUANTILE)))
-        is_reversed = sum(map(_is_decreasing, transformers)) % 2 == 1
+        n_decreasing = sum(map(_is_decreasing, transformers))
+        is_reversed = n_decreasing % 2 == 1
         return Outputs(quantile=1.0 - quantile if is_reversed else quantile)
     power = {"poisson": 1.0, "gamma": 2.0}.get(loss, 0.0)
     if loss == "tweedie":
@@ -169,6 +171,7 @@ def _get_loss_name(regressor: BaseEstimator, parameters: dict[str, Any]) -> str:
     if "estimator" in parameters:  # The loss of a meta-estimator such as RANSAC is not the model's.
         return ""
     loss = _get_first(parameters, _LOSS_PARAMETERS, "")
+    # XGBoost's names have a prefix, as in "reg:gamma".
     return loss.rpartition(":")[2] if isinstance(loss, str) else ""
 
 

@@ -15,9 +15,9 @@ import threading
 import uuid
 import warnings
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import dask.array as da
 import numpy as np
@@ -36,6 +36,8 @@ from dask_dml._data.dtypes import plain_values
 from dask_dml._data.parties.results import is_federated
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml.errors import DataError
+
+T = TypeVar("T")
 
 # `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.
 _WARNINGS_LOCK = threading.Lock()
@@ -60,17 +62,20 @@ class ScoredSamples(NamedTuple):
         given = aligned_weight(self.sample_weight)
         return np.ones(len(self.y)) if given is None else np.asarray(given).ravel()
 
-    def take(self, rows: Any) -> ScoredSamples:
+    def take(self, rows: NDArray[Any]) -> ScoredSamples:
         """Return the rows that a mask or an array of indices selects."""
-        columns: list[Any] = [None if column is None else column[rows] for column in self]
-        return ScoredSamples(*columns)
+        return ScoredSamples._make(None if column is None else column[rows] for column in self)
 
 
 def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
     """Join blocks into one."""
-    columns = [*zip(*(block for block in blocks if block is not None), strict=True)]
-    joined = (None if parts[0] is None else np.concatenate(parts) for parts in columns)
-    return ScoredSamples._make(joined) if columns else None
+    nonempty = [block for block in blocks if block is not None]
+    if not nonempty:
+        return None
+    parts_by_field = zip(*nonempty, strict=True)
+    return ScoredSamples._make(
+        None if parts[0] is None else np.concatenate(parts) for parts in parts_by_field
+    )
 
 
 def add_summaries(*summaries: Any) -> Any:
@@ -81,7 +86,11 @@ def add_summaries(*summaries: Any) -> Any:
     if not isinstance(given[0], dict):
         return reduce(operator.add, given)
     keys = dict.fromkeys(key for summary in given for key in summary)
-    return {key: add_summaries(*(summary.get(key) for summary in given)) for key in keys}
+    totals = {}
+    for key in keys:
+        values = [summary.get(key) for summary in given]
+        totals[key] = add_summaries(*values)
+    return totals
 
 
 def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
@@ -90,29 +99,35 @@ def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
     A shuffle needs one task for each pair of groups, which comes to about two for each block.
     """
     n_groups = min(n_blocks, math.ceil(math.sqrt(2 * n_blocks)))
-    return [*pairwise(n_blocks * group // n_groups for group in range(n_groups + 1))]
+    bounds = [n_blocks * group // n_groups for group in range(n_groups + 1)]
+    return list(pairwise(bounds))
 
 
-def record_warnings(function: Callable[..., Any], *arguments: Any) -> tuple[Any, list[Any]]:
+def record_warnings(
+    function: Callable[..., T], *arguments: object
+) -> tuple[T, list[tuple[str, type[Warning]]]]:
     """Call a function, and return its result together with the distinct warnings that it gave."""
     with _WARNINGS_LOCK, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         result = function(*arguments)
-    return result, [*dict.fromkeys((str(each.message), each.category) for each in caught)]
+    distinct = dict.fromkeys((str(warning.message), warning.category) for warning in caught)
+    return result, list(distinct)
 
 
 class Plan:
     """Runs the steps of a reduction immediately, in this process."""
 
-    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    def call(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Call a function. Any of its arguments may be the result of an earlier step."""
         return function(*arguments)
 
-    def apply(self, function: Callable[..., Any], first: Any, *others: Any) -> Any:
+    def apply(self, function: Callable[..., Any], first: object, *others: object) -> Any:
         """Like `call`, but the result is None if the first argument is None."""
         return _unless_empty(function, first, *others)
 
-    def map(self, function: Callable[..., Any], blocks: Sequence[Any], *others: Any) -> list[Any]:
+    def map(
+        self, function: Callable[..., Any], blocks: Sequence[Any], *others: object
+    ) -> list[Any]:
         """Apply a function to each block."""
         return [self.apply(function, block, *others) for block in blocks]
 
@@ -128,11 +143,11 @@ class Plan:
         return _require_rows(result)
 
 
-def _unless_empty(function: Callable[..., Any], first: Any, *others: Any) -> Any:
+def _unless_empty(function: Callable[..., Any], first: object, *others: object) -> Any:
     return None if first is None else function(first, *others)
 
 
-def _require_rows(result: Any) -> Any:
+def _require_rows(result: T | None) -> T:
     if result is None:
         raise DataError("the target and the predictions have no rows: pass at least one sample")
     return result
@@ -147,21 +162,21 @@ class GraphPlan(Plan):
 
     def __init__(self) -> None:
         self._token = uuid.uuid4().hex
-        self._tasks: dict[Any, Any] = {}
-        self._sources: list[Any] = []
+        self._tasks: dict[Any, Task] = {}
+        self._sources: list[Delayed] = []
 
-    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    def call(self, function: Callable[..., Any], *arguments: object) -> TaskRef:
         return self._add_task(funcname(function), function, *arguments)
 
-    def apply(self, function: Callable[..., Any], first: Any, *others: Any) -> Any:
+    def apply(self, function: Callable[..., Any], first: object, *others: object) -> TaskRef:
         return self._add_task(funcname(function), _unless_empty, function, first, *others)
 
-    def _add_task(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _add_task(self, name: str, function: Callable[..., Any], *arguments: object) -> TaskRef:
         key = f"{name.strip('_<>')}-{self._token}", len(self._tasks)
         self._tasks[key] = Task(key, function, *arguments)
         return TaskRef(key)
 
-    def to_delayed(self, result: Any) -> Any:
+    def to_delayed(self, result: TaskRef) -> Delayed:
         """Return a step's result as a Delayed object."""
         key = self.call(_require_rows, result).key
         graph = HighLevelGraph.from_collections(self._token, self._tasks, self._sources)
@@ -170,13 +185,16 @@ class GraphPlan(Plan):
     def compute(self, result: Any) -> Any:
         return compute_tasks([self.to_delayed(result)], is_local=False)[0]
 
-    def add_chunks(self, *arrays: da.Array) -> list[list[Any]]:
+    def add_chunks(self, *arrays: da.Array) -> list[list[TaskRef]]:
         """Return references to the chunks of each array, which must span all its columns."""
-        chunks = [each.ravel() for each in delayed_chunks(*arrays)]
-        self._sources += [each[0] for each in chunks]  # The chunks of an array share their graph.
-        return [[TaskRef(chunk.key) for chunk in each] for each in chunks]
+        references = []
+        for grid in delayed_chunks(*arrays):
+            chunks = grid.ravel()
+            self._sources.append(chunks[0])  # The chunks of an array share their graph.
+            references.append([TaskRef(chunk.key) for chunk in chunks])
+        return references
 
-    def add_samples(self, columns: dict[str, Any], assume_aligned: bool) -> list[Any]:
+    def add_samples(self, columns: dict[str, Any], assume_aligned: bool) -> list[TaskRef]:
         """Divide the result of `open_columns` into blocks of `ScoredSamples`.
 
         The blocks follow the lazy column with the most chunks. With ``assume_aligned``, columns
@@ -186,67 +204,75 @@ class GraphPlan(Plan):
         leader = max(lazy, key=lambda name: lazy[name].numblocks[0])
         lengths = known_lengths(lazy[leader])
         n_blocks = lazy[leader].numblocks[0]
+
+        # Columns of known length are rechunked now. The others are realigned when the graph runs.
         unaligned = []
         for name, values in columns.items():
             if values is None or name == leader:
                 continue
-            if lengths is not None and not np.isnan(values.shape[0]):
+            has_known_length = not np.isnan(values.shape[0])
+            if lengths is not None and has_known_length:
                 _check_lengths(name, values.shape[0], leader, sum(lengths))
                 if name in lazy:
                     lazy[name] = values.rechunk({0: lengths})
-            elif not (
-                assume_aligned
-                and lengths is None
-                and np.isnan(values.shape[0])
-                and values.numblocks[0] == n_blocks
-            ):
+                continue
+            are_both_unknown = lengths is None and not has_known_length
+            is_paired = assume_aligned and are_both_unknown and values.numblocks[0] == n_blocks
+            if not is_paired:
                 unaligned.append(name)
-        parts = dict(zip(lazy, self.add_chunks(*lazy.values()), strict=True))
-        starts: list[Any] = (
-            [np.nan] * n_blocks if lengths is None else np.cumsum([0, *lengths[:-1]]).tolist()
-        )
+
+        chunks = self.add_chunks(*lazy.values())
+        parts = dict(zip(lazy, chunks, strict=True))
+        starts: list[Any] = [np.nan] * n_blocks
+        if lengths is not None:
+            starts = np.cumsum([0, *lengths[:-1]]).tolist()
         for name, values in columns.items():
             if isinstance(values, np.ndarray):
                 pieces = np.array_split(values, n_blocks if lengths is None else starts[1:])
                 parts[name] = [self.call(np.asarray, piece) for piece in pieces]
+
         if unaligned:
             wanted = self._locate(parts[leader])
-            parts |= {
-                name: self._align(parts[name], name, wanted, leader, n_blocks) for name in unaligned
-            }
-        blocks = zip(*(parts.get(name, [None] * n_blocks) for name in columns), strict=True)
+            for name in unaligned:
+                parts[name] = self._align(
+                    parts[name], name, wanted=wanted, leader=leader, n_blocks=n_blocks
+                )
+
+        parts_by_column = [parts.get(name, [None] * n_blocks) for name in columns]
         return [
-            self.call(_make_block, [*columns], number, starts[number], *block)
-            for number, block in enumerate(blocks)
+            self.call(_make_block, list(columns), number, starts[number], *block)
+            for number, block in enumerate(zip(*parts_by_column, strict=True))
         ]
 
-    def _locate(self, parts: Sequence[Any]) -> Any:
+    def _locate(self, parts: Sequence[TaskRef]) -> TaskRef:
         """Return the row at which each part starts, followed by the total number of rows."""
-        return self.call(_accumulate, *(self.call(len, part) for part in parts))
+        lengths = [self.call(len, part) for part in parts]
+        return self.call(_accumulate, *lengths)
 
     def _align(
-        self, parts: Sequence[Any], name: str, wanted: Any, leader: str, n_blocks: int
-    ) -> list[Any]:
+        self, parts: Sequence[TaskRef], name: str, wanted: TaskRef, leader: str, n_blocks: int
+    ) -> list[TaskRef]:
         """Redivide a column at the offsets ``wanted``, which are known only once the graph runs.
 
-        Counting the rows beforehand would compute the predictions twice.
+        Counting the rows beforehand would compute the predictions twice. Any part may overlap any
+        new block, so the rows move between groups of them, which takes far fewer tasks.
         """
-        offsets = self.call(_check_offsets, name, self._locate(parts), leader, wanted)
-        groups = {
+        check_offsets = partial(_check_offsets, name=name, other=leader)
+        offsets = self.call(check_offsets, self._locate(parts), wanted)
+        old_groups = {
             start: self.call(_concatenate, *parts[start:stop])
             for start, stop in group_blocks(len(parts))
         }
         aligned = []
         for start, stop in group_blocks(n_blocks):
-            pieces = (
-                self.call(_cut, group, offsets, first, wanted, start, stop)
-                for first, group in groups.items()
-            )
-            joined = self.call(_concatenate, *pieces)
-            aligned += [
-                self.call(_cut, joined, wanted, start, wanted, block, block + 1)
-                for block in range(start, stop)
-            ]
+            pieces = []
+            for first, old_group in old_groups.items():
+                cut_overlap = partial(_cut, first=first, start=start, stop=stop)
+                pieces.append(self.call(cut_overlap, old_group, offsets, wanted))
+            new_group = self.call(_concatenate, *pieces)
+            for block in range(start, stop):
+                cut_block = partial(_cut, first=start, start=block, stop=block + 1)
+                aligned.append(self.call(cut_block, new_group, wanted, wanted))
         return aligned
 
 
@@ -262,7 +288,9 @@ def _check_lengths(name: str, n_rows: int, other: str, n_other_rows: int) -> Non
         )
 
 
-def _check_offsets(name: str, offsets: Any, other: str, other_offsets: Any) -> Any:
+def _check_offsets(
+    offsets: NDArray[np.int64], other_offsets: NDArray[np.int64], *, name: str, other: str
+) -> NDArray[np.int64]:
     _check_lengths(name, offsets[-1], other, other_offsets[-1])
     return offsets
 
@@ -272,7 +300,15 @@ def _concatenate(*parts: NDArray[Any]) -> NDArray[Any]:
     return np.concatenate([part for part in parts if len(part)] or parts[:1])
 
 
-def _cut(values: Any, offsets: Any, first: int, wanted: Any, start: int, stop: int) -> Any:
+def _cut(
+    values: NDArray[Any],
+    offsets: NDArray[np.int64],
+    wanted: NDArray[np.int64],
+    *,
+    first: int,
+    start: int,
+    stop: int,
+) -> NDArray[Any]:
     """Return the rows of ``values`` that lie between ``wanted[start]`` and ``wanted[stop]``.
 
     ``values`` holds consecutive rows of a column, beginning with row ``offsets[first]``.
@@ -286,11 +322,17 @@ class _UnalignedError(DataError):
 
 
 def _make_block(names: list[str], number: int, start: float, *columns: Any) -> ScoredSamples | None:
+    """Check and bundle the columns of block ``number``, whose first row is ``start``."""
     if len({len(column) for column in columns if column is not None}) > 1:
         raise _UnalignedError(f"the chunks of {names} differ in length, and need to be realigned")
-    location = [{"chunk-location": [number], "array-location": [[start]]}]
-    checked = (refuse_missing(c, name, location) for name, c in zip(names, columns, strict=True))
-    return ScoredSamples(*checked) if len(columns[0]) else None
+    block_info = [{"chunk-location": [number], "array-location": [[start]]}]  # as in `map_blocks`
+    if not len(columns[0]):
+        return None
+    checked = [
+        refuse_missing(column, name, block_info)
+        for name, column in zip(names, columns, strict=True)
+    ]
+    return ScoredSamples(*checked)
 
 
 def open_columns(**given: Any) -> dict[str, Any]:
@@ -302,11 +344,13 @@ def open_columns(**given: Any) -> dict[str, Any]:
     check_same_coordinates(**given)
     given = {name: unwrap_array(values, name) for name, values in given.items()}
     warn_of_order(*given.values())
-    lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
+    lazy = lazy_arrays(
+        **{name: column for name, column in given.items() if is_dask_collection(column)}
+    )
     for name, values in given.items():
         if name in lazy:
-            across = dict.fromkeys(range(1, lazy[name].ndim), -1)
-            given[name] = lazy[name].rechunk(across) if across else lazy[name]
+            unchunked_axes = dict.fromkeys(range(1, lazy[name].ndim), -1)
+            given[name] = lazy[name].rechunk(unchunked_axes) if unchunked_axes else lazy[name]
         elif values is not None:
             given[name] = refuse_missing(plain_values(values, name), name)
     return given
@@ -323,7 +367,8 @@ def reduce_columns(columns: dict[str, Any], reduction: Callable[[Plan, list[Any]
 
     def attempt(assume_aligned: bool) -> Any:
         plan = GraphPlan()
-        return plan.compute(reduction(plan, plan.add_samples(columns, assume_aligned)))
+        blocks = plan.add_samples(columns, assume_aligned)
+        return plan.compute(reduction(plan, blocks))
 
     # Columns with equally many chunks nearly always come from the same frame. Pairing their chunks
     # directly avoids a shuffle, and lets Dask release each block as soon as it has been summarized.

@@ -12,6 +12,7 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._data.conversion import compute_known_columns
+from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:
@@ -68,16 +69,17 @@ def plot_history(
     ax = _axes(ax)
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    is_sampled = history["passes"].diff().bfill() < 0.5
+    passes_per_round = history["passes"].diff().bfill()
+    is_sampled = passes_per_round < 0.5
     sampled = history[is_sampled]
     whole = history[~is_sampled]
     style: dict[str, Any] = {"color": LINE, "marker": "o", "markersize": 5, "zorder": 3}
     ax.plot(whole["round"], whole["objective"], **style)
     if "validation_loss" in history:
         label = "on the validation set"
-        validated = history.dropna(subset="validation_loss")  # a network's once in each epoch
-        joined: dict[str, Any] = style | {"color": JOINED}
-        ax.plot(validated["round"], validated["validation_loss"], label=label, **joined)
+        validated = history.dropna(subset="validation_loss")  # Some rounds may have none.
+        validation_style: dict[str, Any] = style | {"color": JOINED}
+        ax.plot(validated["round"], validated["validation_loss"], label=label, **validation_style)
         ax.legend()
     if not sampled.empty:
         style |= {"linestyle": ":", "markerfacecolor": "white"}
@@ -89,25 +91,30 @@ def plot_history(
     if not history.empty and history["objective"].abs().max() >= 1e4:
         ax.yaxis.set_major_formatter(EngFormatter(sep=""))
     _tidy(ax)
-    if faults is None:
-        return ax
+    if faults is not None:
+        _mark_faults(ax, faults, last_round=history["round"].max())
+    return ax
+
+
+def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
+    """Draw a labeled line at each round in which workers left or joined."""
     rounds: Any = faults[faults["round"] >= 0].groupby("round")
     for i, (number, events) in enumerate(rounds):
         lost = events[events["kind"] == "worker-lost"]
         n_joined = (events["kind"] == "worker-joined").sum()
-        text = ""
-        color = JOINED
+        lines = []
         if len(lost):
-            text = f"{_count(len(lost), 'worker')} lost\n"
-            color = FAULT
-            text += f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed\n"
-            text += f"+{lost['cost_s'].max():.2f} s\n"
+            lines.append(f"{_count(len(lost), 'worker')} lost")
+            lines.append(f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed")
+            lines.append(f"+{lost['cost_s'].max():.2f} s")
         if n_joined:
-            text += f"{_count(n_joined, 'worker')} joined"
+            lines.append(f"{_count(n_joined, 'worker')} joined")
+
+        color = FAULT if len(lost) else JOINED
         ax.axvline(number, color=color, linestyle=(0, (4, 3)), linewidth=1.2, zorder=1)
-        is_late = number > 0.7 * history["round"].max()
+        is_late = number > 0.7 * last_round
         ax.annotate(
-            text.strip(),
+            "\n".join(lines),
             (number, 0.78 - 0.24 * i),  # the labels are stacked below the legend
             xycoords=("data", "axes fraction"),
             xytext=(-7 if is_late else 7, 0),
@@ -118,10 +125,9 @@ def plot_history(
             va="top",
             bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 1.0},
         )
-    return ax
 
 
-def roc_points(y: NDArray[Any], score: NDArray[Any], weight: Any = None) -> NDArray[np.float64]:
+def roc_points(y: NDArray[Any], score: NDArray[Any], weight: Array | None = None) -> Array:
     """Return the false and true positive rates, shape (m, 2), for a boolean y."""
     return np.column_stack(roc_curve(y, score, sample_weight=weight)[:2])
 
@@ -175,10 +181,16 @@ def plot_roc(
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
     positive = _is_positive(y, pos_label)
-    labels = {"xlabel": "false positive rate", "ylabel": "true positive rate"}
-    ax = _plot_unit_square(ax, "chance, AUC 0.5", title="ROC curve", **labels)
+    ax = _plot_unit_square(
+        ax,
+        "chance, AUC 0.5",
+        title="ROC curve",
+        xlabel="false positive rate",
+        ylabel="true positive rate",
+    )
     area = roc_auc_score(positive, score)
-    ax.plot(*roc_points(positive, score).T, color=LINE, linewidth=2, label=f"model, AUC {area:.4f}")
+    fpr, tpr = roc_points(positive, score).T
+    ax.plot(fpr, tpr, color=LINE, linewidth=2, label=f"model, AUC {area:.4f}")
     ax.legend(loc="lower right", frameon=False)
     return ax
 
@@ -219,10 +231,15 @@ def plot_calibration(
     rows = compute_known_columns(y_true=y_true, probability=probability)
     y = rows["y_true"]
     probability = rows["probability"]
-    points = calibration_points(_is_positive(y, pos_label), probability)
-    labels = {"xlabel": "predicted probability", "ylabel": "fraction of positives"}
-    ax = _plot_unit_square(ax, "calibrated", title="Calibration", **labels)
-    ax.plot(*points.T, color=LINE, marker="o", markersize=5, label="model")
+    predicted, observed = calibration_points(_is_positive(y, pos_label), probability).T
+    ax = _plot_unit_square(
+        ax,
+        "calibrated",
+        title="Calibration",
+        xlabel="predicted probability",
+        ylabel="fraction of positives",
+    )
+    ax.plot(predicted, observed, color=LINE, marker="o", markersize=5, label="model")
     ax.legend(loc="upper left", frameon=False)
     return ax
 

@@ -10,6 +10,7 @@ Several tables can be sorted at once, such as one for each class. They are kept 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._utils.typing import Array
-from dask_dml.metrics._plan import Plan, add_summaries, group_blocks
+from dask_dml.metrics._plan import Plan, group_blocks
 
 # The splitters are chosen from this many values per range and group. No range then has more than
 # about 1 + 1 / _OVERSAMPLING times its share of the tables' rows.
@@ -40,7 +41,8 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
     values = np.asarray(values, np.float64)
     # A stable sort adds tied rows in the same order on every CPU, and is quick on sorted pieces.
     order = np.argsort(values, kind="stable")
-    values, is_first = values[order], np.ones(len(values), bool)
+    values = values[order]
+    is_first = np.ones(len(values), bool)
     is_first[1:] = values[1:] != values[:-1]
     weights = weights.take(order, axis=0)
     starts = np.flatnonzero(is_first)
@@ -51,6 +53,7 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
 
 def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: Array) -> Table:
     """Return the weights of the positive and the negative samples, from the highest score down."""
+    # The masks put each weight into the column of its class.
     weights = np.column_stack([weight * is_positive, weight * ~is_positive])
     return tabulate(-np.asarray(scores, np.float64), weights)
 
@@ -75,22 +78,35 @@ def _measure_in_order(
     n_ranges = len(groups)
     sketches = plan.sum(plan.map(_sketch, groups, _OVERSAMPLING * n_ranges))
     splitters = plan.call(_choose_splitters, sketches, n_ranges)
-    ranges = [
-        plan.call(_merge, *plan.map(_select_range, groups, splitters, number))
-        for number in range(n_ranges)
-    ]
+    ranges = []
+    for number in range(n_ranges):
+        pieces = plan.map(_select_range, groups, splitters, number)
+        ranges.append(plan.call(_merge, *pieces))
     weights = plan.sum(plan.map(_weigh, ranges))
-    return plan.sum(
-        [plan.call(_measure_range, each, measure, weights, n) for n, each in enumerate(ranges)]
-    )
+    results = []
+    for number, range_tables in enumerate(ranges):
+        measure_range = partial(_measure_range, measure=measure, number=number)
+        results.append(plan.call(measure_range, range_tables, weights))
+    return plan.sum(results)
 
 
 def _merge(*parts: Tables | None) -> Tables:
-    pieces = add_summaries({}, *({key: [each[key]] for key in each} for each in parts if each))
+    """Join the tables that have the same key."""
+    tables_by_key = defaultdict(list)
+    for part in filter(None, parts):
+        for key, table in part.items():
+            tables_by_key[key].append(table)
     return {
-        key: tabulate(*map(np.concatenate, zip(*own, strict=True))) if len(own) > 1 else own[0]
-        for key, own in pieces.items()
+        key: _join_tables(tables) if len(tables) > 1 else tables[0]
+        for key, tables in tables_by_key.items()
     }
+
+
+def _join_tables(tables: Sequence[Table]) -> Table:
+    return tabulate(
+        values=np.concatenate([table.values for table in tables]),
+        weights=np.concatenate([table.weights for table in tables]),
+    )
 
 
 def _sketch(tables: Tables, size: int) -> dict[Any, list[Table]]:
@@ -98,16 +114,19 @@ def _sketch(tables: Tables, size: int) -> dict[Any, list[Table]]:
     sketches = {}
     for key, (values, _) in tables.items():
         step = len(values) // size + 1
-        sketches[key] = [Table(values[::step].copy(), np.full((len(values[::step]), 1), step))]
+        spaced = values[::step].copy()
+        sketches[key] = [Table(spaced, weights=np.full((len(spaced), 1), step))]
     return sketches
 
 
 def _choose_splitters(sketches: dict[Any, list[Table]], n_ranges: int) -> dict[Any, Array]:
+    """Return the values that cut each table into ranges of about equally many rows."""
     splitters = {}
-    for key, own in sketches.items():
-        values, counts = tabulate(*map(np.concatenate, zip(*own, strict=True)))
-        shares = counts.sum() * np.arange(1, n_ranges) / n_ranges
-        splitters[key] = np.append(values, np.inf)[np.searchsorted(counts.cumsum(), shares)]
+    for key, tables in sketches.items():
+        values, counts = _join_tables(tables)
+        ranks = counts.sum() * np.arange(1, n_ranges) / n_ranges
+        positions = np.searchsorted(counts.cumsum(), ranks)
+        splitters[key] = np.append(values, np.inf)[positions]
     return splitters
 
 
@@ -121,12 +140,14 @@ def _select_range(tables: Tables, splitters: dict[Any, Array], number: int) -> T
 
 
 def _weigh(tables: Tables) -> dict[Any, list[Array]]:
+    """Return the total weights of each table, in a list that `Plan.sum` concatenates."""
     return {key: [table.weights.sum(axis=0)] for key, table in tables.items()}
 
 
 def _measure_range(
-    tables: Tables, measure: Callable[..., Any], weights: dict[Any, list[Array]], number: int
+    tables: Tables, weights: dict[Any, list[Array]], *, measure: Callable[..., Any], number: int
 ) -> dict[Any, Any]:
+    """Measure the range ``number``. ``weights[key]`` lists the total weights of every range."""
     results = {}
     for key, table in tables.items():
         cumulative = np.sum(weights[key][:number], axis=0) + table.weights.cumsum(axis=0)
@@ -157,12 +178,19 @@ def compute_areas(plan: Plan, tables: Sequence[Any], max_fpr: float | None = Non
 
 
 def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Array) -> Array:
+    """Return a range's part of each field of `Areas`, with both areas in units of weight.
+
+    Each distinct score adds a trapezoid under the ROC curve, which ``max_fpr`` may cut short, and
+    a step under the precision-recall curve.
+    """
     positive, negative = table.weights.T
     true_positives, false_positives = cumulative.T
     width = negative
     rise = positive
     if max_fpr is not None:
-        width = np.clip(max_fpr * total[1] - (false_positives - negative), 0.0, negative)
+        _, total_negative = total
+        left_edge = false_positives - negative
+        width = np.clip(max_fpr * total_negative - left_edge, 0.0, negative)
         rise = positive * divide(width, negative)
     trapezoids = width * (true_positives - positive + rise / 2.0)
     steps = positive * divide(true_positives, true_positives + false_positives)
@@ -171,13 +199,14 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
 
 def _normalize_areas(sums: dict[Any, Array], max_fpr: float | None) -> dict[Any, Areas]:
     areas = {}
-    for key, own in sums.items():
-        roc, precision, positive, negative = map(float, own)
+    for key, totals in sums.items():
+        roc, precision, positive, negative = map(float, totals)
         auc = roc / (positive * negative) if positive > 0.0 and negative > 0.0 else np.nan
         if max_fpr is not None:  # McClish's correction maps the area of a random ranking to 0.5.
             chance = 0.5 * max_fpr**2
             auc = 0.5 * (1.0 + (auc - chance) / (max_fpr - chance))
-        areas[key] = Areas(auc, precision / positive if positive else 0.0, positive, negative)
+        average_precision = precision / positive if positive else 0.0
+        areas[key] = Areas(auc, average_precision, positive, negative)
     return areas
 
 
@@ -208,4 +237,7 @@ def _bracket_quantiles(
 
 
 def _average_brackets(candidates: dict[Any, list[Array]]) -> dict[Any, list[float]]:
-    return {key: np.min(own, axis=0).mean(axis=1).tolist() for key, own in candidates.items()}
+    """Return the midpoint of each quantile's bracket, whose ends are the lowest of any range."""
+    return {
+        key: np.min(brackets, axis=0).mean(axis=1).tolist() for key, brackets in candidates.items()
+    }

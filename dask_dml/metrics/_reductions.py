@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import permutations
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -44,9 +44,12 @@ class Metric:
         return self.function.__name__
 
     def __call__(self, rows: ScoredSamples, **changes: Any) -> Any:
-        data = dict(zip(self.names, rows[:2], strict=True))
-        weight = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
-        return self.function(**data, **weight, **self.options | changes)
+        target_name, scores_name = self.names
+        data = {target_name: rows.y, scores_name: rows.scores}
+        if rows.sample_weight is not None:
+            data["sample_weight"] = rows.sample_weight
+        options = self.options | changes
+        return self.function(**data, **options)
 
 
 # A reduction returns the last step of a metric: a function, followed by its arguments. That step
@@ -57,19 +60,26 @@ Reduction = Callable[[Metric, Plan, list[Any]], LastStep]
 
 def select_reduction(metric: Metric, y: Any, scores: Any) -> Reduction:
     """Return the reduction for a metric and the shapes of its lazy or in-memory arguments."""
+    is_from_sklearn = getattr(sklearn.metrics, metric.name, None) is metric.function
+    if not is_from_sklearn or max(y.ndim, scores.ndim) > 2:
+        return _gather
     reduction = _REDUCTIONS.get(metric.name, _gather)
-    is_exotic = (
-        getattr(sklearn.metrics, metric.name, None) is not metric.function
-        or max(y.ndim, scores.ndim) > 2
-        or (reduction is _reduce_probabilities and y.shape[1:] not in ((), (1,)))
-        or (reduction is _reduce_areas and metric.options.get("average") == "samples")
-        # For a single column of scores, the threshold depends on the range of all scores.
-        or (metric.name == "top_k_accuracy_score" and scores.shape[1:] in ((), (1,)))
-    )
-    return _gather if is_exotic else reduction
+    if reduction is _reduce_probabilities and not _is_one_column(y.shape):
+        return _gather
+    if reduction is _reduce_areas and metric.options.get("average") == "samples":
+        return _gather
+    # For a single column of scores, the threshold depends on the range of all scores.
+    if metric.name == "top_k_accuracy_score" and _is_one_column(scores.shape):
+        return _gather
+    return reduction
+
+
+def _is_one_column(shape: tuple[int, ...]) -> bool:
+    return shape[1:] in ((), (1,))
 
 
 def _gather(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    """Collect all rows in one task, for a metric that has no better reduction."""
     return metric, plan.call(concatenate_samples, *blocks)
 
 
@@ -78,9 +88,9 @@ def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
     return values.reshape(len(values), -1)
 
 
-def _refuse_continuous(metric: Metric, rows: ScoredSamples, *labels: NDArray[Any]) -> None:
+def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: Sequence[NDArray[Any]]) -> None:
     """Let scikit-learn reject fractional labels now, since they would make summaries very large."""
-    if any(each.dtype.kind == "f" and np.any(each != np.trunc(each)) for each in labels):
+    if any(column.dtype.kind == "f" and np.any(column != np.trunc(column)) for column in labels):
         record_warnings(metric, rows)
 
 
@@ -93,30 +103,38 @@ def _reduce_labels(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
     return _score_groups, plan.sum(tables, _merge_groups), metric
 
 
-# This is a table of distinct rows with their total weights, and whether the user gave weights.
-_Groups = tuple[ScoredSamples, bool]
+class _Groups(NamedTuple):
+    """Distinct rows with their total weights."""
+
+    table: ScoredSamples
+    is_weighted: bool  # whether the user gave weights
 
 
 def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
     labels = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
-    _refuse_continuous(metric, rows, *labels)
-    return _group_equal_rows(rows), rows.sample_weight is not None
+    _refuse_continuous(metric, rows, labels)
+    return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
 
 
 def _merge_groups(*parts: _Groups | None) -> _Groups | None:
     given = [part for part in parts if part is not None]
-    rows = concatenate_samples(*(table for table, _ in given))
-    return None if rows is None else (_group_equal_rows(rows), given[0][1])
+    tables = [part.table for part in given]
+    rows = concatenate_samples(*tables)
+    if rows is None:
+        return None
+    return _Groups(_group_equal_rows(rows), given[0].is_weighted)
 
 
 def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
+    """Return one row for each distinct pair of target and scores, with their total weight."""
+    # Each column subdivides the groups so far, which are then numbered from 0 again.
     groups = np.zeros(len(rows.y), np.int64)
     for column in (*_as_columns(rows.y).T, *_as_columns(rows.scores).T):
         codes, distinct = pd.factorize(column)
         groups = pd.factorize(groups * len(distinct) + codes)[0]
     weight = np.bincount(groups, rows.weight)
     examples = np.empty(len(weight), np.intp)
-    examples[groups] = np.arange(len(groups))
+    examples[groups] = np.arange(len(groups))  # the last row of each group
     # Integer weights stay integers, because they determine the dtype of a confusion matrix.
     is_count = rows.sample_weight is None or rows.sample_weight.dtype.kind in "biu"
     return rows.take(examples)._replace(
@@ -142,7 +160,7 @@ def _collect_examples(metric: Metric, plan: Plan, blocks: list[Any]) -> Any:
 
 
 def _check_and_select_examples(rows: ScoredSamples, metric: Metric) -> ScoredSamples | None:
-    _refuse_continuous(metric, rows, rows.y)
+    _refuse_continuous(metric, rows, [rows.y])
     return _select_examples(rows)
 
 
@@ -156,7 +174,8 @@ def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
     weight = pd.Series(np.abs(rows.weight))
     kept = [scores.min(axis=1).argmin(), scores.max(axis=1).argmax(), sums.argmin(), sums.argmax()]
     for column in _as_columns(rows.y).T:
-        kept += weight.groupby(pd.factorize(column)[0]).idxmax().tolist()
+        codes, _ = pd.factorize(column)
+        kept += weight.groupby(codes).idxmax().tolist()
     return rows.take(np.unique(kept))
 
 
@@ -180,7 +199,9 @@ def _sum_losses_by_label(rows: ScoredSamples, metric: Metric) -> dict[str, Any]:
     scores = _as_columns(rows.scores)
     # Invalid probabilities are reported by scikit-learn in the last step.
     with np.errstate(all="ignore"):
-        losses = _compute_losses(scores if scores.dtype.kind == "f" else scores + 0.0, metric)
+        if scores.dtype.kind != "f":
+            scores = scores + 0.0
+        losses = _compute_losses(scores, metric)
         losses = losses * rows.weight[:, None]
     codes, labels = pd.factorize(rows.y.ravel())
     sums = np.column_stack([np.bincount(codes, column) for column in losses.T])
@@ -197,12 +218,13 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
     if metric.name == "log_loss":
         eps = np.finfo(scores.dtype).eps
         return np.asarray(-np.log(np.clip(scores, eps, 1 - eps), dtype=np.float64))
+    # In the Brier score, the true class has the error 1 - p, and every other class the error p.
     squares = scores.astype(np.float64) ** 2
     return np.asarray(squares.sum(axis=1, keepdims=True) - squares + (1.0 - scores) ** 2)
 
 
 def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
-    metric(examples)
+    metric(examples)  # for scikit-learn's errors and warnings
     options = metric.options
     n_columns = _as_columns(examples.scores).shape[1]
     is_brier = metric.name == "brier_score_loss"
@@ -210,13 +232,18 @@ def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metri
     if is_brier and n_columns == 1:
         positive = options.get("pos_label")
         if positive is None:
-            positive = 1 if {*by_label} <= {-1, 0} and len(by_label) == 1 else max(by_label)
-        columns = {label: int(label == positive) for label in by_label}
+            has_only_negatives = set(by_label) in ({-1}, {0})
+            positive = 1 if has_only_negatives else max(by_label)
+        column_of = {label: 1 if label == positive else 0 for label in by_label}
     else:
-        columns = {label: n for n, label in enumerate(_get_classes(examples, metric).tolist())}
-    total = sum(own[columns[label]] for label, own in by_label.items())
+        classes = _get_classes(examples, metric).tolist()
+        column_of = {label: column for column, label in enumerate(classes)}
+    total = sum(losses[column_of[label]] for label, losses in by_label.items())
+
     scale_by_half = options.get("scale_by_half", "auto")
-    if is_brier and (n_columns < 3 if scale_by_half == "auto" else scale_by_half):
+    if scale_by_half == "auto":
+        scale_by_half = n_columns < 3
+    if is_brier and scale_by_half:
         total /= 2.0
     return float(total / sums["weight"] if options.get("normalize", True) else total)
 
@@ -231,7 +258,7 @@ def _reduce_areas(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
 
 
 def _is_binary(rows: ScoredSamples) -> bool:
-    return rows.scores.shape[1:] in ((), (1,))
+    return _is_one_column(rows.scores.shape)
 
 
 def _is_one_vs_one(rows: ScoredSamples, metric: Metric) -> bool:
@@ -255,16 +282,19 @@ def _list_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
 
 
 def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metric) -> Tables:
+    """Return a table for each binary problem: a pair of classes, one class, or all pooled."""
     y = _as_columns(rows.y)
     scores = _as_columns(rows.scores)
     weight = rows.weight
-    is_member = y == classes if y.shape[1] == 1 else y == 1
+    is_multilabel = y.shape[1] != 1
+    is_member = (y == 1) if is_multilabel else (y == classes)
     if _is_one_vs_one(rows, metric):
         tables = {}
         for first, second in permutations(range(len(classes)), 2):
             pair = is_member[:, first] | is_member[:, second]
-            own = scores[pair, first], is_member[pair, first], weight[pair]
-            tables[first, second] = tabulate_scores(*own)
+            tables[first, second] = tabulate_scores(
+                scores[pair, first], is_member[pair, first], weight[pair]
+            )
         return tables
     if metric.options.get("average") == "micro":
         weight = np.repeat(weight, scores.shape[1])
@@ -276,18 +306,20 @@ def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metri
 
 def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Metric) -> Any:
     result_of_examples = metric(examples)
-    auc, precision, positive, negative = np.array([*areas.values()]).T
+    auc, precision, positive, negative = np.array(list(areas.values())).T
     values = auc if metric.name == "roc_auc_score" else precision
     average = metric.options.get("average", "macro")
-    weights = positive
     if _is_binary(examples):
         return float(values[0])
     if average is None:
         return values
-    is_counted = (positive != 0.0) | (average != "weighted")
+
     if _is_one_vs_one(examples, metric):
         is_counted = (positive > 0.0) & (negative > 0.0)
         weights = positive + negative
+    else:
+        is_counted = (positive != 0.0) | (average != "weighted")
+        weights = positive
     if not is_counted.any():
         return result_of_examples
     weights = weights[is_counted] if average == "weighted" else None
@@ -303,12 +335,14 @@ def _split_weights(rows: ScoredSamples) -> Iterator[tuple[int, Array]]:
     Weights of both signs could cancel within a block, whose weighted mean would then be undefined.
     """
     for sign in (1, -1):
-        if (weight := np.maximum(sign * rows.weight, 0.0)).any():
+        weight = np.maximum(sign * rows.weight, 0.0)
+        if weight.any():
             yield sign, weight
 
 
 def _as_floats(rows: ScoredSamples) -> tuple[Array, Array]:
-    y, predicted = (_as_columns(each).astype(np.float64, copy=False) for each in rows[:2])
+    y = _as_columns(rows.y).astype(np.float64, copy=False)
+    predicted = _as_columns(rows.scores).astype(np.float64, copy=False)
     return y, predicted
 
 
@@ -319,11 +353,17 @@ def sum_errors(rows: ScoredSamples, mean_error: Callable[..., Any]) -> Any:
         sign * weight.sum() * mean_error(y, predicted, sample_weight=weight)
         for sign, weight in _split_weights(rows)
     ]
-    return sum(sums) if sums else 0.0 * mean_error(y, predicted)
+    if not sums:  # All weights are 0, but the result must still have the right shape.
+        return 0.0 * mean_error(y, predicted)
+    return sum(sums)
 
 
 def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
-    """Return what `compute_r2` needs to know about a block."""
+    """Return what `compute_r2` needs to know about a block.
+
+    "squares" is the sum of squared errors. The keys 1 and -1 hold the `Moments` of the targets
+    that have positive and negative weights.
+    """
     squares = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
     sums: dict[Any, Any] = {"squares": sum_errors(rows, squares)}
     y, _ = _as_floats(rows)
@@ -340,9 +380,8 @@ def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
     """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
     added = sums.get(1, Moments())
     removed = sums.get(-1, Moments())
-    mean = added.mean + (added.mean - removed.mean) * removed.weight / (
-        added.weight - removed.weight
-    )
+    net_weight = added.weight - removed.weight
+    mean = added.mean + (added.mean - removed.mean) * removed.weight / net_weight
     return mean, added.sum_of_squares(mean) - removed.sum_of_squares(mean)
 
 
@@ -352,7 +391,9 @@ def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
     _, scatter = compute_target_moments(sums)
     if not force_finite:
         return np.asarray(1.0 - squares / scatter)
-    unexplained = np.divide(squares, scatter, out=1.0 * (squares != 0.0), where=scatter != 0.0)
+    # A constant target has an R2 of 1 if it is predicted exactly, and otherwise of 0.
+    if_constant = np.where(squares == 0.0, 0.0, 1.0)
+    unexplained = np.divide(squares, scatter, out=if_constant, where=scatter != 0.0)
     return np.asarray(1.0 - unexplained)
 
 
@@ -370,7 +411,8 @@ def tabulate_errors(rows: ScoredSamples) -> Tables:
     y, predicted = _as_floats(rows)
     # This call rejects infinite values and different numbers of outputs.
     sklearn.metrics.mean_absolute_error(y, predicted)
-    return {n: tabulate(own, rows.weight[:, None]) for n, own in enumerate(np.abs(predicted - y).T)}
+    errors_by_output = np.abs(predicted - y).T
+    return {n: tabulate(errors, rows.weight[:, None]) for n, errors in enumerate(errors_by_output)}
 
 
 def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
@@ -386,25 +428,31 @@ def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
     return sums | {"errors": sum_errors(rows, partial(function, **options))}
 
 
-def _average_outputs(sums: dict[Any, Any], medians: Any, metric: Metric) -> Any:
+def _average_outputs(
+    sums: dict[Any, Any], medians: dict[int, list[float]] | None, metric: Metric
+) -> Any:
+    """Compute the metric of each output, and combine them as ``multioutput`` says."""
     n_outputs = len(medians) if medians else np.size(sums.get("errors", sums.get("squares", 0)))
     # These rows let scikit-learn check the options, the number of samples and the total weight.
     y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
     result_of_examples = metric(ScoredSamples(y, y, np.full(len(y), sums["weight"])))
+    is_r2 = metric.name == "r2_score"
+    if is_r2 and sums["n_rows"] < 2:
+        return result_of_examples
+
     multioutput = metric.options.get("multioutput", "uniform_average")
     weights = None if isinstance(multioutput, str) else multioutput
     if medians:
-        values = np.ravel([*medians.values()])
-    elif metric.name != "r2_score":
-        values = np.atleast_1d(sums["errors"] / sums["weight"])
-        values = np.sqrt(values) if metric.name.startswith("root_") else values
-    elif sums["n_rows"] < 2:
-        return result_of_examples
-    else:
+        values = np.ravel(list(medians.values()))
+    elif is_r2:
         values = compute_r2(sums, metric.options.get("force_finite", True))
         _, scatter = compute_target_moments(sums)
         if weights is None and multioutput == "variance_weighted" and scatter.any():
             weights = scatter
+    else:
+        values = np.atleast_1d(sums["errors"] / sums["weight"])
+        if metric.name.startswith("root_"):
+            values = np.sqrt(values)
     is_raw = weights is None and multioutput == "raw_values"
     return values if is_raw else float(np.average(values, weights=weights))
 
@@ -429,7 +477,7 @@ class SinglePass:
     def of(cls, metric: Metric, examples: ScoredSamples) -> SinglePass | None:
         """Return None if the metric needs all rows. Raises if it does not accept the examples."""
         record_warnings(metric, examples)
-        reduction = select_reduction(metric, *examples[:2])
+        reduction = select_reduction(metric, examples.y, examples.scores)
         return None if reduction is _gather else cls(metric, examples, reduction)
 
     def summarize(self, rows: ScoredSamples) -> dict[str, Any]:
@@ -440,20 +488,20 @@ class SinglePass:
         if self.reduction is _reduce_probabilities:
             return _sum_losses_by_label(rows, metric)
         if self.reduction is _reduce_areas:
-            return {
-                "tables": [_tabulate_problems(rows, _list_classes(self.examples, metric), metric)]
-            }
+            classes = _list_classes(self.examples, metric)
+            return {"tables": [_tabulate_problems(rows, classes, metric)]}
+        sums = _sum_regression(rows, metric)
         is_median = metric.name == "median_absolute_error"
-        return _sum_regression(rows, metric) | {
-            "tables": [tabulate_errors(rows)] if is_median else []
-        }
+        sums["tables"] = [tabulate_errors(rows)] if is_median else []
+        return sums
 
     def finish(self, total: dict[str, Any]) -> float:
         """Return the metric, given the sum of the summaries."""
         metric = self.metric
         tables = total.get("tables", [])
         if self.reduction is _reduce_labels:
-            return float(_score_groups(Plan().call(_merge_groups, *total["groups"]), metric))
+            groups = Plan().call(_merge_groups, *total["groups"])
+            return float(_score_groups(groups, metric))
         if self.reduction is _reduce_probabilities:
             return _average_losses(total, self.examples, metric)
         if self.reduction is _reduce_areas:

@@ -10,7 +10,8 @@ from typing import Any
 import dask.array as da
 import numpy as np
 import sklearn.metrics
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
+from sklearn.base import BaseEstimator
 from sklearn.utils.metadata_routing import get_routing_for_object
 
 from dask_dml._base.interop import to_memory
@@ -50,30 +51,33 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(metric)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
         options = signature.bind(*args, **kwargs).arguments
-        leading = [*signature.parameters][:2]
-        data = {
-            name: options.pop(name) for name in [*options] if name in leading or name[:2] == "y_"
-        }
+        first_two = list(signature.parameters)[:2]
+        data_names = [name for name in options if name in first_two or name.startswith("y_")]
+        data = {name: options.pop(name) for name in data_names}
         weight = options.pop("sample_weight", None)
         given = {name: values for name, values in data.items() if values is not None}
         columns = open_columns(**given, sample_weight=weight)
         if len(given) == 2 and can_reduce(columns):
-            return _reduce_metric(Metric(metric, [*given], options), columns, compute)
+            return _reduce_metric(Metric(metric, list(given), options), columns, compute)
         if not compute:
             for name, values in columns.items():
                 refuse_party_results(values, name)
             return _as_array(delayed(metric)(*args, **kwargs), columns, options)
-        return metric(**data | compute_known_columns(**columns), **options)
+        data |= compute_known_columns(**columns)
+        return metric(**data, **options)
 
     return call
 
 
 def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> Any:
-    reduction = select_reduction(metric, *(columns[name] for name in metric.names))
+    y, scores = (columns[name] for name in metric.names)
+    reduction = select_reduction(metric, y, scores)
     if not compute:
         graph = GraphPlan()
-        result = graph.apply(*reduction(metric, graph, graph.add_samples(columns, False)))
-        return _as_array(graph.to_delayed(result), columns, metric.options)
+        blocks = graph.add_samples(columns, assume_aligned=False)
+        function, *arguments = reduction(metric, graph, blocks)
+        lazy_result = graph.apply(function, *arguments)
+        return _as_array(graph.to_delayed(lazy_result), columns, metric.options)
 
     def reduce_with_warnings(plan: Plan, blocks: list[Any]) -> Any:
         function, *arguments = reduction(metric, plan, blocks)
@@ -85,14 +89,14 @@ def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> An
     return result
 
 
-def _as_array(result: Any, columns: dict[str, Any], options: dict[str, Any]) -> Any:
+def _as_array(result: Delayed, columns: dict[str, Any], options: dict[str, Any]) -> Any:
     multioutput = options.get("multioutput")
     is_raw = isinstance(multioutput, str) and multioutput == "raw_values"
     shape = columns["y_true"].shape[1:] if is_raw else ()
     return da.from_delayed(delayed(_as_chunk)(result), shape, float)
 
 
-def _as_chunk(result: Any) -> Any:
+def _as_chunk(result: object) -> object:
     """Convert a Python float to a NumPy scalar, which Dask needs for `float(array)`."""
     return np.float64(result) if isinstance(result, float) else result
 
@@ -112,18 +116,21 @@ def get_scorer(scoring: Any) -> Any:
     1.0
     """
     scorer = sklearn.metrics.get_scorer(scoring)
-    if isinstance(scoring, str) and (metric := get_metric(scorer)) is not None:
-        return _LazyScorer(with_metric(scorer, accept_lazy_inputs(metric)))
-    return scorer
+    metric = get_metric(scorer) if isinstance(scoring, str) else None
+    if metric is None:
+        return scorer
+    return _LazyScorer(with_metric(scorer, accept_lazy_inputs(metric)))
 
 
 class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
     """A scorer that predicts block by block if the estimator cannot take lazy data."""
 
-    def __init__(self, scorer: Any) -> None:
+    def __init__(self, scorer: object) -> None:
         self.__dict__.update(vars(scorer))
 
-    def _score(self, method_caller: Any, estimator: Any, X: Any, y_true: Any, **kwargs: Any) -> Any:
+    def _score(
+        self, method_caller: Any, estimator: BaseEstimator, X: Any, y_true: Any, **kwargs: Any
+    ) -> Any:
         # Imported here because scikit-learn's meta-estimators are slow to import.
         from dask_dml.metrics._blockwise import adapt_to_input
 
@@ -147,7 +154,7 @@ def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) ->
     return sklearn.metrics.check_scoring(estimator, scoring, **options)
 
 
-def is_standard_scorer(scorer: Any) -> bool:
+def is_standard_scorer(scorer: object) -> bool:
     """Return whether a scorer calls the estimator's `score`, or uses only built-in metrics.
 
     Such scorers give the same result for any container type, because the metrics of scikit-learn
@@ -158,16 +165,17 @@ def is_standard_scorer(scorer: Any) -> bool:
     if (metric := get_metric(scorer)) is None:
         return is_passthrough_scorer(scorer)
     functions = metric, inspect.unwrap(metric)
-    return all(_get_package(each) in ("sklearn", "dask_dml") for each in functions)
+    return all(_get_package(function) in ("sklearn", "dask_dml") for function in functions)
 
 
 def _get_package(function: Callable[..., Any]) -> str:
     # `__globals__` tells us in which module a function was defined. `__module__` is unreliable,
     # because a user's decorator may copy that attribute from the metric that it wraps.
-    return str(getattr(function, "__globals__", {}).get("__name__", "")).partition(".")[0]
+    module_name = getattr(function, "__globals__", {}).get("__name__", "")
+    return str(module_name).partition(".")[0]
 
 
-def uses_only_predictions(scorer: Any) -> bool:
+def uses_only_predictions(scorer: object) -> bool:
     """Return whether a scorer uses X only to predict, like the scorers from `make_scorer`."""
     return get_metric(scorer) is not None
 
@@ -182,7 +190,8 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     if is_passthrough_scorer(scorer):
         return scorer
     if scorers := get_scorers(scorer):
-        return with_scorers(scorer, {n: adapt_to_lazy_data(each) for n, each in scorers.items()})
+        adapted = {name: adapt_to_lazy_data(inner) for name, inner in scorers.items()}
+        return with_scorers(scorer, adapted)
     if (metric := get_metric(scorer)) is None:
         return _InMemoryScorer(scorer)
     if not is_standard_scorer(scorer):
@@ -197,7 +206,9 @@ def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadat
 
 def _call_in_memory(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     values = to_memory(*args, *kwargs.values())
-    return function(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
+    loaded_args = values[: len(args)]
+    loaded_kwargs = dict(zip(kwargs, values[len(args) :], strict=True))
+    return function(*loaded_args, **loaded_kwargs)
 
 
 class _InMemoryScorer(ScorerWrapper):

@@ -11,13 +11,12 @@ from numpy.typing import NDArray
 from scipy.special import expit, logsumexp, softmax
 from sklearn import metrics
 
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, add_summaries
 from dask_dml.metrics._ranking import Tables, compute_areas, divide, tabulate_scores
 from dask_dml.metrics._reductions import compute_r2, compute_target_moments, sum_errors, sum_squares
-
-Array = NDArray[np.float64]
 
 # The error about unknown classes names at most this many of them.
 _MAX_NAMED = 5
@@ -50,7 +49,7 @@ def finish_metrics(totals: dict[Any, Any], outputs: Outputs) -> dict[str, float]
 def check_totals(totals: dict[Any, Any], classes: NDArray[Any] | None) -> None:
     """Raise DataError if the result of `sum_metrics` defines no metrics."""
     if classes is not None and totals["unknown"]:
-        raise unknown_classes_error(classes, np.array([*totals["unknown"]], object))
+        raise unknown_classes_error(classes, np.array(list(totals["unknown"]), object))
     if totals["weight"] == 0.0:
         raise DataError("sample_weight adds up to 0: give at least one sample a positive weight")
 
@@ -79,16 +78,18 @@ def classification_metrics(
 
 def _select_counted(rows: ScoredSamples) -> ScoredSamples:
     """Return the rows that have a positive weight, with a column vector of labels flattened."""
-    rows = rows._replace(y=rows.y[:, 0]) if rows.y.shape[1:] == (1,) else rows
+    if rows.y.shape[1:] == (1,):
+        rows = rows._replace(y=rows.y[:, 0])
     return rows if rows.sample_weight is None else rows.take(rows.weight > 0.0)
 
 
 def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str, Any]:
     counted = _select_counted(block)
     unknown = []
-    if not (known := is_known_class(classes, counted.y)).all():
-        unknown = sorted({*counted.y[~known].tolist()})[:_MAX_NAMED]
-        counted = counted.take(known)
+    is_known = is_known_class(classes, counted.y)
+    if not is_known.all():
+        unknown = sorted(set(counted.y[~is_known].tolist()))[:_MAX_NAMED]
+        counted = counted.take(is_known)
     y = counted.y
     scores = np.asarray(counted.scores, np.float64)
     weight = counted.weight
@@ -96,21 +97,25 @@ def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str
     if not len(y):
         return sums
     codes = np.searchsorted(classes, y)
-    rows = np.arange(len(y))
-    if scores.ndim == 1:
-        losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
-        squares = (expit(scores) - codes) ** 2
-    else:
-        losses = logsumexp(scores, axis=1) - scores[rows, codes]
-        errors = softmax(scores, axis=1)
-        errors[rows, codes] -= 1.0
-        squares = (errors**2).sum(axis=1)
+    losses, squares = _compute_log_and_brier_losses(scores, codes)
     predicted = compute_class_indices(classes, scores, counted.predicted_labels)
     return sums | {
         "log_loss": (weight * losses).sum(),
         "brier": (weight * squares).sum(),
         "by_class": np.array(count_by_class(codes, predicted, weight, len(classes))),
     }
+
+
+def _compute_log_and_brier_losses(scores: Array, codes: NDArray[np.intp]) -> tuple[Array, Array]:
+    """Return both losses of each row. ``codes`` holds the index of its true class."""
+    if scores.ndim == 1:
+        log_losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
+        return log_losses, (expit(scores) - codes) ** 2
+    rows = np.arange(len(codes))
+    log_losses = logsumexp(scores, axis=1) - scores[rows, codes]
+    errors = softmax(scores, axis=1)
+    errors[rows, codes] -= 1.0
+    return log_losses, (errors**2).sum(axis=1)
 
 
 def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outputs) -> Tables:
@@ -127,15 +132,17 @@ def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[
     precision = divide(true_positives, n_predicted)
     recall = divide(true_positives, support)
     f1 = divide(2.0 * true_positives, support + n_predicted)
-    chosen = support + n_predicted > 0.0 if areas is None else [positive_index]
+    is_binary = areas is not None
+    occurs = support + n_predicted > 0.0
+    averaged = [positive_index] if is_binary else occurs
     values = {
         "log_loss": totals["log_loss"] / totals["weight"],
         "brier": totals["brier"] / totals["weight"],
         "accuracy": true_positives.sum() / support.sum(),
         "balanced_accuracy": recall[support > 0.0].mean(),
-        "precision": precision[chosen].mean(),
-        "recall": recall[chosen].mean(),
-        "f1": f1[chosen].mean(),
+        "precision": precision[averaged].mean(),
+        "recall": recall[averaged].mean(),
+        "f1": f1[averaged].mean(),
     }
     if areas is not None:
         values["roc_auc"] = areas.roc_auc
@@ -184,10 +191,9 @@ def count_by_class(
     """
     is_correct = codes == predicted
     correct_weight = None if weight is None else weight[is_correct]
-    given = ((codes[is_correct], correct_weight), (codes, weight), (predicted, weight))
-    true_positives, support, n_predicted = (
-        np.bincount(each, w, n_classes).astype(np.float64) for each, w in given
-    )
+    true_positives = np.bincount(codes[is_correct], correct_weight, n_classes).astype(np.float64)
+    support = np.bincount(codes, weight, n_classes).astype(np.float64)
+    n_predicted = np.bincount(predicted, weight, n_classes).astype(np.float64)
     return true_positives, support, n_predicted
 
 
@@ -207,22 +213,22 @@ def regression_metrics(
 def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, Any]:
     sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()} | sum_squares(rows)
     y = rows.y.astype(np.float64, copy=False)
-    add = partial(sum_errors, rows)
-    has_deviance = len(sums["squares"]) == 1 and np.all(rows.scores > 0.0)
-    definitions = {
-        "mae": (metrics.mean_absolute_error, True),
-        "mape": (metrics.mean_absolute_percentage_error, True),
-        "poisson_deviance": (metrics.mean_poisson_deviance, has_deviance and np.all(y >= 0.0)),
-        "gamma_deviance": (metrics.mean_gamma_deviance, has_deviance and np.all(y > 0.0)),
-    }
-    # A NaN from a single block makes the total NaN.
+    # An undefined deviance stays NaN, and a NaN from a single block makes the total NaN.
     errors = {
-        name: add(mean) if is_defined else np.nan
-        for name, (mean, is_defined) in definitions.items()
+        "mae": sum_errors(rows, metrics.mean_absolute_error),
+        "mape": sum_errors(rows, metrics.mean_absolute_percentage_error),
+        "poisson_deviance": np.nan,
+        "gamma_deviance": np.nan,
     }
+    has_one_target = len(sums["squares"]) == 1
+    if has_one_target and np.all(rows.scores > 0.0):
+        if np.all(y >= 0.0):
+            errors["poisson_deviance"] = sum_errors(rows, metrics.mean_poisson_deviance)
+        if np.all(y > 0.0):
+            errors["gamma_deviance"] = sum_errors(rows, metrics.mean_gamma_deviance)
     if quantile is not None:
-        sums["pinball_loss"] = add(partial(metrics.mean_pinball_loss, alpha=quantile))
-        sums["coverage"] = add(_compute_coverage)
+        sums["pinball_loss"] = sum_errors(rows, partial(metrics.mean_pinball_loss, alpha=quantile))
+        sums["coverage"] = sum_errors(rows, _compute_coverage)
     return sums | {"errors": errors}
 
 
@@ -239,16 +245,18 @@ def _compute_coverage(y: Array, predicted: Array, sample_weight: Array | None = 
 
 def _finish_regression(totals: dict[Any, Any], quantile: float | None) -> dict[str, Any]:
     _, scatter = compute_target_moments(totals)
-    of_center = {
+    point_metrics = {
         "r2": compute_r2(totals).mean() if scatter.any() else np.nan,
         "rmse": np.sqrt(totals["squares"] / totals["weight"]).mean(),
-    } | {name: total / totals["weight"] for name, total in totals["errors"].items()}
+    }
+    for name, total in totals["errors"].items():
+        point_metrics[name] = total / totals["weight"]
     if quantile is None:
-        return of_center
-    of_quantile = {
+        return point_metrics
+    quantile_metrics = {
         "quantile": quantile,
         "pinball_loss": totals["pinball_loss"] / totals["weight"],
         "coverage": totals["coverage"] / totals["weight"],
     }
     # A median is also a point prediction, which people compare with those of other models.
-    return of_center | of_quantile if quantile == 0.5 else of_quantile
+    return point_metrics | quantile_metrics if quantile == 0.5 else quantile_metrics

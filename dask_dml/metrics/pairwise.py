@@ -6,7 +6,7 @@ Lazy inputs give a lazy result, which is computed separately for each pair of bl
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from typing import Any
 
@@ -26,7 +26,7 @@ from dask_dml._data.dask_arrays import (
     with_known_chunks,
     with_whole_samples,
 )
-from dask_dml._data.inputs import open_rows
+from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import IncompatibleError
@@ -62,20 +62,21 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         options = dict(signature.bind(*args, **kwargs).arguments)
         check_same_coordinates(X=options["X"], Y=options.get("Y"))
-        pair = [open_rows(options.pop(name, None), argument=name) for name in ("X", "Y")]
+        X_rows = open_rows(options.pop("X"), argument="X")
+        Y_rows = open_rows(options.pop("Y", None), argument="Y")
         options |= options.pop("kwds", {})
-        if not any(rows.is_lazy for rows in pair):
-            return function(*(rows.X for rows in pair), **options)
+        if not (X_rows.is_lazy or Y_rows.is_lazy):
+            return function(X_rows.X, Y_rows.X, **options)
         needed = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
         if needed and needed not in options:
             raise IncompatibleError(
                 f"{function.__name__}(metric={options['metric']!r}) needs the variances of the "
                 f"whole dataset, but the data is lazy: pass {needed}=..."
             )
-        X, Y = (None if rows.X is None else _as_lazy(rows.features()) for rows in pair)
+        X = None if X_rows.X is None else _as_lazy(X_rows.features())
+        Y = X if Y_rows.X is None else _as_lazy(Y_rows.features())
         options = {name: value for name, value in options.items() if name not in _PRECOMPUTED_NORMS}
         compare = partial(_compare_blocks, function, options)
-        Y = X if Y is None else Y
         meta = np.empty((0, 0))
         return da.blockwise(compare, "ij", X, "ik", Y, "jk", concatenate=False, meta=meta)
 
@@ -88,7 +89,10 @@ def _as_lazy(rows: Any) -> Any:
     return da.from_array(rows, chunks=-1, asarray=False)
 
 
-def _compare_blocks(function: Callable[..., Any], options: Any, X: Any, Y: Any) -> NDArray[Any]:
+def _compare_blocks(
+    function: Callable[..., Any], options: dict[str, Any], X: Any, Y: Any
+) -> NDArray[Any]:
+    # `blockwise` passes a list of the chunks along the columns, of which there is only one.
     (X,) = X
     (Y,) = Y
     if not (X.shape[0] and Y.shape[0]):  # scikit-learn rejects empty arrays
@@ -149,7 +153,8 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     check_same_coordinates(X=X, Y=Y)
     rows = open_rows(X)
     points = open_rows(Y, argument="Y").features()
-    points = compute_tasks([points], is_local=False)[0] if isinstance(points, da.Array) else points
+    if isinstance(points, da.Array):
+        (points,) = compute_tasks([points], is_local=False)
     if not rows.is_lazy:
         return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
     if options.get("axis", 1) != 1:
@@ -162,7 +167,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 
-def _find_nearest(X: Any, points: Any, options: Any) -> NDArray[np.float64]:
+def _find_nearest(X: Any, points: Any, options: dict[str, Any]) -> NDArray[np.float64]:
     if not X.shape[0]:
         return np.empty((0, 2))
     return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
@@ -203,17 +208,25 @@ def silhouette_score(
     X = rows.X
     labels = open_rows(labels, argument="labels").X
     if rows.is_lazy:
-        given = lazy_arrays(labels=labels)
-        lazy = with_known_chunks(*align_row_chunks(X=rows.features(), **given).values())
-        lengths = lazy[0].chunks[0]
-        seed = int(check_random_state(random_state).randint(2**31 - 1))
-        drawn = draw_sample(lengths, sample_size or _SAMPLE_ROWS, seed)
-        starts = np.cumsum((0, *lengths[:-1]))
-        indices = np.concatenate([a + b for a, b in zip(drawn, starts, strict=True)])
-        X, labels = compute_tasks([array[indices] for array in lazy], is_local=False)
+        X, labels = _load_sample(rows, labels, sample_size or _SAMPLE_ROWS, random_state)
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
     return float(sklearn.metrics.silhouette_score(X, labels, **options))
+
+
+def _load_sample(rows: Rows, labels: Any, size: int, random_state: Any) -> Sequence[Any]:
+    """Return random rows of lazy data, and their labels, in memory."""
+    lazy_labels = lazy_arrays(labels=labels)
+    aligned = align_row_chunks(X=rows.features(), **lazy_labels)
+    arrays = with_known_chunks(*aligned.values())
+    lengths = arrays[0].chunks[0]
+    seed = int(check_random_state(random_state).randint(2**31 - 1))
+    drawn_by_chunk = draw_sample(lengths, size, seed)
+    starts = np.cumsum((0, *lengths[:-1]))
+    indices = np.concatenate(
+        [drawn + start for drawn, start in zip(drawn_by_chunk, starts, strict=True)]
+    )
+    return compute_tasks([array[indices] for array in arrays], is_local=False)
 
 
 def __dir__() -> list[str]:
