@@ -15,14 +15,17 @@ from dask_dml._data.block_statistics import (
 )
 from dask_dml._data.io.file_schema import shorten_list
 from dask_dml._matrix.statistics import (
+    Counts,
     Quantiles,
     indicator_statistics,
 )
 from dask_dml._utils.display import Printed
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.inspection._column_plots import plot_columns
 from dask_dml.inspection._effects import (
     COHEN,
+    NOT_COMPARED,
     SEVERITIES,
     STABILITY,
     Effect,
@@ -38,11 +41,13 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 # The stability index of categories has a bin for at most this many, and one for all the others.
-# Each must be expected in this many rows of the smaller table, or its chi-squared test would fail.
 _MAX_BINS = 50
+# A bin must be expected in this many rows of the smaller table, or the chi-squared test would fail.
 _MIN_BIN_ROWS = 5
-# A category's share of one table counts only if it is this many times its share of both.
+# Categories compete for bins by their fraction of both tables together. The fraction of a single
+# table counts only if it is more than this many times as large.
 _MIN_CONCENTRATION = 4
+_DECILES = slice(20, -1, 20)  # among the quantiles of a profile
 _TYPE_CHANGED = "type changed"
 
 
@@ -118,7 +123,8 @@ class Drift(Printed):
         """
         if at_least not in SEVERITIES[1:]:
             raise ValueError(f"at_least must be 'small', 'moderate' or 'large', got {at_least!r}")
-        harmless = [*SEVERITIES[: SEVERITIES.tolist().index(at_least)], "only in new"]
+        severity = SEVERITIES.tolist().index(at_least)
+        harmless = [*SEVERITIES[:severity], "only in new"]
         names: list[str] = self.columns.index[~self.columns["verdict"].isin(harmless)].tolist()
         is_stable = self.target is None or self.target["verdict"].isin(harmless).all()
         return names if is_stable else [*names, "target"]
@@ -136,14 +142,13 @@ class Drift(Printed):
         """
         verdicts = self.columns["verdict"]
         if columns is None:
-            columns = self.drifted("small")[:9]
-            columns = [name for name in columns if name in verdicts] or [*verdicts.index[:3]]
-        labels = verdicts.replace(
-            {each: f"{each} drift" for each in SEVERITIES} | {"none": "stable"}
-        )
-        return plot_columns(
-            self._profiles, {name: f"{name}: {labels.get(name)}" for name in columns}
-        )
+            columns = [name for name in self.drifted("small")[:9] if name in verdicts]
+            if not columns:
+                columns = list(verdicts.index[:3])
+        wording = {severity: f"{severity} drift" for severity in SEVERITIES} | {"none": "stable"}
+        labels = verdicts.replace(wording)
+        titles = {name: f"{name}: {labels.get(name)}" for name in columns}
+        return plot_columns(self._profiles, titles)
 
     def _parts(self) -> list[str | pd.DataFrame]:
         counts = self.columns["verdict"].value_counts()
@@ -185,38 +190,41 @@ def compare(old: Any, new: Any) -> Drift:
     >>> dml.compare(old, old + [0.0, 1.0]).columns["verdict"].to_dict()
     {'x1': 'large', 'x0': 'none'}
     """
-    before, after = (each if isinstance(each, Profile) else profile(each) for each in (old, new))
+    before = old if isinstance(old, Profile) else profile(old)
+    after = new if isinstance(new, Profile) else profile(new)
     return Drift(
-        before.source,
-        after.source,
-        _column_drift(before, after),
-        _target_drift(before, after),
-        {"old": before, "new": after},
+        old=before.source,
+        new=after.source,
+        columns=_column_drift(before, after),
+        target=_target_drift(before, after),
+        _profiles={"old": before, "new": after},
     )
 
 
 def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
     old = before.features
     new = after.features
-    shared = {*old.names} & {*new.names}
+    shared = set(old.names) & set(new.names)
     common = [name for name in old.names if name in shared]
     if not common:
         raise DataError(
             f"old and new have no column in common: old has {shorten_list(old.names)}, new has "
             f"{shorten_list(new.names)}"
         )
-    raw = [(before.get_raw_column(name), after.get_raw_column(name)) for name in common]
-    table = _drift(old.select(common), new.select(common), raw)
-    marked = {name: "only in old" for name in old.names if name not in shared}
-    marked |= {name: "only in new" for name in new.names if name not in shared}
-    for name, pair in zip(common, raw, strict=True):
+    raw_pairs = [(before.get_raw_column(name), after.get_raw_column(name)) for name in common]
+    table = _drift(old.select(common), new.select(common), raw_pairs)
+    incomparable = {name: "only in old" for name in old.names if name not in shared}
+    incomparable |= {name: "only in new" for name in new.names if name not in shared}
+    for name, pair in zip(common, raw_pairs, strict=True):
         has_changed = len({column.family for column in pair} - {"empty"}) > 1
         if has_changed and not all(column.has_numbers for column in pair):
-            marked[name] = _TYPE_CHANGED
-    if not marked:
+            incomparable[name] = _TYPE_CHANGED
+    if not incomparable:
         return table
-    first = pd.DataFrame({"verdict": marked.values()}, index=pd.Index(marked, dtype=object))
-    others = table.drop([*marked], errors="ignore")
+    first = pd.DataFrame(
+        {"verdict": incomparable.values()}, index=pd.Index(incomparable, dtype=object)
+    )
+    others = table.drop(list(incomparable), errors="ignore")
     return pd.concat([first, others])[table.columns].rename_axis("column")
 
 
@@ -228,14 +236,15 @@ def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
         return None
     pair = [old.class_counts.sum(), new.class_counts.sum()]
     counts = pd.concat(pair, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
-    proportions = [
-        indicator_statistics(k.to_numpy(), np.full(len(k), k.sum())) for _, k in counts.items()
-    ]
-    effect = proportion_difference(*proportions)
+    before, after = (
+        indicator_statistics(by_class.to_numpy(), np.full(len(by_class), by_class.sum()))
+        for by_class in (counts["old"], counts["new"])
+    )
+    effect = proportion_difference(before, after)
     table = pd.DataFrame(
         {
-            "old": proportions[0].mean,
-            "new": proportions[1].mean,
+            "old": before.mean,
+            "new": after.mean,
             "effect": effect.size,
             "verdict": SEVERITIES[effect.severities(COHEN, len(counts))],
         },
@@ -256,20 +265,22 @@ def _drift(
     missing = proportion_difference(missing_before, missing_after)
     index = _measure_stability(old.quantiles, new.quantiles)
     rare = compare_rare_numbers(old, new)
+
+    # These effects suit only measurements. Replace them for the other kinds of columns.
     for j, (one, other) in enumerate(raw):
-        # A small table's ids count as numbers, because they cannot be told apart with certainty.
-        are_ids = "id" in (one.kind, other.kind) and one.is_id_like and other.is_id_like
-        if are_ids or not one.family == other.family == "number":
-            mean.size[j], mean.p_value[j] = _compare_times(one, other)
-            index.size[j], index.p_value[j] = _compare_cycles(one, other)
-            rare.size[j] = np.nan
-            rare.p_value[j] = 1.0
-            has_counts = not (one.counts.empty or other.counts.empty)
-            if has_counts and "category" in (one.kind, other.kind):
-                counts = one.align_counts(other)
-                n_values = np.array([before.count[j], after.count[j]])
-                index.size[j], index.p_value[j] = _compare_categories(counts, n_values)
-                rare.size[j], rare.p_value[j] = compare_rare_categories(counts, n_values)
+        if _are_measurements(one, other):
+            continue
+        mean.size[j], mean.p_value[j] = _compare_times(one, other)
+        index.size[j], index.p_value[j] = _compare_cycles(one, other)
+        rare.size[j], rare.p_value[j] = NOT_COMPARED
+        has_counts = not (one.counts.empty or other.counts.empty)
+        if has_counts and "category" in (one.kind, other.kind):
+            counts = one.align_counts(other)
+            n_values = np.array([before.count[j], after.count[j]])
+            index.size[j], index.p_value[j] = _compare_categories(counts, n_values)
+            rare.size[j], rare.p_value[j] = compare_rare_categories(counts, n_values)
+
+    # Each column has three effects, and some have a fourth for their rare values.
     n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
     index_severity = index.severities(STABILITY, n_comparisons)
     is_rare_worse = rare.severities(STABILITY, n_comparisons) > index_severity
@@ -277,13 +288,13 @@ def _drift(
         size=np.where(is_rare_worse, rare.size, index.size),
         p_value=np.where(is_rare_worse, rare.p_value, index.p_value),
     )
-    severity = np.max(
-        [
-            effect.severities(thresholds, n_comparisons)
-            for effect, thresholds in ((mean, COHEN), (missing, COHEN), (index, STABILITY))
-        ],
-        axis=0,
-    )
+    severities = [
+        mean.severities(COHEN, n_comparisons),
+        missing.severities(COHEN, n_comparisons),
+        index.severities(STABILITY, n_comparisons),
+    ]
+    severity = np.max(severities, axis=0)
+
     with np.errstate(divide="ignore", invalid="ignore"):
         ratio = after.sample_variance / before.sample_variance
     table = pd.DataFrame(
@@ -301,58 +312,83 @@ def _drift(
     return table.iloc[np.lexsort((-sizes, -severity))]
 
 
+def _are_measurements(old: RawColumn, new: RawColumn) -> bool:
+    """Whether both columns hold numbers that are not ids."""
+    # A small table's ids count as numbers, because they cannot be told apart with certainty.
+    are_ids = "id" in (old.kind, new.kind) and old.is_id_like and new.is_id_like
+    return old.family == new.family == "number" and not are_ids
+
+
 def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
     """Return the mean difference and its p-value, if these are times that have moved back."""
-    if not old.kind == new.kind == "time" or new.days.mean >= old.days.mean:
-        return np.nan, 1.0
+    are_times = old.kind == new.kind == "time"
+    if not are_times or new.days.mean >= old.days.mean:
+        return NOT_COMPARED
     size, p_value = mean_difference(old.days, new.days)
     return float(size), float(p_value)
 
 
 def _compare_cycles(old: RawColumn, new: RawColumn) -> tuple[float, float]:
     """Return the stability index of weekdays or hours and its p-value, if these are times."""
-    if old.kind == new.kind == "time":
-        before = old.count_cycles([new])
-        after = new.count_cycles([old])
-        pairs: list[Any] = [
-            (before[c].to_numpy(float), after[c].to_numpy(float)) for c in before if c in after
-        ]
-        return max((stability_index(*pair) for pair in pairs), default=(np.nan, 1.0))
-    return np.nan, 1.0
+    if old.kind != "time" or new.kind != "time":
+        return NOT_COMPARED
+    before = old.count_cycles([new])
+    after = new.count_cycles([old])
+    indices = [
+        stability_index(np.asarray(before[cycle], float), np.asarray(after[cycle], float))
+        for cycle in before
+        if cycle in after
+    ]
+    return max(indices, default=NOT_COMPARED)
 
 
-def _compare_categories(counts: pd.DataFrame, n_values: Any) -> tuple[float, float]:
-    """Return the stability index of the frequent categories, and its p-value."""
-    shares = counts.sum(axis=1) / sum(n_values)
+def _compare_categories(counts: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
+    """Return the stability index of the frequent categories, and its p-value.
+
+    ``counts`` has a column for each of the two tables, which have ``n_values`` non-missing values.
+    """
+    pooled_fractions = counts.sum(axis=1) / sum(n_values)
+    expected_in_smaller = pooled_fractions * min(n_values)
     # A category that occurs only in the smaller table gets a bin if it is frequent there.
-    is_frequent = (shares * min(n_values) >= _MIN_BIN_ROWS) | (
-        counts.iloc[:, int(np.argmin(n_values))] >= 2 * _MIN_BIN_ROWS
-    )
-    # Among equally frequent categories, each table's own shares would pick those that differ most.
-    own_shares = (counts / n_values).max(axis=1)
-    priorities = shares.clip(lower=own_shares / _MIN_CONCENTRATION)
+    seen_in_smaller = counts.iloc[:, int(np.argmin(n_values))]
+    is_frequent = (expected_in_smaller >= _MIN_BIN_ROWS) | (seen_in_smaller >= 2 * _MIN_BIN_ROWS)
+
+    # Ranking by `peak_fractions` alone would pick the categories that differ most by chance.
+    peak_fractions = (counts / n_values).max(axis=1)
+    priorities = pooled_fractions.clip(lower=peak_fractions / _MIN_CONCENTRATION)
     largest = priorities[is_frequent].nlargest(_MAX_BINS).index
+
     bins = counts.loc[largest].to_numpy()
     rest = n_values - bins.sum(axis=0)
-    return stability_index(*(np.vstack([bins, rest]) if rest.any() else bins).T)
+    if rest.any():
+        bins = np.vstack([bins, rest])
+    old_bins, new_bins = bins.T
+    return stability_index(old_bins, new_bins)
 
 
 def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
     """Return each column's population stability index, binned by the deciles of the old data."""
     # Without rounding, a value that lies on an edge could change its bin with its dtype.
     with np.errstate(over="ignore"):
-        old, new = (each._replace(values=each.values.astype(np.float32)) for each in (old, new))
+        old = old._replace(values=old.values.astype(np.float32))
+        new = new._replace(values=new.values.astype(np.float32))
     indices = []
-    for j, deciles in enumerate(old.values[20:-1:20].T):
+    for j, deciles in enumerate(old.values[_DECILES].T):
         edges = np.append(np.unique(deciles), np.inf)
         has_tied_lower_half = deciles[0] == old.values[MEDIAN_RANK, j]
         if has_tied_lower_half and min(old.values[1, j], new.values[1, j]) < deciles[0]:
             # The smaller values would otherwise share the bin of the constant.
             edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
-        bins = [
-            np.diff(np.searchsorted(each.values[1:, j], edges, side="right"), prepend=0)
-            * (each.n_values[j] / (len(each.values) - 1))
-            for each in (old, new)
-        ]
-        indices.append(stability_index(*bins))
-    return Effect(*np.transpose(indices))
+        indices.append(
+            stability_index(_estimate_histogram(old, j, edges), _estimate_histogram(new, j, edges))
+        )
+    size, p_value = np.transpose(indices)
+    return Effect(size, p_value)
+
+
+def _estimate_histogram(quantiles: Quantiles, column: int, upper_edges: Array) -> Array:
+    """Count the rows in each bin. All quantiles above the minimum stand for equally many rows."""
+    points = quantiles.values[1:, column]
+    rows_per_point = quantiles.n_values[column] / len(points)
+    n_points = np.diff(np.searchsorted(points, upper_edges, side="right"), prepend=0)
+    return np.asarray(n_points * rows_per_point)

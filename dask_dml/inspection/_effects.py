@@ -23,6 +23,8 @@ STABILITY = (0.1, 0.1, 0.25)
 # This is the family-wise error rate: the probability of any false positive in a whole profile or
 # comparison.
 SIGNIFICANCE = 0.01
+# The effect size and the p-value of a comparison that was not made.
+NOT_COMPARED = np.nan, 1.0
 # A relative difference between two means below this value is treated as rounding error.
 _ROUNDING = 4.0 * np.finfo(np.float64).eps
 
@@ -49,9 +51,11 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
     """
     difference, p_value = _compare_means(one, other)
     variances = np.array([one.sample_variance, other.sample_variance])
-    counted = ~np.isnan(variances)
+    has_variance = ~np.isnan(variances)
     with np.errstate(divide="ignore", invalid="ignore"):
-        spread = np.sqrt(np.where(counted, variances, 0.0).sum(axis=0) / counted.sum(axis=0))
+        spread = np.sqrt(
+            np.where(has_variance, variances, 0.0).sum(axis=0) / has_variance.sum(axis=0)
+        )
         return Effect(np.where(difference == 0.0, 0.0, difference / spread), p_value)
 
 
@@ -67,7 +71,7 @@ def proportion_difference(one: ColumnStatistics, other: ColumnStatistics) -> Eff
     return Effect(np.where(difference == 0.0, 0.0, angles), p_value)
 
 
-def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
+def stability_index(one: Array, other: Array) -> tuple[float, float]:
     """Return the population stability index of two histograms with the same bins, and its p-value.
 
     The index is the sum over the bins of (b - a) ln(b / a), where a and b are the fractions of rows
@@ -75,16 +79,17 @@ def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
     by 1 / n_one + 1 / n_other is approximately chi-squared distributed with (bins - 1) degrees of
     freedom (Yurdakul 2018). If either histogram is empty, the index is NaN and the p-value is 1.
     """
-    n_one = k_one.sum()
-    n_other = k_other.sum()
+    n_one = one.sum()
+    n_other = other.sum()
     if not (n_one and n_other):
-        return float("nan"), 1.0
-    a = np.maximum(k_one, 0.5) / n_one
-    b = np.maximum(k_other, 0.5) / n_other
+        return NOT_COMPARED
+    a = np.maximum(one, 0.5) / n_one
+    b = np.maximum(other, 0.5) / n_other
     index = float(np.sum((b - a) * np.log(b / a)))
-    if len(k_one) < 2:
+    if len(one) < 2:
         return index, 1.0
-    return index, float(chdtrc(len(k_one) - 1, index / (1.0 / n_one + 1.0 / n_other)))
+    chi_squared = index / (1.0 / n_one + 1.0 / n_other)
+    return index, float(chdtrc(len(one) - 1, chi_squared))
 
 
 def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Array, Array]:
@@ -102,7 +107,10 @@ def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Arra
     difference = np.where(has_values & (np.abs(difference) > noise), difference, 0.0)
     reach = np.maximum(both.maximum - both.mean, both.mean - both.minimum)
     with np.errstate(divide="ignore", invalid="ignore"):
-        spread = both.variance * (1.0 / one.n_finite + 1.0 / other.n_finite)
-        step = reach / np.minimum(one.n_finite, other.n_finite)
-        exponent = difference**2 / (2.0 * (spread + step * np.abs(difference) / 3.0))
-    return difference, np.where(difference == 0.0, 1.0, np.minimum(2.0 * np.exp(-exponent), 1.0))
+        variance_of_difference = both.variance * (1.0 / one.n_finite + 1.0 / other.n_finite)
+        largest_term = reach / np.minimum(one.n_finite, other.n_finite)
+        exponent = difference**2 / (
+            2.0 * (variance_of_difference + largest_term * np.abs(difference) / 3.0)
+        )
+    p_value = np.minimum(2.0 * np.exp(-exponent), 1.0)
+    return difference, np.where(difference == 0.0, 1.0, p_value)

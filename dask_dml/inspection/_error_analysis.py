@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
@@ -27,6 +29,8 @@ _SAMPLE_ROWS = 100_000
 _SAMPLE_SEED = 0x1F6C9D42
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
+_N_RESIDUAL_BINS = 40
+_N_CURVE_POINTS = 20
 _MAX_PERIODS = 60
 # The periods by which a time plot can be grouped: (length in days, pandas frequency, display name).
 _PERIODS = (
@@ -53,6 +57,15 @@ _METRICS = {
 _PROBABILITY_METRICS = ("log_loss", "brier")
 
 
+class _MetricRow(NamedTuple):
+    """A row of the report's table of metrics."""
+
+    name: str
+    description: str
+    model: float
+    baseline: float
+
+
 def analyze_predictions(
     plan: Plan, blocks: list[Any], outputs: Outputs, overview: Any, target: str
 ) -> Any:
@@ -63,15 +76,21 @@ def analyze_predictions(
     "groups" and "times". The result is None if no rows are left. All metrics and counts are exact.
     """
     totals = plan.apply(_check, sum_metrics(plan, blocks, outputs), outputs)
-    samples = [plan.apply(_sample, block, n, totals, outputs) for n, block in enumerate(blocks)]
+    samples = [
+        plan.apply(partial(_sample, number=number), block, totals, outputs)
+        for number, block in enumerate(blocks)
+    ]
     bins = plan.apply(_choose_bins, plan.sum(samples), totals, outputs)
     counts = plan.sum(plan.map(_count_in_bins, blocks, bins, outputs))
-    baseline = within = None
+    baseline = None
+    error_quantiles = None
     if outputs.classes is None:
         baseline = _evaluate_constant(plan, blocks, totals, outputs)
-        within = compute_exact_quantiles(plan, plan.map(_tabulate_errors, blocks), [0.5, 0.9])
-    results = plan.apply(_describe_metrics, totals, baseline, overview, outputs, target)
-    return plan.apply(_add_plots, results, totals, bins, counts, within, overview, outputs)
+        errors = plan.map(_tabulate_errors, blocks)
+        error_quantiles = compute_exact_quantiles(plan, errors, [0.5, 0.9])
+    describe_metrics = partial(_describe_metrics, outputs=outputs, target=target)
+    results = plan.apply(describe_metrics, totals, baseline, overview)
+    return plan.apply(_add_plots, results, totals, bins, counts, error_quantiles, overview, outputs)
 
 
 def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
@@ -105,7 +124,7 @@ def _tabulate_targets(scored: ScoredSamples) -> Tables:
 
 def _choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
     mean, _ = compute_target_moments(totals)
-    return mean if quantiles is None else np.ravel([*quantiles.values()])
+    return mean if quantiles is None else np.ravel(list(quantiles.values()))
 
 
 def _predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
@@ -117,7 +136,11 @@ def _tabulate_errors(scored: ScoredSamples) -> Tables:
 
 
 def _describe_metrics(
-    totals: dict[Any, Any], constant: Any, overview: dict[str, Any], outputs: Outputs, target: str
+    totals: dict[Any, Any],
+    constant: _Constant | None,
+    overview: dict[str, Any],
+    outputs: Outputs,
+    target: str,
 ) -> dict[str, Any]:
     metrics, baseline = _compare_with_baseline(totals, constant, outputs)
     loss, is_worse = _compare_losses(metrics, outputs)
@@ -157,58 +180,76 @@ def _name_statistic(outputs: Outputs) -> str:
 
 
 def _compare_with_baseline(
-    totals: dict[Any, Any], constant: Any, outputs: Outputs
-) -> tuple[list[Any], str]:
+    totals: dict[Any, Any], constant: _Constant | None, outputs: Outputs
+) -> tuple[list[_MetricRow], str]:
     """Compare the model with the best constant prediction, which is the baseline.
 
     ``totals`` is the model's result of `sum_metrics`. For a regressor, ``constant`` is the result
-    of `_evaluate_constant`. Returns one row per metric (name, description, the model's
-    value, the baseline's value) and a description of the baseline.
+    of `_evaluate_constant`. Returns one row per metric and a description of the baseline.
     """
     classes = outputs.classes
-    own = finish_metrics(totals, outputs)
+    model = finish_metrics(totals, outputs)
     if classes is not None:
-        _, counts, _ = totals["by_class"]
-        # The baseline predicts the same for every row, so one weighted row per class is enough to
-        # compute its metrics.
-        log_priors = np.log(np.maximum(counts / counts.sum(), np.finfo(float).eps))
-        baseline_scores = np.tile(log_priors, (len(classes), 1))
-        baseline_scores = (
-            baseline_scores[:, 1] - baseline_scores[:, 0] if len(classes) == 2 else baseline_scores
-        )
-        baseline = classification_metrics(
-            classes, classes, baseline_scores, counts, positive_index=outputs.positive_index
-        )
-        description = f"always {classes[counts.argmax()]}"
+        _, support, _ = totals["by_class"]
+        baseline = _evaluate_priors(classes, support, outputs.positive_index)
+        description = f"always {classes[support.argmax()]}"
         if not outputs.has_probabilities:
-            own = {name: value for name, value in own.items() if name not in _PROBABILITY_METRICS}
+            for key in _PROBABILITY_METRICS:
+                del model[key]
     else:
+        assert constant is not None
         baseline = finish_metrics(constant.totals, outputs)
         # The R2 of the mean is 0, and should not be displayed as a rounding error such as -2e-16.
         if "r2" in baseline:
             baseline["r2"] = round(baseline["r2"], 9) + 0.0
-        description = f"always the {_name_statistic(outputs)}"
-        description += f", {_format(constant.values[0])}" if len(constant.values) == 1 else "s"
-    rows = [[*_METRICS[name], own[name], baseline[name]] for name in _METRICS if name in own]
+        if len(constant.values) == 1:
+            description = f"always the {_name_statistic(outputs)}, {_format(constant.values[0])}"
+        else:
+            description = f"always the {_name_statistic(outputs)}s"
+    rows = [
+        _MetricRow(name, explanation, model[key], baseline[key])
+        for key, (name, explanation) in _METRICS.items()
+        if key in model
+    ]
     return rows, description
 
 
-def _compare_losses(metrics: list[Any], outputs: Outputs) -> tuple[str, bool]:
+def _evaluate_priors(
+    classes: NDArray[Any], support: Array, positive_index: int
+) -> dict[str, float]:
+    """Return the metrics of always predicting the class frequencies."""
+    # All rows get the same prediction, so one weighted row per class is enough.
+    log_priors = np.log(np.maximum(support / support.sum(), np.finfo(float).eps))
+    scores = np.tile(log_priors, (len(classes), 1))
+    if len(classes) == 2:
+        scores = scores[:, 1] - scores[:, 0]
+    return classification_metrics(
+        classes, y=classes, scores=scores, sample_weight=support, positive_index=positive_index
+    )
+
+
+def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, bool]:
     """Return the name of the model's loss, and whether it is worse than the baseline's.
 
     Classifiers without probabilities are compared by error rate. A baseline with zero loss means
     that the test target is constant. In that case the model is never reported as worse.
     """
-    values = {name: np.array([own, baseline]) for name, _, own, baseline in metrics}
-    losses = ("log_loss", "pinball_loss", "rmse")
-    names = [_METRICS[key][0] for key in losses if _METRICS[key][0] in values]
-    own, baseline = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
-    is_worse = own > baseline > 1e-12
-    if outputs.target_transformers:
+    by_name = {row.name: row for row in metrics}
+    rows = {key: by_name[name] for key, (name, _) in _METRICS.items() if name in by_name}
+    loss = next((rows[key] for key in ("log_loss", "pinball_loss", "rmse") if key in rows), None)
+    if loss is None:
+        accuracy = rows["accuracy"]
+        loss = _MetricRow(
+            name="error rate",
+            description="",
+            model=1.0 - accuracy.model,
+            baseline=1.0 - accuracy.baseline,
+        )
+    is_worse = loss.model > loss.baseline > 1e-12
+    if is_worse and outputs.target_transformers:
         # A model of logarithms does not aim at the mean, so squared errors alone would be unfair.
-        own_mae, baseline_mae = values[_METRICS["mae"][0]]
-        is_worse = is_worse and own_mae > baseline_mae
-    return names[0] if names else "error rate", bool(is_worse)
+        is_worse = rows["mae"].model > rows["mae"].baseline
+    return loss.name, is_worse
 
 
 def _format(number: float) -> str:
@@ -217,17 +258,17 @@ def _format(number: float) -> str:
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
-def _summarize(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs) -> str:
+def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: Outputs) -> str:
     """Summarize the model's performance against the baseline in words."""
-    name, _, own, other = metrics[0]
+    name, _, model_value, baseline_value = metrics[0]
     if name == "accuracy":
         return (
-            f"Its accuracy is {100 * own:.1f} % on a test set of {n_rows:,} rows, "
-            f"compared with {100 * other:.1f} % for the baseline “{baseline}”."
+            f"Its accuracy is {100 * model_value:.1f} % on a test set of {n_rows:,} rows, "
+            f"compared with {100 * baseline_value:.1f} % for the baseline “{baseline}”."
         )
     summary = (
-        f"Its {name} is {_format(own)} on a test set of {n_rows:,} rows, "
-        f"compared with {_format(other)} for the baseline “{baseline}”."
+        f"Its {name} is {_format(model_value)} on a test set of {n_rows:,} rows, "
+        f"compared with {_format(baseline_value)} for the baseline “{baseline}”."
     )
     if outputs.quantile is not None:
         _, _, coverage, baseline_coverage = metrics[1]
@@ -246,25 +287,31 @@ def _summarize(metrics: list[Any], baseline: str, n_rows: int, outputs: Outputs)
 
 def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any]:
     """Return the mean prediction and mean target per hour, day or longer period."""
-    known = by_hour[by_hour.index.notna()]
-    hours = pd.DatetimeIndex(known.index)
+    dated = by_hour[by_hour.index.notna()]
+    hours = pd.DatetimeIndex(dated.index)
     if not len(hours):
         return {"period": "", "days": [], "means": []}
     n_days = (hours[-1] - hours[0]).total_seconds() / 86_400
-    unit, period = next(
-        ((unit, name) for days, unit, name in _PERIODS if n_days / days <= _MAX_PERIODS),
-        _PERIODS[-1][1:],
-    )
-    sums = known.groupby(hours.to_period(unit).start_time).sum()
-    starts = pd.DatetimeIndex(sums.index).to_numpy("M8[h]").astype(np.int64) / 24
+    frequency, period = _choose_period(n_days)
+    sums = dated.groupby(hours.to_period(frequency).start_time).sum()
+    start_days = pd.DatetimeIndex(sums.index).to_numpy("M8[h]").astype(np.int64) / 24  # since 1970
     means = average_terms(sums, outputs)
     return {
         "period": period,
-        "days": starts,
+        "days": start_days,
         "predicted": means["predicted"].to_numpy(),
         "actual": means["actual"].to_numpy(),
         "rows": sums["rows"].to_numpy(np.int64),
     }
+
+
+def _choose_period(n_days: float) -> tuple[str, str]:
+    """Return the frequency and the name of the shortest period that gives few enough points."""
+    for length_days, frequency, name in _PERIODS:
+        if n_days / length_days <= _MAX_PERIODS:
+            return frequency, name
+    _, frequency, name = _PERIODS[-1]
+    return frequency, name
 
 
 # -- thresholds, classes and errors -------------------------------------------------------------
@@ -278,11 +325,14 @@ def has_one_target(scored: ScoredSamples, outputs: Outputs) -> bool:
 def _compare_for_plots(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Array]:
     """Like `compare_outputs`, but a binary classifier without probabilities keeps its scores."""
     predicted, actual = compare_outputs(scored, outputs)
-    keeps_scores = scored.scores.ndim == 1 and not outputs.has_probabilities
-    return outputs.orient(scored.scores) if keeps_scores else predicted, actual
+    if scored.scores.ndim == 1 and not outputs.has_probabilities:
+        predicted = outputs.orient(scored.scores)
+    return predicted, actual
 
 
-def _sample(scored: ScoredSamples, number: int, totals: dict[Any, Any], outputs: Outputs) -> Any:
+def _sample(
+    scored: ScoredSamples, totals: dict[Any, Any], outputs: Outputs, *, number: int
+) -> list[Array] | None:
     """Return predicted and actual values of random rows, in a list that `Plan.sum` concatenates."""
     if not has_one_target(scored, outputs):
         return None
@@ -297,20 +347,24 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
     if outputs.classes is None:
         errors = actual - predicted
         low, high = np.quantile(errors, [0.005, 0.995])
-        edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], 40)
-        parts = np.array_split(np.argsort(predicted, kind="stable"), min(20, len(errors)))
+        edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], _N_RESIDUAL_BINS)
+        n_points = min(_N_CURVE_POINTS, len(errors))
+        parts = np.array_split(np.argsort(predicted, kind="stable"), n_points)
         curve = [_describe_bin(predicted[part], actual[part], outputs) for part in parts]
         return {"edges": edges, "curve": np.array(curve)}
     if len(outputs.classes) > 2:
-        counts = totals["by_class"][1:].max(axis=0)
+        _, support, n_predicted = totals["by_class"]
+        counts = np.maximum(support, n_predicted)
         n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
         return {"kept": np.argsort(-counts, kind="stable")[:n_kept]}
-    quantiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
+    percentiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
     round_values = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
-    thresholds = np.unique([float(f"{each:.3g}") for each in np.append(quantiles, round_values)])
-    if (own := _convert_threshold(outputs)) is not None:
-        thresholds = np.union1d(thresholds, [own])
-    return {"thresholds": thresholds, "deciles": quantiles[10:100:10]}
+    candidates = np.append(percentiles, round_values)
+    thresholds = np.unique([float(f"{candidate:.3g}") for candidate in candidates])
+    model_threshold = _convert_threshold(outputs)
+    if model_threshold is not None:
+        thresholds = np.union1d(thresholds, [model_threshold])
+    return {"thresholds": thresholds, "deciles": percentiles[10:100:10]}
 
 
 def _describe_bin(predicted: Array, actual: Array, outputs: Outputs) -> list[float]:
@@ -334,39 +388,56 @@ def _convert_threshold(outputs: Outputs) -> float | None:
     return 1.0 - threshold.value if threshold.is_probability else -threshold.value
 
 
-def _count_in_bins(scored: ScoredSamples, bins: Any, outputs: Outputs) -> dict[str, Any] | None:
+def _count_in_bins(
+    scored: ScoredSamples, bins: dict[str, Any] | None, outputs: Outputs
+) -> dict[str, Any] | None:
+    """Count a block's rows in the bins of `_choose_bins`."""
     if bins is None:
         return None
     classes = outputs.classes
-    weight = scored.weight
     if classes is not None and len(classes) > 2:
-        # All classes that the confusion matrix omits share an extra row and column.
-        size = len(bins["kept"]) + 1
-        position = np.full(len(classes), size - 1)
-        position[bins["kept"]] = np.arange(size - 1)
-        rows = position[np.searchsorted(classes, scored.y)]
-        columns = position[compute_class_indices(classes, scored.scores, scored.predicted_labels)]
-        matrix = np.bincount(rows * size + columns, weight, size**2).reshape(size, size)
-        return {"confusion": matrix[:-1, :-1]}
+        return {"confusion": _count_confusions(scored, classes, bins["kept"])}
     predicted, actual = _compare_for_plots(scored, outputs)
     if classes is None:
         return {"residuals": np.histogram(actual - predicted, bins["edges"])[0]}
-    thresholds = bins["thresholds"]
-    deciles = np.searchsorted(bins["deciles"], predicted)
-    n_reached = np.searchsorted(thresholds, predicted, side="right")
+
+    # The weights of all rows and of the positive ones, by how many thresholds they reach.
+    weight = scored.weight
+    n_reached = np.searchsorted(bins["thresholds"], predicted, side="right")
+    n_bins = len(bins["thresholds"]) + 1
     by_threshold = [
-        np.bincount(n_reached, w, len(thresholds) + 1) for w in (weight, weight * actual)
+        np.bincount(n_reached, weight, minlength=n_bins),
+        np.bincount(n_reached, weight * actual, minlength=n_bins),
     ]
-    by_decile = [np.bincount(deciles, values, 10) for values in (None, predicted, actual)]
+    deciles = np.searchsorted(bins["deciles"], predicted)
+    by_decile = [
+        np.bincount(deciles, minlength=10),
+        np.bincount(deciles, predicted, minlength=10),
+        np.bincount(deciles, actual, minlength=10),
+    ]
     return {"by_threshold": np.array(by_threshold), "by_decile": np.array(by_decile)}
+
+
+def _count_confusions(
+    scored: ScoredSamples, classes: NDArray[Any], kept: NDArray[np.intp]
+) -> NDArray[Any]:
+    """Return the confusion matrix of the classes with the indices ``kept``."""
+    # All other classes share an extra row and column, which are dropped in the end.
+    size = len(kept) + 1
+    position = np.full(len(classes), len(kept))
+    position[kept] = np.arange(len(kept))
+    rows = position[np.searchsorted(classes, scored.y)]
+    columns = position[compute_class_indices(classes, scored.scores, scored.predicted_labels)]
+    matrix = np.bincount(rows * size + columns, scored.weight, size**2).reshape(size, size)
+    return matrix[:-1, :-1]
 
 
 def _add_plots(
     results: dict[str, Any],
     totals: dict[Any, Any],
-    bins: Any,
+    bins: dict[str, Any] | None,
     counts: Any,
-    within: Any,
+    error_quantiles: Any,
     overview: dict[str, Any],
     outputs: Outputs,
 ) -> dict[str, Any]:
@@ -375,10 +446,11 @@ def _add_plots(
     plots: dict[str, Any] = {}
     if "groups" in overview:
         plots["groups"] = detect_biased_groups(overview["groups"], outputs)
-    for column, by_hour in [*overview.get("times", {}).items()][:1]:
+    if overview.get("times"):
+        column, by_hour = next(iter(overview["times"].items()))
         plots["times"] = {"column": column, **_average_by_period(by_hour, outputs)}
     if outputs.classes is None:
-        plots["errors"] = bins | {"counts": counts["residuals"], "within": within[0]}
+        plots["errors"] = bins | {"counts": counts["residuals"], "within": error_quantiles[0]}
     elif len(outputs.classes) > 2:
         true_positives, support, n_predicted = totals["by_class"]
         plots["classes"] = {
@@ -390,23 +462,35 @@ def _add_plots(
             "hits": true_positives,
         }
     else:
-        # The first entry counts all rows, and the others those at or above each threshold.
-        flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
-        own_hits, _, own_flagged = totals["by_class"][:, outputs.positive_index]
-        plots["thresholds"] = {
-            "at": bins["thresholds"],
+        plots |= _describe_binary_plots(totals, bins["thresholds"], counts, outputs)
+    return results | plots
+
+
+def _describe_binary_plots(
+    totals: dict[Any, Any], thresholds: Array, counts: dict[str, Array], outputs: Outputs
+) -> dict[str, Any]:
+    """Return the outcome of each threshold and of the model's own, and the calibration curve."""
+    # The first entry counts all rows, and the others those at or above each threshold.
+    flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
+    model_hits, _, model_flagged = totals["by_class"][:, outputs.positive_index]
+    plots: dict[str, Any] = {
+        "thresholds": {
+            "at": thresholds,
             "flagged": flagged[1:],
             "hits": hits[1:],
             "all": flagged[0],
             "cases": hits[0],
-        }
-        plots["decision"] = {
+        },
+        "decision": {
             "scale": "probability" if outputs.has_probabilities else "score",
             "at": _convert_threshold(outputs),
-            "flagged": own_flagged,
-            "hits": own_hits,
-        }
-        n_rows, predicted, actual = counts["by_decile"][:, counts["by_decile"][0] > 0]
-        if outputs.has_probabilities and 0.0 < actual.sum() < n_rows.sum():
-            plots["calibration"] = np.column_stack([predicted / n_rows, actual / n_rows])
-    return results | plots
+            "flagged": model_flagged,
+            "hits": model_hits,
+        },
+    }
+    rows_by_decile, _, _ = counts["by_decile"]
+    n_rows, predicted, actual = counts["by_decile"][:, rows_by_decile > 0]
+    has_both_classes = 0.0 < actual.sum() < n_rows.sum()
+    if outputs.has_probabilities and has_both_classes:
+        plots["calibration"] = np.column_stack([predicted / n_rows, actual / n_rows])
+    return plots

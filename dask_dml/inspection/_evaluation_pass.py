@@ -20,7 +20,7 @@ import numpy as np
 import pandas as pd
 import scipy.sparse
 from numpy.typing import NDArray
-from sklearn.base import is_classifier
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import check_consistent_length
 
 from dask_dml._base.interop import as_standard
@@ -86,10 +86,10 @@ class FittedSteps:
     The steps are copies that can be sent to other processes.
     """
 
-    def __init__(self, model: Any, pos_label: Label | None = None) -> None:
+    def __init__(self, model: BaseEstimator, pos_label: Label | None = None) -> None:
         self.outputs = describe_outputs(model, pos_label)
         transformers, predictor, threshold_classifier = split_model(model)
-        self.first = copy_for_blocks(transformers)
+        self.transformers = copy_for_blocks(transformers)
         self.last = copy_for_blocks(predictor)
         self.is_classifier: bool = is_classifier(self.last)
         # The estimator that predicts labels from the encoded features.
@@ -101,8 +101,10 @@ class FittedSteps:
         first_step = list_first_steps(transformers[0] if transformers else predictor)[0]
         self._fitted_columns = getattr(first_step, "feature_names_in_", None)
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
-        encoder = getattr(first_step, "_encoder", None)
-        self._encoders = {each.column: each for each in getattr(encoder, "encoders", ())}
+        table_encoder = getattr(first_step, "_encoder", None)
+        self._encoders = {
+            encoder.column: encoder for encoder in getattr(table_encoder, "encoders", ())
+        }
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
         """Return the columns that the model was fitted on, leaving out extras such as the target.
@@ -110,15 +112,15 @@ class FittedSteps:
         If the model recorded no column names, or if some of them are not in ``columns``, all of
         ``columns`` are returned.
         """
-        columns = [*columns]
-        fitted_columns = columns if self._fitted_columns is None else [*self._fitted_columns]
-        return fitted_columns if {*fitted_columns} <= {*columns} else columns
+        columns = list(columns)
+        fitted_columns = columns if self._fitted_columns is None else list(self._fitted_columns)
+        return fitted_columns if set(fitted_columns) <= set(columns) else columns
 
     def encode(self, X: Any) -> Any:
         """Apply the transformers, and return the input of the last step."""
         if self._fitted_columns is None:
             X = as_standard(X)
-        for step in self.first:
+        for step in self.transformers:
             X = step.transform(X)
         return X
 
@@ -195,7 +197,7 @@ _Outcome = tuple[ScoredSamples | None, dict[str, Any]]
 
 
 def run_test_pass(
-    model: Any,
+    model: BaseEstimator,
     X: Any,
     y: Any = None,
     sample_weight: Any = None,
@@ -205,12 +207,13 @@ def run_test_pass(
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     opened = open_test_set(model, X, y, sample_weight)
     y = opened.y
-    if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
+    has_dataset = opened.dataset is not None or getattr(opened.X, "dataset", None) is not None
+    if y is None and not has_dataset:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
     steps = FittedSteps(model, pos_label)
     names = _get_column_names(opened)
     plan = Plan()
-    test = partial(_test_part, steps, names)
+    test = partial(_test_part, steps=steps, names=names)
     outcomes: list[Any]
     if opened.is_pinned or isinstance(opened.dataset, OwnedDataset):
         # In federated data, the features must stay with their parties. Only the model's outputs are
@@ -222,14 +225,17 @@ def run_test_pass(
         target, weight = opened.target_and_weight(model)
         if opened.is_lazy:
             plan = GraphPlan()
-            outcomes = _test_lazy(plan, test, opened, target, weight)
+            outcomes = _test_lazy(plan, test, rows=opened, y=target, weight=weight)
         else:
-            outcomes = [*_test_local(test, opened, target, weight)]
+            outcomes = list(_test_local(test, opened, target, weight))
     blocks = plan.map(getitem, outcomes, 0)
     summary = plan.sum(plan.map(getitem, outcomes, 1))
     overview = plan.call(_unwrap_tables, summary)
-    results = analyze_predictions(plan, blocks, steps.outputs, overview, target_name)
-    results, sample = plan.compute(plan.call(_finish, results, summary, steps.outputs, names))
+    results = analyze_predictions(
+        plan, blocks, outputs=steps.outputs, overview=overview, target=target_name
+    )
+    finish = partial(_finish, outputs=steps.outputs, names=names)
+    results, sample = plan.compute(plan.call(finish, results, summary))
     return EvaluationData(results | {"is_weighted": weight is not None}, sample)
 
 
@@ -248,7 +254,7 @@ def _finish(
 ) -> tuple[dict[str, Any], EvaluationSample | None]:
     if results is None:
         if outputs.classes is not None and summary["unknown"]:
-            raise unknown_classes_error(outputs.classes, np.array([*summary["unknown"]], object))
+            raise unknown_classes_error(outputs.classes, np.array(list(summary["unknown"]), object))
         raise DataError("X has no rows with a target: pass a test set whose y is known")
     if (rows := summary.get("sample")) is None:
         return results, None
@@ -259,14 +265,18 @@ def _finish(
 def _get_column_names(rows: Rows) -> list[Any]:
     columns = getattr(rows.X, "columns", None)
     if columns is not None:
-        return [*columns]
+        return list(columns)
     if rows.names is not None:
         return rows.names
-    shape = np.shape(rows.X) if rows.dataset is None else (0, rows.dataset.n_columns)
+    if rows.dataset is not None:
+        return default_names(rows.dataset.n_columns)
+    shape = np.shape(rows.X)
     return default_names(shape[1]) if len(shape) == 2 else ["text"]
 
 
-def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome]:
+def _test_local(
+    test: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+) -> Iterator[_Outcome]:
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
@@ -275,34 +285,36 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
 
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
-        given = None if weight is None else weight[part]
-        outcome: _Outcome = test(len(starts), start, safe_indexing(X, part), y[part], given)
-        return outcome
+        part_weight = None if weight is None else weight[part]
+        return test(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
 
     with ThreadPoolExecutor(n_cores()) as pool:
         yield from pool.map(test_from, starts)
 
 
-def _test_lazy(plan: GraphPlan, test: Any, rows: Rows, y: Any, weight: Any) -> list[Any]:
+def _test_lazy(
+    plan: GraphPlan, test: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+) -> list[Any]:
     X = rows.X if rows.dataset is None else widen_integers(rows.dataset.X)
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])
     # The model is a task of its own, so that it is sent to each worker only once.
-    shared = plan.call(unchanged, partial(test, n_parts))
+    shared_test = plan.call(unchanged, partial(test, n_parts=n_parts))
     weights = chunks.get("sample_weight", [None] * n_parts)
     parts = zip(chunks["X"], chunks["y"], weights, strict=True)
-    return [plan.call(call, shared, number, *part) for number, part in enumerate(parts)]
+    return [plan.call(call, shared_test, number, *part) for number, part in enumerate(parts)]
 
 
 def _test_part(
-    steps: FittedSteps,
-    names: Sequence[Any],
-    n_parts: int,
     number: int,
     X: Any,
     y: NDArray[Any],
     weight: Array | None,
+    *,
+    steps: FittedSteps,
+    names: Sequence[Any],
+    n_parts: int,
 ) -> _Outcome:
     """Apply the model to one chunk of the test set, sum the results by category, and sample rows.
 
@@ -310,18 +322,14 @@ def _test_part(
     chunk, and seeds the random sampling.
     """
     y = flatten_labels(steps.last, y)
-    is_missing = pd.isna(y)
-    is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
-    if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
-        is_known &= is_known_class(steps.last.classes_, y)
-    unknown = y[~is_known & ~is_missing].tolist() if y.ndim == 1 else []
-    summary = {"missing": int((~is_known).sum()) - len(unknown), "unknown": Counter(unknown)}
+    is_known, summary = _screen_targets(steps, y)
     if not is_known.all():
         X = safe_indexing(X, is_known)
         y = y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
         return None, summary
+
     # Attach column names to the block. Without names, the model would convert it to a dense matrix.
     if type(X) is CategoricalBlock:
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
@@ -331,35 +339,62 @@ def _test_part(
     table = _as_table(X, names) if has_one_target(scored, steps.outputs) else None
     if table is None:
         return scored, summary
-    groups: dict[str, _GroupSums] = {}
-    times: dict[str, _GroupSums] = {}
+
     terms = compute_terms(scored, steps.outputs)
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
-    add = partial(_sum_by_code, terms)
-    chosen = steps.select_columns(table.columns)
-    for name in table.columns:
-        column = table[name]
-        hours = steps.read_times(column)
-        if hours is not None:
-            if not times:
-                distinct_hours, codes = np.unique(hours.astype("M8[h]"), return_inverse=True)
-                times[str(name)] = _GroupSums(add(codes, distinct_hours))
-            continue
-        if name in chosen:
-            groups[str(name)] = _GroupSums(_sum_by_category(column, add), _MAX_CATEGORIES + 1)
+    summary |= _sum_by_columns(steps, table, terms)
+
     # Each row gets a random key, and the rows with the smallest keys across all chunks form a
     # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
     # such as 0, and with the same seed the keys could equal the data's first column.
     ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
+    # A chunk offers far more than its average contribution, since it may be larger than others.
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
-    like = safe_indexing(X, slice(1))
-    table = table[chosen].iloc[kept]
-    sample = _RankedRows(ranks[kept], table, y[kept], like)
-    return scored, summary | {"groups": groups, "times": times, "sample": sample}
+    summary["sample"] = _RankedRows(
+        ranks=ranks[kept],
+        table=table[steps.select_columns(table.columns)].iloc[kept],
+        y=y[kept],
+        like=safe_indexing(X, slice(1)),
+    )
+    return scored, summary
 
 
-def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
+def _screen_targets(
+    steps: FittedSteps, y: NDArray[Any]
+) -> tuple[NDArray[np.bool_], dict[str, Any]]:
+    """Return a mask of the usable targets, and counts of the "missing" and "unknown" ones."""
+    is_missing = pd.isna(y)
+    if y.ndim > 1:
+        is_missing = np.asarray(is_missing.any(axis=1))
+    is_known = ~is_missing
+    if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
+        is_known &= is_known_class(steps.last.classes_, y)
+    unknown = y[~is_known & ~is_missing].tolist()
+    return is_known, {"missing": int(is_missing.sum()), "unknown": Counter(unknown)}
+
+
+def _sum_by_columns(
+    steps: FittedSteps, table: pd.DataFrame, terms: dict[str, Array]
+) -> dict[str, dict[str, _GroupSums]]:
+    """Sum the terms by the categories of each column, and by the hours of the first time column."""
+    groups: dict[str, _GroupSums] = {}
+    times: dict[str, _GroupSums] = {}
+    fitted_columns = steps.select_columns(table.columns)
+    for name in table.columns:
+        column = table[name]
+        datetimes = steps.read_times(column)
+        if datetimes is not None:
+            if not times:
+                hours, codes = np.unique(datetimes.astype("M8[h]"), return_inverse=True)
+                times[str(name)] = _GroupSums(_sum_by_code(terms, codes, hours))
+        elif name in fitted_columns:
+            sums = _sum_by_category(column, terms)
+            groups[str(name)] = _GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)  # with `MISSING`
+    return {"groups": groups, "times": times}
+
+
+def _sum_by_category(column: pd.Series[Any], terms: dict[str, Array]) -> pd.DataFrame | None:
     """Sum the predictions, targets and errors by category; return None if there are too many.
 
     The result has one row per category of ``column``, and a column for each term.
@@ -370,11 +405,12 @@ def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
     codes, categories = factorize(column)
     if len(categories) > (_MAX_NUMERIC_VALUES if is_number else _MAX_CATEGORIES):
         return None
-    sums: pd.DataFrame = add(codes + 1, [MISSING, *map(category_name, categories)])
+    names = [MISSING, *map(category_name, categories)]
+    sums = _sum_by_code(terms, codes + 1, names)  # The code of a missing value is -1.
     return sums[sums["rows"] > 0]
 
 
-def _sum_by_code(terms: dict[str, Array], codes: Any, names: Any) -> pd.DataFrame:
+def _sum_by_code(terms: dict[str, Array], codes: NDArray[np.integer], names: Any) -> pd.DataFrame:
     """Sum per-row values by group, and return a table with one row per group.
 
     ``codes`` holds each row's group index, and ``names`` the labels of the groups. ``terms`` has
@@ -387,7 +423,7 @@ def _sum_by_code(terms: dict[str, Array], codes: Any, names: Any) -> pd.DataFram
 # -- conversion to and from DataFrames ----------------------------------------------------------
 
 
-def _as_table(X: Any, names: Any) -> Any:
+def _as_table(X: Any, names: Any) -> pd.DataFrame | None:
     """Convert a block to a DataFrame with its original columns, before any one-hot encoding.
 
     Returns None if the block holds images, or is a matrix with too many columns.
@@ -412,9 +448,9 @@ def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:
     if isinstance(like, CategoricalBlock):
         n_numbers = like.numbers.shape[1]
         numbers = table.iloc[:, :n_numbers].to_numpy(like.dtype)
-        codes = [table[name].cat.codes for name in table.columns[n_numbers:]]
-        block = np.stack(codes, axis=1).astype(np.int32)
-        sizes = tuple(len(table[name].cat.categories) for name in table.columns[n_numbers:])
-        return NamedBlock(numbers, block, sizes, pd.Index(names, dtype=object))
+        categoricals = [table[name].cat for name in table.columns[n_numbers:]]
+        codes = np.stack([column.codes for column in categoricals], axis=1).astype(np.int32)
+        sizes = tuple(len(column.categories) for column in categoricals)
+        return NamedBlock(numbers, codes, sizes, pd.Index(names, dtype=object))
     values = table.to_numpy()
     return scipy.sparse.csr_array(values) if scipy.sparse.issparse(like) else values

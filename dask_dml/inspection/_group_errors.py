@@ -8,7 +8,7 @@ normally distributed, their p-values come from the binomial and Poisson distribu
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -66,7 +66,9 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
     weight = scored.weight
     terms = {"rows": np.ones(len(actual))}
     if outputs.target_transformers:
-        transformed = np.array([_transform_target(each, outputs) for each in (predicted, actual)])
+        transformed = np.array(
+            [_transform_target(values, outputs) for values in (predicted, actual)]
+        )
         is_defined = np.isfinite(transformed).all(axis=0)
         predicted, actual = np.where(is_defined, transformed, 0.0)
         weight = np.where(is_defined, weight, 0.0)
@@ -154,6 +156,15 @@ def average_terms(sums: pd.DataFrame, outputs: Outputs) -> pd.DataFrame:
 # -- the tests ----------------------------------------------------------------------------------
 
 
+class _BiasedGroup(NamedTuple):
+    """A row of the report's table of groups."""
+
+    name: str
+    n_rows: int
+    predicted: float
+    actual: float
+
+
 def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> dict[str, Any]:
     """List the categories whose predictions differ most from their targets, if significantly.
 
@@ -166,15 +177,15 @@ def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> d
     }
     n_tails = 2 * sum(map(len, tested.values()))
     max_p_value = min(_MAX_P_VALUE, SIGNIFICANCE / max(n_tails, 1))  # Bonferroni's correction
-    biased: list[list[Any]] = []
+    biased = []
     for column, sums in tested.items():
         significant = sums[_compute_p_values(sums, outputs) < max_p_value]
         for category, predicted, actual in average_terms(significant, outputs).itertuples():
             n_rows = int(significant["rows"][category])
-            biased.append([f"{column} = {category}", n_rows, predicted, actual])
-    biased.sort(key=lambda row: -abs(row[2] - row[3]))
+            biased.append(_BiasedGroup(f"{column} = {category}", n_rows, predicted, actual))
+    biased.sort(key=lambda group: -abs(group.predicted - group.actual))
     return {
-        "columns": [*tested],
+        "columns": list(tested),
         "worst": biased[:_MAX_GROUPS],
         "count": len(biased),
         "fewest": _MIN_GROUP_ROWS,
@@ -182,7 +193,7 @@ def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> d
 
 
 def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
-    """Return a one-sided p-value for each category of a column; it may be NaN without errors."""
+    """Return a one-sided p-value for each category, which may be NaN if all residuals are 0."""
     sums = {name: table[name].to_numpy() for name in table.columns}
     with np.errstate(divide="ignore", invalid="ignore"):
         if _predicts_rates(outputs):
@@ -248,7 +259,7 @@ def _test_amounts(sums: _Sums) -> Array:
     excess = ratio - 1.0
     correction = excess**2 * sums["predicted_squares_w2"] - 2.0 * excess * sums["products_w2"]
     scatter = np.maximum(sums["squares_w2"] + correction, 0.0)
-    own_variance = np.where(has_events, scatter / ratio, 0.0)
+    group_variance = np.where(has_events, scatter / ratio, 0.0)
 
     def scale_by_pooled_dispersion(predicted_variance: Array) -> Array:
         if not has_events.any():
@@ -260,7 +271,7 @@ def _test_amounts(sums: _Sums) -> Array:
     # groups. We do not know what the weights mean, and take the most cautious of the estimates.
     variance_if_exposures = scale_by_pooled_dispersion(sums["variance"])
     variance_if_sampling_weights = scale_by_pooled_dispersion(sums["variance_w2"])
-    variance = np.max([own_variance, variance_if_exposures, variance_if_sampling_weights], axis=0)
+    variance = np.max([group_variance, variance_if_exposures, variance_if_sampling_weights], axis=0)
 
     # A Poisson number of events of size s has a total whose variance is s times its mean.
     event_size = variance / expected

@@ -9,14 +9,14 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import copy, deepcopy
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import dask
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import logsumexp
-from sklearn.base import clone
+from sklearn.base import BaseEstimator, clone
 from sklearn.inspection import permutation_importance
 from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
@@ -67,6 +67,22 @@ _WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _DAY = np.timedelta64(1, "D")
 
 
+class _Importance(NamedTuple):
+    """How much the loss rises when a column is permuted."""
+
+    column: Any
+    mean: float
+    std: float
+
+
+class _Replicates(NamedTuple):
+    """Perturbed copies of the final estimator, from which error bands are computed."""
+
+    models: Sequence[BaseEstimator] = ()
+    factor: float = 1.0  # turns the standard deviation of their predictions into a standard error
+    caption: str = ""  # describes the method
+
+
 def compute_feature_importance(
     steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None
 ) -> dict[str, Any]:
@@ -76,15 +92,14 @@ def compute_feature_importance(
     """
     with dask.config.set({"dml.progress": False}):
         importances = _compute_permutation_importance(steps, sample)
-        min_importance = _MIN_IMPORTANCE_FRACTION * max(
-            (each[1] for each in importances), default=0.0
-        )
+        largest = max((importance.mean for importance in importances), default=0.0)
+        min_importance = max(_MIN_IMPORTANCE_FRACTION * largest, 0.0)
         top_columns = [
-            name for name, mean, _ in importances[:_MAX_EFFECTS] if mean > max(min_importance, 0.0)
+            name for name, mean, _ in importances[:_MAX_EFFECTS] if mean > min_importance
         ]
-        replicates, spread = _make_replicates(steps, sample, n_fitted)
+        replicates = _make_replicates(steps, sample, n_fitted)
         effects = [
-            _compute_partial_dependence(steps, sample, replicates, name, grid)
+            _compute_partial_dependence(steps, sample, replicates, name=name, grid=grid)
             for name in top_columns
             for grid in _build_grids(steps, sample, name)
         ]
@@ -95,15 +110,15 @@ def compute_feature_importance(
         "importances": importances,
         "effect_rows": min(len(sample.y), _EFFECT_ROWS),
         "effects": effects,
-        "spread": spread,
+        "spread": replicates.caption,
         "shap": shap,
     }
 
 
 def _compute_permutation_importance(
     steps: FittedSteps, sample: EvaluationSample
-) -> list[tuple[Any, float, float]]:
-    """Return (column name, mean importance, standard deviation) tuples, most important first.
+) -> list[_Importance]:
+    """Return the importance of each column, most important first.
 
     If the table has more than `_MAX_SHUFFLED` columns, only that many are permuted: those most
     strongly associated with the predictions.
@@ -113,13 +128,13 @@ def _compute_permutation_importance(
     if table.shape[1] > _MAX_SHUFFLED:
         predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
         strengths = [_correlate(table[name], predicted) for name in table]
-        order = np.argsort(strengths)[: -_MAX_SHUFFLED - 1 : -1]
+        order = np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
     else:
         order = np.arange(table.shape[1])
     chosen = table.iloc[:, order]
     others = table.drop(columns=table.columns[order])
 
-    def score(_: Any, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
+    def score(_: BaseEstimator, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
         whole = pd.concat([shuffled, others], axis=1)[table.columns]
         return -_compute_loss(steps, y, _score(steps, sample, whole))
 
@@ -128,7 +143,7 @@ def _compute_permutation_importance(
     )
     means = result.importances_mean
     deviations = result.importances_std
-    return [(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
+    return [_Importance(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
 
 
 def _score(steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame) -> Array:
@@ -144,11 +159,11 @@ def _correlate(column: pd.Series[Any], predicted: Array) -> float:
     codes, categories = factorize(column)
     if len(categories) > _MAX_CATEGORIES:
         if column.dtype.kind in "iuf":
-            codes = np.argsort(np.argsort(column.to_numpy(np.float64, na_value=np.nan)))
-            codes = codes * _MAX_CATEGORIES // len(codes)
+            ranks = np.argsort(np.argsort(column.to_numpy(np.float64, na_value=np.nan)))
+            codes = ranks * _MAX_CATEGORIES // len(ranks)
         else:
             codes %= _MAX_CATEGORIES
-    counts = np.bincount(codes + 1)
+    counts = np.bincount(codes + 1)  # The code of a missing value is -1.
     means = np.bincount(codes + 1, predicted) / np.maximum(counts, 1)
     return float(counts @ (means - predicted.mean()) ** 2)
 
@@ -178,7 +193,7 @@ class _Grid(NamedTuple):
     or "date". For other columns it is "".
     """
 
-    kind: str  # "number", "categorical" or "date"
+    kind: Literal["number", "categorical", "date"]
     part: str
     at: Sequence[Any]
     columns: Sequence[pd.Series[Any]]
@@ -198,35 +213,54 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
         return
     codes, categories = factorize(column)
     numbers = steps.read_numbers(column)
-    n_more = 0
+
+    def repeat_values(rows: NDArray[np.intp]) -> list[pd.Series[Any]]:
+        return [column.take(np.full(len(base), row)) for row in rows]
+
     if numbers is not None and len(categories) > _MAX_CATEGORIES:
-        rows = np.argsort(numbers)[: int(np.isfinite(numbers).sum())]
-        # Half of the grid points are quantiles, to cover the dense regions, and the other half are
-        # evenly spaced.
-        positions = np.linspace(0.02 * len(rows), 0.98 * (len(rows) - 1), _MAX_POINTS // 2)
-        low, high = numbers[rows[positions[[0, -1]].astype(int)]]
-        even = np.searchsorted(numbers[rows], np.linspace(low, high, _MAX_POINTS // 2))
-        rows = rows[np.minimum(np.concatenate([positions.astype(int), even]), len(rows) - 1)]
-        _, first = np.unique(numbers[rows], return_index=True)
-        rows = rows[first]
-        kind = "number"
-        at = numbers[rows].tolist()
-    elif len(categories) > max(len(column) // 2, _MAX_CATEGORIES):  # the column is free text
+        rows = _select_grid_rows(numbers)
+        if len(rows) > 1:
+            yield _Grid("number", part="", at=numbers[rows].tolist(), columns=repeat_values(rows))
         return
-    else:
-        known, first, counts = np.unique(codes, return_index=True, return_counts=True)
-        shown = np.argsort(-counts, kind="stable")[:_MAX_CANDIDATES]
-        if len(shown) > _MAX_CATEGORIES:
-            shown = shown[_select_strongest(steps, sample, name, first[shown], counts[shown])]
-        if numbers is not None:
-            shown = shown[np.argsort(numbers[first[shown]])]
-        rows = first[shown]
-        names = [*map(category_name, categories), MISSING]
-        kind = "categorical"
-        at = [names[code] for code in known[shown]]
-        n_more = len(known) - len(shown)
-    if len(rows) > 1:
-        yield _Grid(kind, "", at, [column.take(np.full(len(base), row)) for row in rows], n_more)
+    is_free_text = len(categories) > max(len(column) // 2, _MAX_CATEGORIES)
+    if is_free_text:
+        return
+
+    distinct_codes, first_rows, counts = np.unique(codes, return_index=True, return_counts=True)
+    shown = np.argsort(-counts, kind="stable")[:_MAX_CANDIDATES]
+    if len(shown) > _MAX_CATEGORIES:
+        strongest = _select_strongest(
+            steps, sample, name, rows=first_rows[shown], counts=counts[shown]
+        )
+        shown = shown[strongest]
+    if numbers is not None:
+        shown = shown[np.argsort(numbers[first_rows[shown]])]
+    if len(shown) > 1:
+        names = [*map(category_name, categories), MISSING]  # The code of a missing value is -1.
+        yield _Grid(
+            "categorical",
+            part="",
+            at=[names[code] for code in distinct_codes[shown]],
+            columns=repeat_values(first_rows[shown]),
+            n_more=len(distinct_codes) - len(shown),
+        )
+
+
+def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
+    """Return rows with distinct, ascending values from the 2nd to the 98th percentile.
+
+    Half of the values are quantiles, to cover the dense regions, and the others are evenly spaced.
+    """
+    n_finite = int(np.isfinite(numbers).sum())
+    order = np.argsort(numbers)[:n_finite]
+    ascending = numbers[order]
+    n_points = _MAX_POINTS // 2
+    quantile_ranks = np.linspace(0.02 * n_finite, 0.98 * (n_finite - 1), n_points).astype(int)
+    low, high = ascending[quantile_ranks[[0, -1]]]
+    even_ranks = np.searchsorted(ascending, np.linspace(low, high, n_points))
+    ranks = np.minimum(np.concatenate([quantile_ranks, even_ranks]), n_finite - 1)
+    _, first = np.unique(ascending[ranks], return_index=True)
+    return np.asarray(order[ranks[first]])
 
 
 def _select_strongest(
@@ -243,6 +277,7 @@ def _select_strongest(
     are those whose partial dependence is furthest from the average over all categories.
     """
     base = sample.table[: min(_SCREENING_ROWS // len(rows), _EFFECT_ROWS)]
+    # The table has a copy of the base rows for each category.
     table = base.take(np.tile(np.arange(len(base)), len(rows))).reset_index(drop=True)
     table[name] = sample.table[name].take(rows.repeat(len(base))).reset_index(drop=True)
     outputs = steps.outputs.convert(_score(steps, sample, table))
@@ -252,41 +287,47 @@ def _select_strongest(
     return np.argsort(-strengths, kind="stable")[:_MAX_CATEGORIES]
 
 
-def _build_time_grids(column: pd.Series[Any], times: Any) -> Iterator[_Grid]:
-    known = times[~np.isnat(times)]
-    if not len(known):
+def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_Grid]:
+    """Yield a grid for each of the hour, the weekday and the date, if it varies."""
+    is_present = ~np.isnat(times)
+    if not is_present.any():
         return
-    days = times.astype("M8[D]")
-    hours = (times - days) // np.timedelta64(1, "h")
-    weekdays = (days.astype(np.int64) + 3) % 7
+    dates = times.astype("M8[D]")
+    days = dates.astype(np.int64)
+    hours = (times - dates) // np.timedelta64(1, "h")
+    weekdays = (days + 3) % 7  # Day 0 was a Thursday.
 
-    def changed(moved: Any) -> pd.Series[Any]:
-        shifted = pd.Series(np.where(np.isnat(times), times, moved), column.index, name=column.name)
+    def shift_by(offsets: NDArray[Any]) -> pd.Series[Any]:
+        values = np.where(is_present, times + offsets, times)
+        shifted = pd.Series(values, column.index, name=column.name)
         zone = getattr(column.dtype, "tz", None)
         if zone is None:
             return shifted
         return shifted.dt.tz_localize(zone, ambiguous="NaT", nonexistent="shift_forward")
 
-    present = np.unique(hours[~np.isnat(times)].astype(int))
-    if len(present) > 1:
-        at = present[np.unique(np.linspace(0, len(present) - 1, _MAX_POINTS).astype(int))].tolist()
-        moved = [changed(times + (hour - hours).astype("m8[h]")) for hour in at]
-        yield _Grid("number", "hour", at, moved)
-    if len(np.unique(weekdays[~np.isnat(times)])) > 1:
-        moved = [changed(times + (day - weekdays) * _DAY) for day in range(7)]
-        yield _Grid("categorical", "weekday", _WEEKDAYS, moved)
-    ends = np.sort(known)[[int(0.02 * len(known)), int(0.98 * (len(known) - 1))]].astype("M8[D]")
-    if ends[1] - ends[0] > 14 * _DAY:
+    distinct_hours = np.unique(hours[is_present].astype(int))
+    if len(distinct_hours) > 1:
+        spaced = np.unique(np.linspace(0, len(distinct_hours) - 1, _MAX_POINTS).astype(int))
+        at = distinct_hours[spaced].tolist()
+        columns = [shift_by((hour - hours).astype("m8[h]")) for hour in at]
+        yield _Grid("number", "hour", at, columns)
+
+    if len(np.unique(weekdays[is_present])) > 1:
+        columns = [shift_by((weekday - weekdays) * _DAY) for weekday in range(7)]
+        yield _Grid("categorical", "weekday", _WEEKDAYS, columns)
+
+    ascending = np.sort(days[is_present])
+    first_day = ascending[int(0.02 * len(ascending))]
+    last_day = ascending[int(0.98 * (len(ascending) - 1))]
+    if last_day - first_day > 14:
+        at = np.linspace(first_day, last_day, _MAX_POINTS).astype(int).tolist()
         # Dates are shifted by whole weeks, so that each row keeps its weekday.
-        first, last = ends.astype(np.int64).tolist()
-        at = np.linspace(first, last, _MAX_POINTS).astype(int).tolist()
-        numbers = days.astype(np.int64)
-        moved = [changed(times + (day + (numbers - day) % 7 - numbers) * _DAY) for day in at]
-        yield _Grid("date", "date", at, moved)
+        columns = [shift_by((day + (days - day) % 7 - days) * _DAY) for day in at]
+        yield _Grid("date", "date", at, columns)
 
 
 def _compute_partial_dependence(
-    steps: FittedSteps, sample: EvaluationSample, replicates: Sequence[Any], name: Any, grid: _Grid
+    steps: FittedSteps, sample: EvaluationSample, replicates: _Replicates, name: Any, grid: _Grid
 ) -> dict[str, Any]:
     """Compute the partial dependence on a column over a grid, with its standard errors."""
     base = sample.table[:_EFFECT_ROWS]
@@ -295,12 +336,14 @@ def _compute_partial_dependence(
     table[name] = pd.concat(grid.columns, ignore_index=True)
     encoded = steps.encode(sample.rebuild(table))
 
-    def average(last: Any) -> Array:
+    def average(last: BaseEstimator) -> Array:
         outputs = steps.outputs.convert(np.asarray(compute_scores(last, encoded)))
         return np.asarray(outputs.reshape(n_points, len(base), -1).mean(axis=1))
 
     means = average(steps.last)
-    errors = np.std([average(last) for last, _ in replicates], axis=0) if replicates else None
+    errors = None
+    if replicates.models:
+        errors = np.std([average(model) for model in replicates.models], axis=0) * replicates.factor
     return {
         "column": str(name),
         "part": grid.part,
@@ -308,7 +351,7 @@ def _compute_partial_dependence(
         "at": grid.at,
         "more": grid.n_more,
         "means": means,
-        "errors": None if errors is None else errors * replicates[0][1],
+        "errors": errors,
     }
 
 
@@ -317,24 +360,28 @@ def _compute_partial_dependence(
 
 def _make_replicates(
     steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None
-) -> tuple[list[tuple[Any, float]], str]:
+) -> _Replicates:
     """Return perturbed copies of the final estimator, from which error bands are computed.
 
     If the covariance of the coefficients is known, the copies have random coefficients drawn with
     that covariance. Otherwise they are bootstrap fits.
 
-    Returns a list of (model, factor) pairs, and a caption that describes the method. Multiplying
-    the standard deviation of the models' predictions by ``factor`` gives the standard error. The
-    list and the caption are empty for trees, calibrated models and transformed targets, or if too
-    few bootstrap fits succeed.
+    There are none for trees, calibrated models and transformed targets, or if too few bootstrap
+    fits succeed.
     """
     last = steps.last
     # A meta-estimator may hold a frozen model, or cross-validate, which duplicate rows would spoil.
-    is_meta_estimator = len([*iter_layers(last)]) > 1
+    is_meta_estimator = len(list(iter_layers(last))) > 1
     if is_meta_estimator or hasattr(last, "feature_importances_"):
-        return [], ""
+        return _Replicates()
     if drawn := _draw_coefficients(last):
-        return [(each, 1.0) for each in drawn], "two standard errors"
+        return _Replicates(drawn, caption="two standard errors")
+    return _bootstrap(steps, sample, n_fitted)
+
+
+def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None) -> _Replicates:
+    """Refit the final estimator on resamples of the sample, as often as time allows."""
+    last = steps.last
     encoded = steps.encode(sample.rebuild(sample.table))
     y = sample.y
     n_rows = len(sample.y)
@@ -345,55 +392,59 @@ def _make_replicates(
         # then as strong, relative to the loss, as in the original fit.
         options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
         factor = min(n_rows / n_fitted, 1.0) ** 0.5
-    replicates: list[tuple[Any, float]] = []
-    start = _copy_for_refit(last)
-    end_s = time.monotonic() + _FITS_S
+
+    replicates = []
+    template = _copy_for_refit(last)
+    deadline_s = time.monotonic() + _FITS_S
     for seed in range(_N_FITS):
-        if time.monotonic() > end_s:
+        if time.monotonic() > deadline_s:
             break
         rows = np.random.default_rng(seed).integers(0, n_rows, n_rows)
         try:
-            replicate = deepcopy(start).fit(safe_indexing(encoded, rows), y[rows], **options)
+            replicate = deepcopy(template).fit(safe_indexing(encoded, rows), y[rows], **options)
         except (ValueError, ArithmeticError):  # the resample may have only one class
             continue
         if _is_warm_newton(replicate):
-            start.set_params(max_iter=_NEWTON_STEPS)
+            template.set_params(max_iter=_NEWTON_STEPS)
         if not steps.is_classifier or len(replicate.classes_) == len(last.classes_):
-            replicates.append((replicate, factor))
+            replicates.append(replicate)
     if len(replicates) < _MIN_FITS:
-        return [], ""
-    spread = (
+        return _Replicates()
+    caption = (
         f"twice the standard deviation of {len(replicates)} bootstrap fits on a sample of "
         f"{n_rows:,} rows"
     )
     if options:
-        spread += f", scaled to the {n_fitted:,} training rows"
-    return replicates, spread
+        caption += f", scaled to the {n_fitted:,} training rows"
+    return _Replicates(replicates, factor, caption)
 
 
-def _copy_for_refit(last: Any) -> Any:
+def _copy_for_refit(last: BaseEstimator) -> BaseEstimator:
     """Return a copy of a model for refitting. To save time, it uses a warm start if it can."""
     if "warm_start" not in last.get_params(deep=False):
         return clone(last)
     return deepcopy(last).set_params(warm_start=True)
 
 
-def _is_warm_newton(fitted: Any) -> bool:
+def _is_warm_newton(fitted: BaseEstimator) -> bool:
     """Whether a model was fitted by Newton's method with a warm start."""
     is_warm = getattr(fitted, "warm_start", False) and hasattr(fitted, "history_")
     return bool(is_warm and fitted.history_.attrs["solver"] == "newton")
 
 
-def _draw_coefficients(last: Any) -> list[Any]:
+def _draw_coefficients(last: BaseEstimator) -> list[BaseEstimator]:
     """Return copies of a model with coefficients drawn from their sampling distribution.
 
     The list is empty if the covariance of the coefficients is not available.
     """
     with suppress(AttributeError, ValueError, TypeError):
         covariance = np.nan_to_num(last.summary().covariance.to_numpy())
-        shape, n_columns = np.shape(last.coef_), np.shape(last.coef_)[-1]
+        shape = np.shape(last.coef_)
+        n_columns = shape[-1]
+        # For each class, the covariance lists the intercept, if any, and then the coefficients.
         has_intercept = len(covariance) % (n_columns + 1) == 0 and last.fit_intercept
-        width = n_columns + has_intercept
+        first_coef = 1 if has_intercept else 0
+        width = first_coef + n_columns
         rng = np.random.default_rng(0)
         draws = rng.multivariate_normal(
             np.zeros(len(covariance)), covariance, _N_DRAWS, method="eigh"
@@ -404,11 +455,10 @@ def _draw_coefficients(last: Any) -> list[Any]:
         replicates = []
         for draw in draws:
             replicate = copy(last)
-            replicate.coef_ = last.coef_ + draw[:, has_intercept * 1 :].reshape(shape)
+            replicate.coef_ = last.coef_ + draw[:, first_coef:].reshape(shape)
             if has_intercept:
-                replicate.intercept_ = last.intercept_ + draw[:, 0].reshape(
-                    np.shape(last.intercept_)
-                )
+                shift = draw[:, 0].reshape(np.shape(last.intercept_))
+                replicate.intercept_ = last.intercept_ + shift
             replicates.append(replicate)
         return replicates
     return []
@@ -440,26 +490,34 @@ def _explain_trees(
         label = str(steps.outputs.pos_label)
         values = steps.outputs.orient(values)
     features = getattr(last, "feature_names_in_", default_names(values.shape[1]))
-    sources = np.array(
-        [_infer_source_column(str(each), [*map(str, table.columns)]) for each in features]
-    )
-    explanations = []
-    for name in columns:
-        own = values[:, sources == str(name)].sum(axis=1)
-        known: Any = steps.read_times(table[name])
-        known = steps.read_numbers(table[name]) if known is None else known
-        ranks = None if known is None else pd.Series(known).rank(pct=True).to_numpy()
-        explanations.append({"column": str(name), "values": own, "ranks": ranks})
+    column_names = [str(name) for name in table.columns]
+    sources = np.array([_infer_source_column(str(feature), column_names) for feature in features])
+    explanations = [
+        {
+            "column": str(name),
+            "values": values[:, sources == str(name)].sum(axis=1),
+            "ranks": _rank_values(steps, table[name]),
+        }
+        for name in columns
+    ]
     unit = _UNITS.get(getattr(last, "_link", ""), "score")
     return {"rows": len(table), "class": str(label), "unit": unit, "columns": explanations}
+
+
+def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> Array | None:
+    """Return the percentile ranks of times or numbers, and None for other columns."""
+    values = steps.read_times(column)
+    if values is None:
+        values = steps.read_numbers(column)
+    return None if values is None else pd.Series(values).rank(pct=True).to_numpy()
 
 
 def _infer_source_column(feature: str, columns: Sequence[str]) -> str:
     """Return the input column behind a feature name like "country=NL" or "encoder__country_NL"."""
     plain = feature.rpartition("__")[2]
-    matches = [
-        name
-        for name in columns
-        if feature == name or (plain.startswith(name) and plain[len(name) :][:1] in ("", *"=:._ "))
-    ]
+    matches = []
+    for name in columns:
+        prefixes = tuple(name + separator for separator in "=:._ ")
+        if name in (feature, plain) or plain.startswith(prefixes):
+            matches.append(name)
     return max(matches, key=len, default=feature)

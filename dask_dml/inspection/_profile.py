@@ -127,27 +127,31 @@ class Profile(Printed):
         self.response = response
         self.n_rows = int((features.statistics.count + features.statistics.missing)[0])
         n_blocks = len(features.blocks)
-        all_and_each = pd.Index(["all", *range(n_blocks)], name="block", dtype=object)
-        each = pd.MultiIndex.from_product(
+        block_index = pd.Index(["all", *range(n_blocks)], name="block", dtype=object)
+        block_column_index = pd.MultiIndex.from_product(
             [range(n_blocks), features.names], names=["block", "column"]
         )
         self.columns = _table([features.summary], pd.Index(features.names, name="column"))
-        self.blocks = _table(features.blocks, each)
+        self.blocks = _table(features.blocks, block_column_index)
         self.target: pd.DataFrame | None = None
         if response is not None:
-            self.target = _table([response.summary, *response.blocks], all_and_each)
+            self.target = _table([response.summary, *response.blocks], block_index)
         self.class_counts = class_counts
         self.class_fractions = None
         if class_counts is not None:
             counts = np.vstack([class_counts.sum(), class_counts])
-            shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
-            self.class_fractions = pd.DataFrame(shares, all_and_each, class_counts.columns)
+            fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
+            self.class_fractions = pd.DataFrame(fractions, block_index, class_counts.columns)
         self.outliers = _detect_outliers(features, response, class_counts)
-        self.categories, self.times = self._list_categories(), self._list_times()
+        self.categories = self._list_categories()
+        self.times = self._list_times()
         if raw_columns:
-            others = [name for name, column in raw_columns.items() if column.family != "number"]
+            non_numeric = [
+                name for name, column in raw_columns.items() if column.family != "number"
+            ]
             for table in (self.columns, self.blocks):
-                table.loc[table.index.get_level_values("column").isin(others), "mean":] = np.nan
+                is_non_numeric = table.index.get_level_values("column").isin(non_numeric)
+                table.loc[is_non_numeric, "mean":] = np.nan
             self.columns.insert(0, "kind", [column.kind for column in raw_columns.values()])
 
     def get_raw_column(self, name: str) -> RawColumn:
@@ -155,20 +159,27 @@ class Profile(Printed):
         return self._raw_columns.get(name) or _NUMBER
 
     def _list_categories(self) -> pd.DataFrame | None:
-        tables = {
-            name: pd.DataFrame({"count": top, "fraction": top / self.n_rows})
-            for name, column in self._raw_columns.items()
-            if column.kind == "category"
-            for top in [column.counts.iloc[:_N_CATEGORIES]]
-        }
+        tables = {}
+        for name, column in self._raw_columns.items():
+            if column.kind == "category":
+                top = column.counts.iloc[:_N_CATEGORIES]
+                tables[name] = pd.DataFrame({"count": top, "fraction": top / self.n_rows})
         return pd.concat(tables, names=["column", "category"]) if tables else None
 
     def _list_times(self) -> pd.DataFrame | None:
-        days = {name: c.days for name, c in self._raw_columns.items() if c.kind == "time"}
-        seconds = 86_400 * np.array([(d.minimum, d.mean, d.maximum) for d in days.values()])
-        times = seconds.round().astype("M8[s]")
-        names = pd.Index([*days], name="column")
-        return pd.DataFrame(times, names, ["first", "mean", "last"]) if days else None
+        days = {
+            name: (column.days.minimum, column.days.mean, column.days.maximum)
+            for name, column in self._raw_columns.items()
+            if column.kind == "time"
+        }
+        if not days:
+            return None
+        seconds = 86_400 * np.array(list(days.values()))
+        return pd.DataFrame(
+            seconds.round().astype("M8[s]"),
+            index=pd.Index(list(days), name="column"),
+            columns=["first", "mean", "last"],
+        )
 
     def plot(self, columns: Sequence[str] | None = None) -> Figure:
         """Draw the distribution of some columns, by default of the first twelve.
@@ -253,7 +264,8 @@ def profile(data: Any) -> Profile:
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)
     features = summarize(rows.collections("profile").X, dataset.feature_names)
-    response = counts = None
+    response = None
+    counts = None
     y = dataset.y
     classes = dataset.classes
     if y is not None and classes is not None:
@@ -285,41 +297,58 @@ def _table(summaries: Sequence[Summary], index: pd.Index) -> pd.DataFrame:
     )
 
 
-def _detect_outliers(
+def _list_block_statistics(
     features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
-) -> pd.DataFrame:
-    """Detect the blocks that differ from the rest of the data; see `Profile.outliers`."""
+) -> tuple[list[tuple[str, Any]], list[ColumnStatistics]]:
+    """Return the (what, name) of each quantity to compare, and each block's statistics of them."""
     labels: list[tuple[str, Any]] = []
-    parts: list[list[ColumnStatistics]] = []
-    for part in [features] if response is None else [features, response]:
-        statistics = [block.statistics for block in part.blocks]
-        labels += [(what, name) for what in ("mean", "missing") for name in part.names]
-        parts += [statistics, [each.missingness for each in statistics]]
+    parts: list[list[ColumnStatistics]] = []  # by group of quantities, then by block
+    for columns in (features, response):
+        if columns is None:
+            continue
+        labels += [("mean", name) for name in columns.names]
+        parts.append([block.statistics for block in columns.blocks])
+        labels += [("missing", name) for name in columns.names]
+        parts.append([block.statistics.missingness for block in columns.blocks])
     if class_counts is not None:
         labels += [("class", label) for label in class_counts]
         rows = class_counts.to_numpy()
         parts.append([indicator_statistics(row, np.full(len(row), row.sum())) for row in rows])
-    blocks = [ColumnStatistics.concatenate(each) for each in zip(*parts, strict=True)]
+    return labels, [ColumnStatistics.concatenate(of_block) for of_block in zip(*parts, strict=True)]
+
+
+def _detect_outliers(
+    features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
+) -> pd.DataFrame:
+    """Detect the blocks that differ from the rest of the data; see `Profile.outliers`."""
+    labels, blocks = _list_block_statistics(features, response, class_counts)
     is_mean = np.array([what == "mean" for what, _ in labels])
 
-    def compare(others: ColumnStatistics) -> Effect:
-        differences = [
-            (mean_difference(others, own), proportion_difference(others, own)) for own in blocks
-        ]
-        sizes = [np.where(is_mean, mean.size, proportion.size) for mean, proportion in differences]
-        return Effect(np.array(sizes), np.array([mean.p_value for mean, _ in differences]))
+    def compare_blocks_with(others: ColumnStatistics) -> Effect:
+        sizes = []
+        p_values = []
+        for block in blocks:
+            mean = mean_difference(others, block)
+            proportion = proportion_difference(others, block)
+            sizes.append(np.where(is_mean, mean.size, proportion.size))
+            p_values.append(mean.p_value)
+        return Effect(np.array(sizes), np.array(p_values))
 
+    # Outliers are detected against the typical blocks, and then measured against all non-outliers.
     is_core = _select_core_blocks(blocks)
-    severity = compare(_merge_selected(blocks, is_core)).severities(COHEN, is_core.size)
+    core = _merge_selected(blocks, is_core)
+    severity = compare_blocks_with(core).severities(COHEN, is_core.size)
     is_outlier = (severity > 0) & ~is_core
     rest = _merge_selected(blocks, ~is_outlier)
-    effect = compare(rest)
-    at = np.nonzero(is_outlier)
-    outliers = pd.DataFrame([labels[j] for j in at[1]], columns=["what", "name"], dtype=object)
-    outliers.insert(0, "block", at[0])
-    outliers["value"] = np.array([own.mean for own in blocks])[at]
-    outliers["rest"] = rest.mean[at[1]]
-    outliers["effect"], outliers["p_value"] = effect.size[at], effect.p_value[at]
+    effect = compare_blocks_with(rest)
+
+    block_numbers, quantities = np.nonzero(is_outlier)
+    outliers = pd.DataFrame([labels[j] for j in quantities], columns=["what", "name"], dtype=object)
+    outliers.insert(0, "block", block_numbers)
+    outliers["value"] = np.array([block.mean for block in blocks])[is_outlier]
+    outliers["rest"] = rest.mean[quantities]
+    outliers["effect"] = effect.size[is_outlier]
+    outliers["p_value"] = effect.p_value[is_outlier]
     outliers["words"] = [_describe(row) for row in outliers.itertuples()]
     if class_counts is not None and class_counts.shape[1] == 2:
         # The proportions of two classes sum to 1, so only the second class is reported.
@@ -337,22 +366,23 @@ def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]
     These are the blocks whose means are closest to the median of all block means, and they are
     assumed not to be outliers. The result is a mask of shape (blocks, columns).
     """
-    is_known = np.array([own.n_finite > 0 for own in blocks])
-    means = np.where(is_known, [own.mean for own in blocks], np.nan)
-    means[:, ~is_known.any(axis=0)] = 0.0
+    has_values = np.array([block.n_finite > 0 for block in blocks])
+    means = np.where(has_values, [block.mean for block in blocks], np.nan)
+    means[:, ~has_values.any(axis=0)] = 0.0
     distances = np.abs(means - np.nanmedian(means, axis=0))
     # Sorting the reversed array breaks ties in favor of the later block. So of two blocks equally
     # far from the median, it is the earlier one that may be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
-    is_core: NDArray[np.bool_] = np.argsort(order, axis=0) < -(-is_known.sum(axis=0) // 2)
-    return is_core
+    ranks = np.argsort(order, axis=0)
+    n_core = (has_values.sum(axis=0) + 1) // 2
+    return np.asarray(ranks < n_core)
 
 
 def _merge_selected(
     blocks: Sequence[ColumnStatistics], is_chosen: NDArray[np.bool_]
 ) -> ColumnStatistics:
     """Merge the statistics of the blocks that ``is_chosen`` selects for each column."""
-    first, *others = (own.without(~each) for own, each in zip(blocks, is_chosen, strict=True))
+    first, *others = (block.without(~mask) for block, mask in zip(blocks, is_chosen, strict=True))
     return sum(others, first)
 
 

@@ -8,12 +8,11 @@ from numpy.typing import NDArray
 
 from dask_dml._data.block_statistics import MEDIAN_RANK, Columns
 from dask_dml._data.columns.select_encoder import assign_to_bins
-from dask_dml._matrix.statistics import Counts
+from dask_dml._matrix.statistics import Counts, Quantiles
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._effects import Effect, stability_index
+from dask_dml.inspection._effects import NOT_COMPARED, Effect, stability_index
 
 _N_BINS = 10
-_NOT_COMPARED = np.nan, 1.0
 # Values with fewer rows than this on average are ids, so new ones are expected.
 _MIN_ROWS_PER_CATEGORY = 2
 
@@ -27,13 +26,7 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     is_compared = (old_medians == new_medians) & (before.n_values > 0) & (after.n_values > 0)
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
     for j in np.flatnonzero(is_compared):
-        points = _round(np.array([before.values[1:, j], after.values[1:, j]]))
-        values, n_points = np.unique(points, return_counts=True)
-        bins = assign_to_bins(n_points, _N_BINS)[np.searchsorted(values, points)]
-        fractions = [np.bincount(each, minlength=bins.max() + 1) / len(each) for each in bins]
-        effect.size[j], effect.p_value[j] = _compare_ordered_bins(
-            fractions[0] * before.n_values[j], fractions[1] * after.n_values[j]
-        )
+        effect.size[j], effect.p_value[j] = _compare_quantiles(before, after, column=j)
     is_in_one_only = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
     for j in np.flatnonzero(is_in_one_only):
         effect.size[j], effect.p_value[j] = _compare_one_sided(
@@ -43,14 +36,28 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     return effect
 
 
+def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[float, float]:
+    """Return a column's stability index and p-value, in bins of equally many pooled quantiles."""
+    points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
+    values, n_points = np.unique(points, return_counts=True)
+    bins = assign_to_bins(n_points, _N_BINS)[np.searchsorted(values, points)]
+    n_bins = bins.max() + 1
+    old_fractions, new_fractions = (np.bincount(row, minlength=n_bins) / len(row) for row in bins)
+    return _compare_ordered_bins(
+        old_fractions * old.n_values[column], new_fractions * new.n_values[column]
+    )
+
+
 def _is_constant(columns: Columns) -> NDArray[np.bool_]:
     return np.asarray(columns.statistics.minimum == columns.statistics.maximum)
 
 
 def _compare_one_sided(n_rare: Array, n_rows: Array) -> tuple[float, float]:
     """Return the stability index and p-value of rare values that are all in one of two tables."""
-    shares = n_rows / n_rows.sum()
-    return stability_index(n_rare, n_rows)[0], float(np.prod(shares**n_rare))
+    index, _ = stability_index(n_rare, n_rows)
+    # Without drift, each rare value would fall into a table with this probability.
+    probabilities = n_rows / n_rows.sum()
+    return index, float(np.prod(probabilities**n_rare))
 
 
 def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
@@ -61,24 +68,27 @@ def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[fl
     # A category that a profile has not counted would seem to have disappeared.
     are_all_counted = aligned.sum().tolist() == n_values.tolist()
     if not are_all_counted or not n_values.all():
-        return _NOT_COMPARED
+        return NOT_COMPARED
     counts = aligned.to_numpy(np.int64)
-    counts = counts[2 * counts.sum(axis=1) <= counts.sum()]
+    is_dominant = 2 * counts.sum(axis=1) > counts.sum()
+    counts = counts[~is_dominant]
     are_ids = counts.sum(axis=0) < _MIN_ROWS_PER_CATEGORY * np.count_nonzero(counts, axis=0)
     if are_ids.all():
-        return _NOT_COMPARED
+        return NOT_COMPARED
     # Some categories grow by chance, so the rows that choose the bins must not also fill them.
     choosing = np.random.default_rng(0).binomial(counts, 0.5)
     filling = counts - choosing
     if len(counts) < 2 or not filling.any(axis=0).all():
-        return _NOT_COMPARED
+        return NOT_COMPARED
+
+    # Sort the categories by the smoothed fraction of their rows that are new.
     prior = counts[:, 1].sum() / counts.sum()
     new_fractions = (choosing[:, 1] + prior) / (choosing.sum(axis=1) + 1)
     filling = filling[np.argsort(new_fractions, kind="stable")]
     filling = filling[filling.any(axis=1)]
     bins = assign_to_bins(filling.sum(axis=1), _N_BINS)
-    histograms = np.array([np.bincount(bins, each) for each in filling.T], np.float64)
-    return _compare_ordered_bins(*histograms)
+    old, new = np.array([np.bincount(bins, column) for column in filling.T], np.float64)
+    return _compare_ordered_bins(old, new)
 
 
 def _compare_ordered_bins(old: Array, new: Array) -> tuple[float, float]:

@@ -67,12 +67,13 @@ class RawColumn:
     def has_numbers(self) -> bool:
         """Whether the values are numbers, even if they are categories such as postcodes."""
         is_number = np.isfinite(read_floats(self.counts.index.tolist()))
-        return self.family == "number" or 2 * self.counts[is_number].sum() > self.counts.sum()
+        are_mostly_numbers = 2 * self.counts[is_number].sum() > self.counts.sum()
+        return self.family == "number" or are_mostly_numbers
 
     def align_counts(self, other: RawColumn) -> pd.DataFrame:
         """Return the counts of both columns side by side, with a row for each category."""
         # As in `TableVectorizer`, spaces and leading zeros do not make another category.
-        both = [each.counts.groupby(plain_name).sum() for each in (self, other)]
+        both = [column.counts.groupby(plain_name).sum() for column in (self, other)]
         return pd.concat(both, axis=1, sort=True).fillna(0.0)
 
     def count_cycles(self, others: Iterable[RawColumn]) -> dict[str, pd.Series[int]]:
@@ -85,9 +86,13 @@ class RawColumn:
             local = pd.to_datetime(np.round(days * 86_400), unit="s")
             times = local.tz_localize(self.zone, ambiguous="NaT", nonexistent="NaT").dropna()
             days = as_days(times.tz_convert(None).to_numpy("M8[us]"))
-        weekdays = np.bincount((np.floor(days).astype(int) + 3) % 7, minlength=7)
-        hours = np.bincount(np.round(days * 86_400).astype(np.int64) // 3_600 % 24, minlength=24)
-        counts = {"weekday": pd.Series(weekdays, WEEKDAYS), "hour": pd.Series(hours)}
+        weekdays = (np.floor(days).astype(int) + 3) % 7  # Day 0 was a Thursday.
+        seconds = np.round(days * 86_400).astype(np.int64)
+        hours = seconds // 3_600 % 24
+        counts = {
+            "weekday": pd.Series(np.bincount(weekdays, minlength=7), WEEKDAYS),
+            "hour": pd.Series(np.bincount(hours, minlength=24)),
+        }
         span = self.days.maximum - self.days.minimum
         return {cycle: n for cycle, n in counts.items() if span >= _CYCLE_DAYS[cycle]}
 
@@ -98,7 +103,7 @@ def is_raw_table(X: Any) -> bool:
         return False
     if is_frame(X) and X.empty:
         raise DataError(f"data has shape {X.shape}, but needs at least one row and one column")
-    return not all(each.kind == "f" or isinstance(each, pd.SparseDtype) for each in X.dtypes)
+    return not all(dtype.kind == "f" or isinstance(dtype, pd.SparseDtype) for dtype in X.dtypes)
 
 
 def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
@@ -108,8 +113,10 @@ def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
     """
     column_names(table)  # raises on duplicate column names
     summary = summarize_table(table)
-    columns = {each.column: _describe(each, summary) for each in choose_encoders(summary, _OPTIONS)}
-    convert = partial(_as_numbers, {name: (c.family, c.form) for name, c in columns.items()})
+    choices = choose_encoders(summary, _OPTIONS)
+    columns = {choice.column: _describe(choice, summary) for choice in choices}
+    kinds = {name: (column.family, column.form) for name, column in columns.items()}
+    convert = partial(_as_numbers, kinds)
     if is_dask_frame(table):
         return map_partitions(convert, table, summary.partitions), columns
     return convert(table), columns
@@ -138,14 +145,18 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
             "time", form, zone=column.zone, days=times.days, sampled_days=sample[~np.isnan(sample)]
         )
     if column.numbers.n_finite + column.n_infinite == n_known:
+        # The vectorizer drops a column of numbers only if it is a constant or an id.
         is_id = column.numbers.minimum < column.numbers.maximum
         return RawColumn("id" if is_id else "number", ANY_FORM, column.is_id_like, counts)
-    if len(counts) == 1 and (number_form := guess_number_format(column.text)):
+    number_form = guess_number_format(column.text) if len(counts) == 1 else None
+    if number_form:
         return RawColumn("number", number_form, counts=counts)
-    return RawColumn("text" if encoder is None and len(counts) > 1 else "category", counts=counts)
+    is_text = encoder is None and len(counts) > 1
+    return RawColumn("text" if is_text else "category", counts=counts)
 
 
-def _as_numbers(kinds: Mapping[str, tuple[str, Any]], part: pd.DataFrame) -> Any:
+def _as_numbers(kinds: Mapping[str, tuple[str, Any]], part: pd.DataFrame) -> pd.DataFrame:
+    """Convert a partition to floats. ``kinds`` has the family and the format of each column."""
     numbers = {}
     for j, (name, (family, form)) in enumerate(kinds.items()):
         column = part.iloc[:, j]

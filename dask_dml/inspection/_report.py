@@ -10,6 +10,7 @@ from importlib.resources import files
 from typing import Any
 
 import numpy as np
+from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.dtypes import default_names
@@ -36,7 +37,7 @@ _MAX_FEATURES = 100
 
 
 def write_report(
-    model: Any,
+    model: BaseEstimator,
     path: str | os.PathLike[str],
     X: Any = None,
     y: Any = None,
@@ -120,17 +121,17 @@ def write_report(
     report: dict[str, Any] = {
         "model": name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
-        "chosen": {name: str(v) for name, v in getattr(model, "best_params_", {}).items()},
+        "chosen": {key: str(value) for key, value in getattr(model, "best_params_", {}).items()},
         **_describe_predictions(steps.outputs),
         "features": _select_top_features(steps),
         "version": __version__,
     }
     if X is not None:
         target = y if isinstance(y, str) else getattr(y, "name", None)
-        report["results"] = _test_model(
-            _Subject(model, str(target or "y"), n_fitted, pos_label), X, y, sample_weight
-        )
-        title = title or (f"Predictions of {target}" if target else None)
+        subject = _Subject(model, str(target or "y"), n_fitted, pos_label)
+        report["results"] = _test_model(subject, X, y, sample_weight)
+        if target and not title:
+            title = f"Predictions of {target}"
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
     report["title"] = title or f"Report on {name}"
@@ -167,7 +168,7 @@ def _describe_predictions(outputs: Outputs) -> dict[str, Any]:
 class _Subject:
     """The model of a report. It is wrapped so that its runtime does not decide where to test it."""
 
-    model: Any
+    model: BaseEstimator
     target: str  # the name of the target
     n_fitted: int | None  # the number of training samples, if known
     pos_label: Label | None
@@ -177,7 +178,7 @@ class _Subject:
 def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
     """Return the report's results on the test set."""
     results, sample = run_test_pass(
-        subject.model, X, y, sample_weight, subject.target, subject.pos_label
+        subject.model, X, y, sample_weight, target_name=subject.target, pos_label=subject.pos_label
     )
     if sample is None:
         return results
@@ -187,7 +188,7 @@ def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[s
         importance = compute_feature_importance(
             FittedSteps(subject.model, subject.pos_label), sample, subject.n_fitted
         )
-    return results if importance is None else results | {"drivers": importance}
+    return results | {"drivers": importance}
 
 
 def _get_feature_names(steps: FittedSteps) -> Any:
@@ -196,7 +197,7 @@ def _get_feature_names(steps: FittedSteps) -> Any:
         return steps.last.feature_names_in_
     # A scikit-learn estimator records no names if it is given an array or a sparse matrix.
     names = None
-    for step in steps.first:
+    for step in steps.transformers:
         try:
             names = step.get_feature_names_out(names)
         except (AttributeError, ValueError):  # the step cannot name its output
@@ -221,9 +222,9 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
         names = default_names(weights.shape[1])
     labels = getattr(model, "classes_", np.arange(len(weights)))
     order = np.argsort(-np.abs(weights), axis=None)[:_MAX_FEATURES]
-    indices = zip(*np.unravel_index(order, weights.shape), strict=True)
-    values = [
-        (str(names[j]) if len(weights) == 1 else f"{labels[i]}: {names[j]}", float(weights[i, j]))
-        for i, j in indices
-    ]
+    values = []
+    for position in order:
+        row, column = np.unravel_index(position, weights.shape)
+        name = str(names[column]) if len(weights) == 1 else f"{labels[row]}: {names[column]}"
+        values.append((name, float(weights[row, column])))
     return {"title": title, "kind": kind, "values": values}
