@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 import time
 import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from inspect import signature
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 from sklearn import get_config
-from sklearn.base import clone
+from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 
@@ -41,18 +41,26 @@ def as_indices(rows: Any) -> NDArray[np.intp]:
     return np.flatnonzero(rows) if rows.dtype == bool else rows
 
 
+class CandidateSteps(NamedTuple):
+    """A candidate's named transformers, if it is a pipeline, and its final estimator."""
+
+    transformers: list[tuple[str, BaseEstimator]]
+    last: BaseEstimator
+
+
 @dataclass(frozen=True, eq=False)
 class CandidateFit:
     """One candidate and one split: fit on the training set, then score on the test set."""
 
-    estimator: Any
+    estimator: BaseEstimator
     X: Any
     y: Any
     options: dict[str, Any]  # arguments of `fit_and_score`
 
     def run(self) -> dict[str, Any]:
         """Fit and score the candidate on its own, with scikit-learn's code."""
-        options = self.options | dict(zip(("train", "test"), self.split, strict=True))
+        train, test = self.split
+        options = self.options | {"train": train, "test": test}
         if self.is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
         return fit_and_score(self.estimator, self.X, self.y, **options)
@@ -67,8 +75,10 @@ class CandidateFit:
         seeds = {}
         for name, value in parameters.items():
             step, _, parameter = name.rpartition("__")
-            is_unseeded = parameter == "random_state" and value is None
-            if is_unseeded and _uses_global_generator(type(parameters.get(step, estimator))):
+            if parameter != "random_state" or value is not None:
+                continue
+            step_class = type(parameters.get(step, estimator))
+            if _uses_global_generator(step_class):
                 seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
         return replace(self, options=self.options | {"parameters": self.parameters | seeds})
 
@@ -110,71 +120,81 @@ class CandidateFit:
         model.
         """
         options = self.options
-        is_routed = get_config()["enable_metadata_routing"] and self.last_step
-        return (
-            is_standard_scorer(options["scorer"])
-            and not options.get("return_estimator")
-            and options["verbose"] <= 1  # at higher levels, each fit prints its result
-            and not has_callbacks(options.get("caller"))
-            and "steps" not in self.parameters
-            # With metadata routing, we cannot tell from a parameter's name which pipeline step
-            # should receive it.
-            and not (is_routed and (options["fit_params"] or options["score_params"]))
-        )
+        if not is_standard_scorer(options["scorer"]) or options.get("return_estimator"):
+            return False
+        reports_each_fit = options["verbose"] > 1 or has_callbacks(options.get("caller"))
+        replaces_steps = "steps" in self.parameters
+        if reports_each_fit or replaces_steps:
+            return False
+        # With metadata routing, we cannot tell from a parameter's name which pipeline step should
+        # receive it.
+        is_routed = get_config()["enable_metadata_routing"] and type(self.estimator) is Pipeline
+        has_metadata = bool(options["fit_params"] or options["score_params"])
+        return not (is_routed and has_metadata)
 
     @property
     def is_linear(self) -> bool:
         """Whether the last step is a linear model that can be fitted jointly with others."""
-        return bool(get_penalty_parameters(self.build_steps(self.parameters)[1]))
+        return bool(get_penalty_parameters(self.build_steps(self.parameters).last))
 
     @property
     def suits_a_task(self) -> bool:
         """Whether the candidate is from another library, and none of it has to run here."""
         estimator = self._configure(self.parameters)
-        parameters = estimator.get_params().items()
-        return not (
-            takes_lazy_data(estimator)
-            or self.is_lazy
-            or has_callbacks(self.options.get("caller"))
-            or any(name.endswith("callbacks") and value for name, value in parameters)
-        )
+        if takes_lazy_data(estimator) or self.is_lazy:
+            return False
+        if has_callbacks(self.options.get("caller")):
+            return False
+        parameters = estimator.get_params()
+        return not any(name.endswith("callbacks") and value for name, value in parameters.items())
 
     @property
-    def last_step(self) -> str:
+    def last_step_prefix(self) -> str:
         """The parameter prefix of a pipeline's last step, or "" for a plain estimator."""
-        return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
+        if type(self.estimator) is not Pipeline:
+            return ""
+        name, _ = self.estimator.steps[-1]
+        return f"{name}__"
 
-    def split_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    def split_parameters(self, names: Sequence[str] = ()) -> tuple[dict[str, Any], dict[str, Any]]:
         """Split the candidate's parameters into those of the pipeline's last step and the rest.
 
         The first dict has the step's prefix removed from its keys. If ``names`` are given, it holds
         only those parameters, and the step's other parameters go into the second dict.
         """
-        own = {
-            name.removeprefix(self.last_step): value
-            for name, value in self.parameters.items()
-            if name.startswith(self.last_step)
-            and (not names or name.removeprefix(self.last_step) in names)
-        }
-        others = self.parameters.keys() - {self.last_step + name for name in own}
-        return own, {name: self.parameters[name] for name in sorted(others)}
+        prefix = self.last_step_prefix
+        of_last_step = {}
+        others = {}
+        for name, value in self.parameters.items():
+            short_name = name.removeprefix(prefix)
+            is_wanted = not names or short_name in names
+            if name.startswith(prefix) and is_wanted:
+                of_last_step[short_name] = value
+            else:
+                others[name] = value
+        return of_last_step, dict(sorted(others.items()))
 
-    def build_steps(self, parameters: Mapping[str, Any]) -> tuple[list[Any], Any]:
+    def build_steps(self, parameters: Mapping[str, Any]) -> CandidateSteps:
         """Clone the estimator with ``parameters``, and return its transformers and last step."""
         estimator = self._configure(parameters)
-        *steps, (_, last) = estimator.steps if type(estimator) is Pipeline else [("", estimator)]
-        return [step for step in steps if step[1] not in (None, "passthrough")], last
+        if type(estimator) is not Pipeline:
+            return CandidateSteps(transformers=[], last=estimator)
+        *steps, (_, last) = estimator.steps
+        transformers = [(name, step) for name, step in steps if step not in (None, "passthrough")]
+        return CandidateSteps(transformers, last)
 
     def describe(self) -> list[Any]:
         """Return everything that determines the result of this fit, except the data."""
         estimator = self._configure(self.parameters)
         scorer = self.options["scorer"]
         ignored = ("callbacks", "checkpoint", "runtime")
-        given = sorted(estimator.get_params().items())
-        settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in ignored]
+        parameters = sorted(estimator.get_params().items())
+        settings = [
+            (name, value) for name, value in parameters if name.rpartition("__")[2] not in ignored
+        ]
         return [type(estimator), settings, get_scorers(scorer) or scorer, *self.split]
 
-    def _configure(self, parameters: Mapping[str, Any]) -> Any:
+    def _configure(self, parameters: Mapping[str, Any]) -> BaseEstimator:
         estimator = clone(self.estimator)
         return estimator.set_params(**clone(parameters, safe=False)) if parameters else estimator
 
@@ -229,11 +249,14 @@ class LastStepFit(CandidateFit):
 
         for name, (features, rows) in scored.items():
             if result["fit_error"]:
-                result[name] = dict.fromkeys(get_scorers(scorer) or (), error_score) or error_score
+                scorers = get_scorers(scorer)
+                result[name] = dict.fromkeys(scorers, error_score) if scorers else error_score
             else:
                 X, y, params = self._select_arguments(features, rows, "score_params")
                 adapted = adapt_to_lazy_data(scorer) if self.is_lazy else scorer
-                result[name] = score_fitted(model, X, y, adapted, params, error_score)
+                result[name] = score_fitted(
+                    model, X, y, scorer=adapted, params=params, error_score=error_score
+                )
         result["fit_time"] = fitted_s - started_s
         result["score_time"] = time.perf_counter() - fitted_s
         return result
@@ -248,10 +271,12 @@ class LastStepFit(CandidateFit):
 
 
 def select_target(y: Any, rows: NDArray[np.intp]) -> Any:
+    """Return some rows of a target, which is None for an unsupervised model."""
     return None if y is None else safe_indexing(y, rows)
 
 
 def get_split_key(fit: CandidateFit) -> tuple[int, int]:
+    """Identify a fit's split. scikit-learn gives all candidates the very same index arrays."""
     return id(fit.options["train"]), id(fit.options["test"])
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 import dask
-from distributed import Future, KilledWorker, as_completed
+from distributed import Client, Future, KilledWorker, as_completed
 from sklearn import config_context, get_config
 
 from dask_dml._data.compute import key_about
@@ -40,36 +40,11 @@ def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, 
     """
     with using_cluster() as client, ExitStack() as stack:
         assert client is not None
-        shared: dict[int, Future[Any]] = {}
-
-        def submit(key: Hashable, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
-            call = pack_call(function, arguments, Future)
-            future: Future[Any] = client.submit(*call, key=key, pure=False)
-            stack.callback(future.release)
-            return future
-
-        def share(value: Any) -> Any:
-            """Send a value that many fits need only once, as a task that Dask can repeat."""
-            if id(value) not in shared:
-                shared[id(value)] = submit(
-                    key_about("search-data", "the data of the search"), unchanged, value
-                )
-            return shared[id(value)]
-
-        numbers = {}
-        # Dask warns about large tasks, but the data is in this process and has to be sent somehow.
-        with dask.config.set({"distributed.admin.large-graph-warning-threshold": "1 PB"}):
-            try:
-                for number, fit in enumerate(fits):
-                    large = {name: share(fit.options[name]) for name in _LARGE_OPTIONS}
-                    sent = replace(fit, X=share(fit.X), y=share(fit.y), options=fit.options | large)
-                    key = key_about("search-fit", fit.name)
-                    numbers[submit(key, _run_in_task, sent, get_config())] = number
-            except (pickle.PicklingError, TypeError) as error:
-                logger.warning(
-                    "the search runs in this process, as it cannot be pickled: %s", error
-                )
-                return
+        try:
+            numbers = _submit_fits(client, fits, stack)
+        except (pickle.PicklingError, TypeError) as error:
+            logger.warning("the search runs in this process, as it cannot be pickled: %s", error)
+            return
         completed = as_completed(numbers, loop=client.loop)
         for _ in numbers:
             future = client.sync(anext, completed)  # Unlike `next`, this has the scope's deadline.
@@ -88,6 +63,36 @@ def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, 
             for message, category in caught:
                 warn_at_call_site(message, category)
             yield number, result
+
+
+def _submit_fits(
+    client: Client, fits: Sequence[CandidateFit], stack: ExitStack
+) -> dict[Future[Any], int]:
+    """Submit the fits, and map each future to its fit's index. ``stack`` releases all futures."""
+    sent_by_id: dict[int, Future[Any]] = {}
+
+    def submit(key: Hashable, function: Callable[..., Any], *arguments: object) -> Future[Any]:
+        call = pack_call(function, arguments, Future)
+        future: Future[Any] = client.submit(*call, key=key, pure=False)
+        stack.callback(future.release)
+        return future
+
+    def send_once(value: object) -> Future[Any]:
+        """Send a value that many fits need, as a task that Dask can repeat."""
+        if id(value) not in sent_by_id:
+            key = key_about("search-data", "the data of the search")
+            sent_by_id[id(value)] = submit(key, unchanged, value)
+        return sent_by_id[id(value)]
+
+    numbers = {}
+    # Dask warns about large tasks, but the data is in this process and has to be sent somehow.
+    with dask.config.set({"distributed.admin.large-graph-warning-threshold": "1 PB"}):
+        for number, fit in enumerate(fits):
+            large = {name: send_once(fit.options[name]) for name in _LARGE_OPTIONS}
+            sent = replace(fit, X=send_once(fit.X), y=send_once(fit.y), options=fit.options | large)
+            future = submit(key_about("search-fit", fit.name), _run_in_task, sent, get_config())
+            numbers[future] = number
+    return numbers
 
 
 def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:

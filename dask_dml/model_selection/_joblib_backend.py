@@ -14,7 +14,7 @@ unchanged. All others, including subclasses of known ones, go through scikit-lea
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -48,24 +48,30 @@ _PENALTIES = ("C", "alpha", "l1_ratio")
 class _Batch:
     """A batch of calls submitted by joblib, and its results once they are available."""
 
-    batch: Any
+    calls: Any
     finish: Callable[[Any], None]
     results: list[Any] | None = None
 
     @property
     def fit(self) -> CandidateFit | None:
-        """The fit that this job runs, or None if the job is not a single fit of a search."""
-        (function, rows, options), *others = self.batch.items
+        """The fit that this batch runs, or None if the batch is not a single fit of a search."""
+        (function, arguments, options), *others = self.calls.items
         if others or not is_fit_and_score(function):
             return None
-        estimator, X, y = rows
+        estimator, X, y = arguments
         return CandidateFit(estimator, X, y, options)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the batch's fit has ended with an error."""
+        return bool(self.results and self.results[0]["fit_error"])
 
 
 class SharedPasses(ParallelBackendBase):
     """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
 
-    uses_threads = supports_sharedmem = True
+    uses_threads = True
+    supports_sharedmem = True
     # Zero marks an unset n_jobs. The joblib backend that runs the separate fits then applies its
     # own default.
     default_n_jobs = 0
@@ -79,7 +85,7 @@ class SharedPasses(ParallelBackendBase):
         # the last digits of a joint fit depend on its members.
         self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
-        # If all fits of the latest batch failed, this is the first fit; otherwise it is None.
+        # If all fits of the latest run failed, this is the first fit; otherwise it is None.
         self.failed: CandidateFit | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -93,77 +99,80 @@ class SharedPasses(ParallelBackendBase):
         return _N_JOBS
 
     def submit(self, func: Any, callback: Any = None) -> _Batch:
-        """Queue a job. Nothing runs until joblib asks for the first result."""
+        """Queue a batch. Nothing runs until joblib asks for the first result."""
         self._waiting.append(_Batch(func, callback))
         return self._waiting[-1]
 
     def retrieve_result(self, out: _Batch, timeout: float | None = None) -> list[Any]:
-        """Return the results of a job, first running all queued jobs if necessary."""
+        """Return the results of a batch, first running all queued batches if necessary."""
         if out.results is None:
             waiting = self._waiting
             self._waiting = []
             try:
                 self._run(waiting)
             except BaseException:
-                # The jobs would otherwise keep the data alive until the next garbage collection.
-                for job in waiting:
-                    vars(job).clear()
+                # The batches would keep the data alive until the next garbage collection.
+                for batch in waiting:
+                    vars(batch).clear()
                 raise
-        out.results = out.results or out.batch()
+        if not out.results:  # The batch is not a fit of a search.
+            out.results = out.calls()
         out.finish(out)
         results = out.results
-        # joblib and the job form a reference cycle, which would keep the data alive.
+        # joblib and the batch form a reference cycle, which would keep the data alive.
         vars(out).clear()
         return results
 
-    def _run(self, jobs: list[_Batch]) -> None:
-        """Run the jobs, sharing as much work between them as possible.
+    def _run(self, batches: list[_Batch]) -> None:
+        """Run the batches, sharing as much work between them as possible.
 
         Linear models that can be fitted jointly go first, then candidates that can reuse the same
         transformed data. The remaining fits run separately.
         """
-        fits = {job: fit for job in jobs if (fit := job.fit) is not None}
+        fits = {batch: fit for batch in batches if (fit := batch.fit) is not None}
         self._stored = {}
         if self._store is not None:
-            for job, fit in fits.items():
+            for batch, fit in fits.items():
                 if (result := self._store.read(fit.describe())) is not None:
-                    self._stored[job] = result
+                    self._stored[batch] = result
         with parallel_config(backend=self._fallback_backend):
-            sharing = {job: fit for job, fit in fits.items() if fit.may_share}
+            sharing = {batch: fit for batch, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
             for group in _group_fits(sharing, by_split=True):
                 if not self._are_stored(group):
-                    self._run_split({job: fits[job] for job in group})
+                    self._run_split({batch: fits[batch] for batch in group})
             self._run_separately(fits)
-        have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
-        self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
+        have_all_failed = all(batch.has_failed for batch in fits)
+        self.failed = next(iter(fits.values()), None) if have_all_failed else None
 
     def _run_split(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run fits that have the same split and transformers, if they have work to share."""
         with ExitStack() as stack:
-            if shared := transform_once([*fits.values()], stack):
+            if shared := transform_once(list(fits.values()), stack):
                 last_steps = dict(zip(fits, shared, strict=True))
                 self._run_together(join_features(last_steps))
                 self._run_separately(last_steps)
 
     def _run_together(self, fits: Mapping[_Batch, CandidateFit]) -> None:
-        linear = {job: fit for job, fit in fits.items() if job.results is None and fit.is_linear}
-        for group in _group_fits(linear, *_PENALTIES):
+        linear = {
+            batch: fit for batch, fit in fits.items() if batch.results is None and fit.is_linear
+        }
+        for group in _group_fits(linear, _PENALTIES):
             if self._are_stored(group):
                 self._adopt_stored(group)
-            elif results := fit_together([fits[job] for job in group]):
-                by_job = dict(zip(group, results, strict=True))
-                missing = [job for job in group if job not in self._stored]
-                self._finish(missing, [by_job[job] for job in missing])
+            elif results := fit_together([fits[batch] for batch in group]):
+                by_batch = dict(zip(group, results, strict=True))
+                missing = [batch for batch in group if batch not in self._stored]
+                self._finish(missing, [by_batch[batch] for batch in missing])
                 self._adopt_stored(group)
 
-    def _are_stored(self, jobs: Iterable[_Batch]) -> bool:
-        return all(job in self._stored for job in jobs)
+    def _are_stored(self, batches: Iterable[_Batch]) -> bool:
+        return all(batch in self._stored for batch in batches)
 
-    def _adopt_stored(self, jobs: Iterable[_Batch]) -> None:
-        for job in jobs:
-            if job in self._stored:
-                job.results = [self._stored.pop(job)]
+    def _adopt_stored(self, batches: Iterable[_Batch]) -> None:
+        for batch in batches:
+            if batch in self._stored:
+                batch.results = [self._stored.pop(batch)]
 
     def _run_separately(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run each unfinished fit by itself.
@@ -173,31 +182,38 @@ class SharedPasses(ParallelBackendBase):
         """
         self._adopt_stored(fits)
         may_use_tasks = self._n_jobs != 1 and not is_in_task() and cluster_client() is not None
-        suitable = {job: fit for job, fit in fits.items() if may_use_tasks and fit.suits_a_task}
-        if suitable:
-            # Finished fits draw their seeds too, so that a resumed search draws the same ones.
-            seeded = {job: fit.with_seeds() for job, fit in suitable.items()}
-            as_tasks = [job for job in seeded if job.results is None]
-            for number, result in run_as_tasks([seeded[job] for job in as_tasks]):
-                self._finish([as_tasks[number]], [result])
-        pending = [job for job in fits if job.results is None]
+        if may_use_tasks:
+            self._run_on_cluster(fits)
+        pending = [batch for batch in fits if batch.results is None]
         # Lazy data requires threads: other processes have no Dask client, and each would receive a
         # copy of the cached data. A driver on a worker is not allowed to start processes.
-        if current_driver() or any(fits[job].is_lazy for job in pending):
+        if current_driver() or any(fits[batch].is_lazy for batch in pending):
             # The context holds the current client, and joblib's threads do not inherit it.
-            calls = [delayed(copy_context().run)(fits[job].run) for job in pending]
+            calls = [delayed(copy_context().run)(fits[batch].run) for batch in pending]
             run = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
         else:
-            calls = [delayed(fits[job].run)() for job in pending]
+            calls = [delayed(fits[batch].run)() for batch in pending]
             run = Parallel(self._n_jobs, return_as="generator")
         self._finish(pending, run(calls))
 
-    def _finish(self, jobs: Sequence[_Batch], results: Any) -> None:
-        for job, result in zip(jobs, results, strict=True):
+    def _run_on_cluster(self, fits: Mapping[_Batch, CandidateFit]) -> None:
+        """Run those of the unfinished fits that can be tasks."""
+        suitable = [batch for batch, fit in fits.items() if fit.suits_a_task]
+        if not suitable:
+            return
+        # Finished fits draw their seeds too, so that a resumed search draws the same ones.
+        seeded = {batch: fits[batch].with_seeds() for batch in suitable}
+        pending = [batch for batch in suitable if batch.results is None]
+        for number, result in run_as_tasks([seeded[batch] for batch in pending]):
+            self._finish([pending[number]], [result])
+
+    def _finish(self, batches: Sequence[_Batch], results: Iterable[dict[str, Any]]) -> None:
+        for batch, result in zip(batches, results, strict=True):
             if (driver := current_driver()) is not None:
                 driver.record_progress()
-            job.results = [result]
-            if self._store is not None and (fit := job.fit) and not result["fit_error"]:
+            batch.results = [result]
+            fit = batch.fit
+            if self._store is not None and fit is not None and not batch.has_failed:
                 self._store.write(fit.describe(), result)
 
 
@@ -205,7 +221,7 @@ register_parallel_backend("dask_dml", SharedPasses)
 
 
 def _group_fits(
-    fits: Mapping[_Batch, CandidateFit], *names: str, by_split: bool = False
+    fits: Mapping[_Batch, CandidateFit], names: Sequence[str] = (), *, by_split: bool = False
 ) -> Iterator[list[_Batch]]:
     """Group the unfinished fits that differ only in the named parameters of the last step.
 
@@ -213,10 +229,12 @@ def _group_fits(
     ``by_split``, they must also use the same split.
     """
     groups = defaultdict(list)
-    for job, fit in fits.items():
-        if job.results is None:
-            rows = id(fit.X), id(fit.y), get_split_key(fit) if by_split else None
-            others = fit.split_parameters(*names)[1]
-            key: Hashable = *rows, *((name, id(value)) for name, value in others.items())
-            groups[key].append(job)
+    for batch, fit in fits.items():
+        if batch.results is not None:
+            continue
+        _, others = fit.split_parameters(names)
+        # Values are compared by identity, because they need not be hashable.
+        parameter_ids = tuple((name, id(value)) for name, value in others.items())
+        split_key = get_split_key(fit) if by_split else None
+        groups[id(fit.X), id(fit.y), split_key, parameter_ids].append(batch)
     yield from groups.values()

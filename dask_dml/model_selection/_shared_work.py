@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import dask.array as da
 import numpy as np
@@ -14,7 +14,8 @@ import sklearn.compose
 import sklearn.feature_extraction.text
 import sklearn.impute
 import sklearn.preprocessing
-from sklearn.base import clone
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, clone
 from sklearn.metrics import get_scorer
 from sklearn.pipeline import Pipeline
 from sklearn.utils import get_tags
@@ -33,6 +34,7 @@ from dask_dml._data.dask_arrays import with_known_chunks
 from dask_dml._data.indexing import DatasetRows, select_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.operations import stack_rows
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text
 from dask_dml.linear_model._penalty_search import (
@@ -43,6 +45,7 @@ from dask_dml.linear_model._penalty_search import (
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
+    CandidateSteps,
     LastStepFit,
     SplitFeatures,
     get_split_key,
@@ -83,58 +86,120 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     """
     started_s = time.perf_counter()
     first = fits[0]
-    options = fits[0].options
-    steps, last = first.build_steps(first.parameters)
+    options = first.options
+    steps = first.build_steps(first.parameters)
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
     splits = {get_split_key(fit): fit.split for fit in fits}
-    fit_params = options["fit_params"] or {}
-    weight_name = f"{first.last_step}sample_weight"
-    is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
-    # If X is a dataset with sample weights, the estimator's `fit` and `score` use them by default.
-    own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
-    weight = own_weight if fit_params.get(weight_name) is None else fit_params[weight_name]
-    score_weight = (options["score_params"] or {}).get("sample_weight")
-    if score_weight is None and is_passthrough_scorer(options["scorer"]) and not steps:
-        score_weight = own_weight
-    if (
-        options["return_train_score"]
-        or not {*fit_params} <= {weight_name}
-        or not {*(options["score_params"] or {})} <= {"sample_weight"}
-        or (score_weight is not None and score_weight is not weight)
-        or (own_weight is not None and steps and fit_params.get(weight_name) is None)
-        or len(fits) != len(candidates) * len(splits)
-        or (steps and not (is_scaled and _is_row_wise(steps[0][1]) and last.fit_intercept))
-    ):
+    is_full_grid = len(fits) == len(candidates) * len(splits)
+    if options["return_train_score"] or not is_full_grid or not _can_transform_all_folds(steps):
+        return None
+    weights = _select_joint_weights(first, has_transformers=bool(steps.transformers))
+    if weights is None:
         return None
 
-    def score(fitted: Any, X: Any, y: Any, weights: Any) -> Any:
-        params = {} if score_weight is None else {"sample_weight": weights}
-        return score_fitted(fitted, X, y, options["scorer"], params, options["error_score"])
+    def score(fitted: BaseEstimator, X: Any, y: Any, sample_weight: Array) -> Any:
+        params = {"sample_weight": sample_weight} if weights.is_score_weighted else {}
+        return score_fitted(
+            fitted,
+            X,
+            y,
+            scorer=options["scorer"],
+            params=params,
+            error_score=options["error_score"],
+        )
 
-    metric = _summed_metric(options["scorer"]) if score_weight is weight else None
-    models = [fit.build_steps(fit.parameters)[1] for fit in candidates.values()]
+    are_weighted_alike = weights.is_score_weighted == weights.is_fit_weighted
+    metric = _summed_metric(options["scorer"]) if are_weighted_alike else None
+    models = [fit.build_steps(fit.parameters).last for fit in candidates.values()]
     models = [model.set_params(checkpoint=None) for model in models]
-    X = first.X
-    scale = None
     try:
-        if steps:
-            scaler = clone(steps[0][1])
-            X = scaler.fit_transform(X)
-            scale = scaler.scale_
-        rows = X, first.y, fit_params.get(weight_name)
-        search = partial(search_penalties, models, rows, [*splits.values()], metric, score, scale)
+        X, scale = _apply_scaler(steps, first.X)
+        search = partial(
+            search_penalties,
+            models,
+            rows=(X, first.y, weights.passed_to_fit),
+            splits=list(splits.values()),
+            metric=metric,
+            score=score,
+            scale=scale,
+        )
         scores = call_with_rollback(models[0], search)
     except (ValueError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None
-    seconds = (time.perf_counter() - started_s) / len(fits)
+
+    fit_time_s = (time.perf_counter() - started_s) / len(fits)
     results = []
     for fit in fits:
-        split_scores = scores[[*splits].index(get_split_key(fit))]
-        own = split_scores[[*candidates].index(id(fit.options["parameters"]))]
-        result = {"fit_time": seconds, "score_time": 0.0, "fit_error": None, "test_scores": own}
-        results.append(result | {"n_test_samples": len(fit.split[1])})
+        split_index = list(splits).index(get_split_key(fit))
+        candidate_index = list(candidates).index(id(fit.options["parameters"]))
+        _, test = fit.split
+        result = {
+            "fit_time": fit_time_s,
+            "score_time": 0.0,
+            "fit_error": None,
+            "test_scores": scores[split_index][candidate_index],
+            "n_test_samples": len(test),
+        }
+        results.append(result)
     return results
+
+
+def _can_transform_all_folds(steps: CandidateSteps) -> bool:
+    """Whether there is at most a scaler, whose shift the model's intercept can absorb."""
+    if not steps.transformers:
+        return True
+    (_, first), *others = steps.transformers
+    is_lone_scaler = type(first) is preprocessing.StandardScaler and not others
+    return is_lone_scaler and _is_row_wise(first) and bool(steps.last.fit_intercept)
+
+
+def _apply_scaler(steps: CandidateSteps, X: Any) -> tuple[Any, Array | None]:
+    """Return the scaled X and the scale of each feature, or X and None if there is no scaler."""
+    if not steps.transformers:
+        return X, None
+    _, template = steps.transformers[0]
+    scaler = clone(template)
+    scaled = scaler.fit_transform(X)
+    return scaled, scaler.scale_
+
+
+class _JointWeights(NamedTuple):
+    """How a joint fit uses its single set of sample weights."""
+
+    passed_to_fit: Any  # None if there are no weights, or they are those of a dataset
+    is_fit_weighted: bool
+    is_score_weighted: bool
+
+
+def _select_joint_weights(fit: CandidateFit, has_transformers: bool) -> _JointWeights | None:
+    """Return the weights for a joint fit, or None if it could not honor the fit's metadata."""
+    fit_params = dict(fit.options["fit_params"] or {})
+    score_params = dict(fit.options["score_params"] or {})
+    passed_to_fit = fit_params.pop(f"{fit.last_step_prefix}sample_weight", None)
+    score_weight = score_params.pop("sample_weight", None)
+    has_other_metadata = bool(fit_params or score_params)
+    if has_other_metadata:
+        return None
+
+    # If X is a dataset with sample weights, the estimator's `fit` and `score` use them by default.
+    dataset_weight = getattr(open_rows(fit.X).dataset, "sample_weight", None)
+    uses_dataset_weight = passed_to_fit is None and dataset_weight is not None
+    if uses_dataset_weight and has_transformers:
+        return None
+    fit_weight = dataset_weight if uses_dataset_weight else passed_to_fit
+    model_scores_dataset = is_passthrough_scorer(fit.options["scorer"]) and not has_transformers
+    if score_weight is None and model_scores_dataset:
+        score_weight = dataset_weight
+
+    is_score_weighted = score_weight is not None
+    if is_score_weighted and score_weight is not fit_weight:
+        return None
+    return _JointWeights(
+        passed_to_fit=passed_to_fit,
+        is_fit_weighted=fit_weight is not None,
+        is_score_weighted=is_score_weighted,
+    )
 
 
 def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[LastStepFit] | None:
@@ -145,85 +210,103 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
     if the fits have no work to share.
     """
     first = fits[0]
-    options = fits[0].options
-    steps, last = first.build_steps(first.split_parameters()[1])
-    prefix = first.last_step
-    fit_params = options["fit_params"] or {}
-    if (
-        len(fits) == 1
-        or not (steps or get_penalty_parameters(last))
-        or not all(_is_row_wise(step) for _, step in steps)
-        or not hasattr(last, "__sklearn_tags__")
-        # A pairwise estimator would mistake the features for a precomputed kernel matrix.
-        or get_tags(last).input_tags.pairwise
-        or (first.is_lazy and not takes_lazy_data([steps, last]))
-        or not all(name.startswith(prefix) for name in fit_params)
-    ):
+    _, common_parameters = first.split_parameters()
+    steps = first.build_steps(common_parameters)
+    if len(fits) == 1 or not _can_share_features(first, steps):
         return None
+
     train, test = first.split
-    scored = [test, train] if options["return_train_score"] else [test]
+    scored = [test, train] if first.options["return_train_score"] else [test]
     try:
         features = [safe_indexing(first.X, rows) for rows in (train, *scored)]
-        if steps:
-            pipeline = clone(Pipeline(steps))
+        if steps.transformers:
+            pipeline = clone(Pipeline(steps.transformers))
             fitted_on = pipeline.fit_transform(features[0], select_target(first.y, train))
             features = [fitted_on, *map(pipeline.transform, features[1:])]
-        X = SplitFeatures(*stack.enter_context(cache_data(*features)))
+        cached = stack.enter_context(cache_data(*features))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None
-    fit_params = {name.removeprefix(prefix): value for name, value in fit_params.items()}
+
+    X = SplitFeatures(*cached)
     n_rows = num_samples(first.X)
-    return [
-        LastStepFit(
-            estimator=clone(last),
-            X=X,
-            y=first.y,
-            options=fit.options
-            | {"fit_params": fit_params, "parameters": fit.split_parameters()[0]},
-            n_rows=n_rows,
+    fit_params = {
+        name.removeprefix(first.last_step_prefix): value
+        for name, value in (first.options["fit_params"] or {}).items()
+    }
+    last_step_fits = []
+    for fit in fits:
+        parameters, _ = fit.split_parameters()
+        options = fit.options | {"fit_params": fit_params, "parameters": parameters}
+        last_step_fits.append(
+            LastStepFit(clone(steps.last), X=X, y=first.y, options=options, n_rows=n_rows)
         )
-        for fit in fits
-    ]
+    return last_step_fits
+
+
+def _can_share_features(fit: CandidateFit, steps: CandidateSteps) -> bool:
+    """Whether fitting the last step on cached features saves work, and gives the same result."""
+    transformers, last = steps
+    saves_work = bool(transformers or get_penalty_parameters(last))
+    if not saves_work or not all(_is_row_wise(step) for _, step in transformers):
+        return False
+    # A pairwise estimator would mistake the features for a precomputed kernel matrix.
+    may_be_pairwise = not hasattr(last, "__sklearn_tags__") or get_tags(last).input_tags.pairwise
+    if may_be_pairwise:
+        return False
+    if fit.is_lazy and not takes_lazy_data([transformers, last]):
+        return False
+    # The shared transformers are fitted without metadata.
+    fit_params = fit.options["fit_params"] or {}
+    return all(name.startswith(fit.last_step_prefix) for name in fit_params)
 
 
 def join_features(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
     """Restate the linear fits on one matrix for a joint fit: training rows, then test rows."""
-    linear = {job: fit for job, fit in fits.items() if fit.is_linear}
+    linear = {key: fit for key, fit in fits.items() if fit.is_linear}
     first = next(iter(linear.values()), None)
     if first is None or first.options["return_train_score"]:
         return {}
     train, test = first.split
     rows = np.concatenate([train, test])
-    # `fit_together` tells by identity whether the fit and the scorer have the same weights.
-    metadata = {option: first.options[option] or {} for option in ("fit_params", "score_params")}
-    distinct = {str(id(value)): value for each in metadata.values() for value in each.values()}
     try:
         X = _stack_features([first.X.train, first.X.test])
-        y, *values = to_memory(first.y, *distinct.values())
-        y = select_target(y, rows)
-        selected = index_metadata(
-            range(first.n_rows), dict(zip(distinct, values, strict=True)), rows
-        )
+        y, metadata = _select_target_and_metadata(first, rows)
     except (ValueError, TypeError, DaskDMLError):
         return {}  # Separate fits report the error.
-    overrides: dict[str, Any] = {
-        option: {name: selected[str(id(value))] for name, value in params.items()}
-        for option, params in metadata.items()
-    }
-    overrides |= {"train": np.arange(len(train)), "test": np.arange(len(train), len(rows))}
+    split = {"train": np.arange(len(train)), "test": np.arange(len(train), len(rows))}
+    overrides = metadata | split
     return {
-        job: CandidateFit(fit.estimator, X, y, fit.options | overrides)
-        for job, fit in linear.items()
+        key: CandidateFit(fit.estimator, X, y, fit.options | overrides)
+        for key, fit in linear.items()
     }
+
+
+def _select_target_and_metadata(
+    fit: LastStepFit, rows: NDArray[np.intp]
+) -> tuple[Any, dict[str, Any]]:
+    """Load some rows of the target, and of the options "fit_params" and "score_params".
+
+    An array that both options have stays one array, since `fit_together` tells by identity whether
+    the fit and the scorer have the same weights.
+    """
+    metadata = {option: fit.options[option] or {} for option in ("fit_params", "score_params")}
+    by_id = {str(id(value)): value for params in metadata.values() for value in params.values()}
+    y, *loaded = to_memory(fit.y, *by_id.values())
+    selected_by_id = index_metadata(range(fit.n_rows), dict(zip(by_id, loaded, strict=True)), rows)
+    selected = {}
+    for option, params in metadata.items():
+        selected[option] = {name: selected_by_id[str(id(value))] for name, value in params.items()}
+    return select_target(y, rows), selected
 
 
 def _stack_features(parts: Sequence[Any]) -> Any:
-    opened = [*map(open_rows, parts)]
-    if isinstance(first := opened[0].X, DatasetRows):  # It may have a target and weights.
-        return select_rows(first.dataset, np.concatenate([each.X.rows for each in opened]))
-    blocks = [each.features() for each in opened]
-    return da.concatenate(with_known_chunks(*blocks)) if opened[0].is_lazy else stack_rows(blocks)
+    opened = [open_rows(part) for part in parts]
+    first = opened[0]
+    if isinstance(first.X, DatasetRows):  # It may have a target and weights.
+        return select_rows(first.X.dataset, np.concatenate([part.X.rows for part in opened]))
+    blocks = [part.features() for part in opened]
+    return da.concatenate(with_known_chunks(*blocks)) if first.is_lazy else stack_rows(blocks)
 
 
 def _is_row_wise(step: Any) -> bool:
@@ -231,20 +314,21 @@ def _is_row_wise(step: Any) -> bool:
     if step is None or isinstance(step, str):
         return True
     if type(step) is Pipeline:
-        return all(_is_row_wise(each) for _, each in step.steps)
+        return all(_is_row_wise(inner) for _, inner in step.steps)
     if type(step) not in _ROW_WISE or not getattr(step, "copy", True):
         return False
     if isinstance(step, sklearn.compose.ColumnTransformer):
-        return all(map(_is_row_wise, [step.remainder, *(each[1] for each in step.transformers)]))
+        transformers = [transformer for _, transformer, _ in step.transformers]
+        return all(map(_is_row_wise, [step.remainder, *transformers]))
     return True
 
 
-def _summed_metric(scorer: Any) -> str | None:
+def _summed_metric(scorer: object) -> str | None:
     """Return the scorer's name if it can be computed from sums over rows, and otherwise None.
 
     The name is "score" for a scorer that calls the estimator's own `score` method.
     """
     if is_passthrough_scorer(scorer):
         return "score"
-    known = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
-    return known.get(repr(scorer))
+    names_by_repr = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
+    return names_by_repr.get(repr(scorer))
