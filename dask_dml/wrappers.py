@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from copy import deepcopy
 from dataclasses import field, replace
 from functools import partial
@@ -16,8 +16,9 @@ import dask.array as da
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 from dask.utils import M
+from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, MetaEstimatorMixin, RegressorMixin, clone
 from sklearn.exceptions import NotFittedError
 from sklearn.metrics import check_scoring
@@ -55,6 +56,7 @@ from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._data.masks import widen_and_fill
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._jobs.placement import FitsNearWorkers
@@ -85,7 +87,7 @@ def _may_cross_fit(wrapper: ParallelPostFit) -> bool:
     if isinstance(wrapper, Incremental) or not hasattr(wrapper.estimator, "fit_transform"):
         return False
     nested = wrapper.get_params(deep=True).values()
-    return any(isinstance(each, TableVectorizer | TargetEncoder) for each in nested)
+    return any(isinstance(estimator, TableVectorizer | TargetEncoder) for estimator in nested)
 
 
 @with_parameters
@@ -166,9 +168,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         rows = _open_rows(X, y)
         names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
-        X, y, *given = to_memory(rows.X, rows.y, *options.values())
+        X, y, *loaded = to_memory(rows.X, rows.y, *options.values())
         X = as_standard(X, names)
-        result = method(X, y, **dict(zip(options, given, strict=True)))
+        result = method(X, y, **dict(zip(options, loaded, strict=True)))
         remember_coordinates(self, rows.coordinates)
         return result
 
@@ -194,8 +196,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if rows.is_lazy and scoring is None and takes_lazy_data(model):
             return scorer(model, X, y, **weights)
         names = self._block_names(X)
-        X, y, *given = to_memory(rows.X, rows.y, *weights.values())
-        return scorer(model, as_standard(X, names), y, **dict(zip(weights, given, strict=True)))
+        X, y, *loaded = to_memory(rows.X, rows.y, *weights.values())
+        return scorer(model, as_standard(X, names), y, **dict(zip(weights, loaded, strict=True)))
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
@@ -205,7 +207,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return self
 
     @property
-    def _model(self) -> Any:
+    def _model(self) -> BaseEstimator:
         return vars(self).get("estimator_", self.estimator)
 
     if not TYPE_CHECKING:  # with `__getattr__`, mypy would accept any attribute name
@@ -213,7 +215,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         def __getattr__(self, name: str) -> Any:
             """Forward fitted attributes to the wrapped estimator."""
             model = vars(self).get("estimator_", vars(self).get("estimator"))
-            is_learned = name.endswith("_") and name[0] != "_" and name != "estimator_"
+            is_learned = name.endswith("_") and not name.startswith("_") and name != "estimator_"
             if is_learned or name == "get_feature_names_out":
                 return getattr(model, name)
             if hasattr(type(self), name):
@@ -235,7 +237,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def _block_names(self, X: Any) -> list[str] | None:
         """Return the feature names if X is a dataset and the estimator was fitted with names."""
         receivers = [self._model, *get_wrapped(self._model)]
-        has_names = any(hasattr(each, "feature_names_in_") for each in receivers)
+        has_names = any(hasattr(receiver, "feature_names_in_") for receiver in receivers)
         return _dataset_names(X) if has_names else None
 
     def _map(self, method: str, X: Any) -> Any:
@@ -252,20 +254,33 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):
                 skip_batch_checks(step)
+        keeps_index = is_of_frame(rows.X) and not _are_files(X)
+        return self._map_lazily(
+            model, method, rows, names=self._block_names(X), keeps_index=keeps_index
+        )
+
+    def _map_lazily(
+        self,
+        model: BaseEstimator,
+        method: str,
+        rows: Rows,
+        *,
+        names: list[str] | None,
+        keeps_index: bool,
+    ) -> Any:
+        """Return a method's lazy result: a frame if it gives frames or can keep X's index."""
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
-        names = self._block_names(X)
-        empty = self._infer_meta(model, method, blocks, frame, names)
-        apply = partial(_apply, model, method, names, empty)
+        empty = self._infer_meta(model, method, blocks, frame=frame, names=names)
+        apply = partial(_apply, model, method, names=names, empty=empty)
         if hasattr(empty, "iloc"):
             import dask.dataframe as dd
 
             frame = dd.from_dask_array(blocks) if frame is None else frame
             shared = as_partition_argument(sent_once_if_large(apply))
             return frame.map_partitions(M.pipe, shared, meta=empty)
-        is_aligned = is_of_frame(rows.X) and not _are_files(X)
-        if is_aligned and isinstance(empty, np.ndarray) and empty.ndim <= 2:
+        if keeps_index and isinstance(empty, np.ndarray) and empty.ndim <= 2:
             columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None
             mapped = map_frame(apply, blocks, empty.dtype, columns)
             return as_predictions(mapped, self._model) if method == "predict" else mapped
@@ -275,30 +290,26 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return result
 
     def _infer_meta(
-        self, model: BaseEstimator, method: str, blocks: da.Array, frame: Any, names: Any
+        self,
+        model: BaseEstimator,
+        method: str,
+        blocks: da.Array,
+        frame: Any,
+        names: list[str] | None,
     ) -> Any:
         """Return an empty result of a method, which Dask uses as ``meta``."""
         given = getattr(self, f"{method}_meta", None)
         if given is not None:
             return given[:0]
-        if frame is not None:
-            from dask.dataframe.dispatch import meta_nonempty
-
-            # Dask's dummy frame has two rows. Keep only the first, because the second has NaNs.
-            row = meta_nonempty(frame._meta).iloc[:1]
-        else:
-            row = np.ones((1, *blocks.shape[1:]), blocks.dtype)
-            row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
-        apply = partial(_apply, model, method, names, None)
+        row = _make_dummy_row(blocks, frame)
+        apply = partial(_apply, model, method, names=names, empty=None)
         meta = None
         # A model may raise any exception on a dummy row, and its warnings would be misleading.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             meta = _without_rows(apply, row)
         if meta is None:
             parts = blocks.to_delayed().ravel() if frame is None else frame.to_delayed()
-            tasks = (delayed(partial(_without_rows, apply), pure=False)(part) for part in parts)
-            metas = (compute_tasks([task], is_local=False)[0] for task in tasks)
-            meta = next((each for each in metas if each is not None), None)
+            meta = _compute_meta(apply, parts)
         if meta is None:
             raise DataError(
                 f"X has no rows, so the type of the result of {type(model).__name__}.{method} is "
@@ -379,45 +390,37 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
 
-    def _learn(self, model: Any, X: Any, y: Any, options: Mapping[str, Any]) -> Self:
-        name = type(model).__name__
-        options = dict(options)
-        if not hasattr(model, "partial_fit"):
-            advice = f"fit it to a sample of the rows with ParallelPostFit({name}(...))"
-            if isinstance(model, Pipeline):
-                advice = "wrap its last step alone, make_pipeline(..., Incremental(...))"
-            raise IncompatibleError(
-                f"Incremental(estimator={name}(...)): {name} has no partial_fit, and so cannot "
-                f"learn block by block: {advice}, or use an estimator like SGDClassifier"
-            )
+    def _learn(self, model: BaseEstimator, X: Any, y: Any, options: Mapping[str, Any]) -> None:
+        """Set `estimator_` to the result of training ``model`` for one pass."""
+        _require_partial_fit(model)
         if self.scoring is not None:
             check_scoring(model, self.scoring)  # fail early, before training
+        options = dict(options)
         rows = _open_rows(X, y, options.pop("sample_weight", None))
         options = dict(zip(options, to_memory(*options.values()), strict=True))
         takes_classes = "classes" in signature(model.partial_fit).parameters
         needs_classes = takes_classes and not ("classes" in options or hasattr(model, "classes_"))
+
         if not rows.is_lazy:
             X, y, weight = to_memory(rows.X, rows.y, rows.sample_weight)
             if needs_classes and y is not None:
                 options["classes"] = np.unique(np.asarray(y))
+            block = Block(0, X, y, weight)
             self.estimator_ = _learn(
-                options, y is not None, (), deepcopy(model), Block(0, X, y, weight)
+                deepcopy(model), block, options=options, has_target=y is not None
             )
-            return self
-        shape = rows.X.shape[1:] if rows.X.ndim > 2 else ()
-        rows = replace(rows, X=flatten_samples(rows.X)) if shape else rows
+            return
+
+        shape = ()
+        if rows.X.ndim > 2:  # Images travel as flat rows.
+            shape = rows.X.shape[1:]
+            rows = replace(rows, X=flatten_samples(rows.X))
         source, classes = self._open_source(rows, needs_classes)
         if needs_classes:
             options["classes"] = classes
-        learn = partial(_learn, options, rows.y is not None, shape)
-        small = load_into_this_process(source)
-        run_id = new_run_id()
-        executor = LocalExecutor(small) if small else default_runtime().executor(source, run_id, 1)
-        try:
+        learn = partial(_learn, options=options, has_target=rows.y is not None, shape=shape)
+        with closing(_open_executor(source)) as executor:
             self.estimator_ = executor.chain(learn, model)
-        finally:
-            executor.close()
-        return self
 
     def _open_source(self, rows: Rows, needs_classes: bool) -> tuple[DaskSource, Any]:
         """Return the blocks in training order, and the classes if they are needed."""
@@ -433,29 +436,56 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
             read = delayed(partial(_read_labels, needs_classes))
             # Convert y on its own, so that reading the labels does not compute X as well.
             (column,) = lazy_arrays(y=y).values()
-            results = compute_tasks([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
+            (chunks,) = delayed_chunks(column)
+            results = compute_tasks([read(chunk) for chunk in chunks.ravel()], is_local=False)
             lengths, labels = zip(*results, strict=True)
             classes = np.unique(np.concatenate(labels))
-        for name, array in arrays.items():
-            # Reusing y's chunk lengths avoids a pass over X just to count its rows. If X turns out
-            # to have other lengths, `partial_fit` raises an error.
-            if (
-                shares_partitions
-                and known_lengths(array) is None
-                and array.numblocks[0] == len(lengths)
-            ):
-                chunks = lengths, *array.chunks[1:]
-                arrays[name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
+        if shares_partitions:
+            arrays = {name: _assume_lengths(array, lengths) for name, array in arrays.items()}
+
         arrays = align_row_chunks(**arrays)
         order = np.flatnonzero(arrays["X"].chunks[0])  # skips empty blocks
         if self.shuffle_blocks:
             check_random_state(self.random_state).shuffle(order)
-        arrays = {name: array.blocks[order.tolist() or [0]] for name, array in arrays.items()}
-        source = dask_source(arrays["X"], arrays["y"], arrays.get("sample_weight"), None)
+        selected = order.tolist() if len(order) else [0]  # An array needs at least one block.
+        arrays = {name: array.blocks[selected] for name, array in arrays.items()}
+        source = dask_source(
+            arrays["X"], arrays["y"], arrays.get("sample_weight"), feature_names=None
+        )
         return replace(source, min_parts=0), classes
 
 
-def _are_files(X: Any) -> bool:
+def _require_partial_fit(model: BaseEstimator) -> None:
+    if hasattr(model, "partial_fit"):
+        return
+    name = type(model).__name__
+    advice = f"fit it to a sample of the rows with ParallelPostFit({name}(...))"
+    if isinstance(model, Pipeline):
+        advice = "wrap its last step alone, make_pipeline(..., Incremental(...))"
+    raise IncompatibleError(
+        f"Incremental(estimator={name}(...)): {name} has no partial_fit, and so cannot "
+        f"learn block by block: {advice}, or use an estimator like SGDClassifier"
+    )
+
+
+def _open_executor(source: DaskSource) -> Executor:
+    if small := load_into_this_process(source):
+        return LocalExecutor(small)
+    return default_runtime().executor(source, new_run_id(), expected_rounds=1)
+
+
+def _assume_lengths(array: da.Array, lengths: tuple[int, ...]) -> da.Array:
+    """Give an array the chunk lengths of y, if it has equally many chunks of unknown length.
+
+    This avoids a pass over X just to count its rows. If X turns out to have other lengths,
+    `partial_fit` raises an error.
+    """
+    if known_lengths(array) is not None or array.numblocks[0] != len(lengths):
+        return array
+    return da.Array(array.dask, array.name, (lengths, *array.chunks[1:]), meta=array._meta)
+
+
+def _are_files(X: object) -> bool:
     # Only a single path counts, because a list of strings may be text documents.
     return isinstance(X, str | os.PathLike) and are_table_files(X)
 
@@ -474,7 +504,7 @@ def _dataset_names(X: Any) -> list[str] | None:
     return None if rows.dataset is None else rows.names
 
 
-def _default_scoring(model: Any) -> Any:
+def _default_scoring(model: BaseEstimator) -> Any:
     """Return a ``scoring`` value equivalent to the model's `score` method, or None if unknown."""
     method = getattr(type(model), "score", None)
     if type(model) is Pipeline:
@@ -488,7 +518,9 @@ def _default_scoring(model: Any) -> Any:
     return {ClassifierMixin.score: "accuracy", RegressorMixin.score: "r2"}.get(method)
 
 
-def _apply(model: Any, method: str, names: Any, empty: Any, X: Any) -> Any:
+def _apply(
+    model: BaseEstimator, method: str, X: Any, *, names: list[str] | None, empty: Any
+) -> Any:
     """Call a method of the model on the block X.
 
     If X has no rows, return ``empty`` instead, since scikit-learn rejects empty input.
@@ -496,18 +528,45 @@ def _apply(model: Any, method: str, names: Any, empty: Any, X: Any) -> Any:
     return getattr(model, method)(as_standard(X, names)) if X.shape[0] else empty
 
 
+def _make_dummy_row(blocks: da.Array, frame: Any) -> Any:
+    if frame is not None:
+        from dask.dataframe.dispatch import meta_nonempty
+
+        # Dask's dummy frame has two rows. Keep only the first, because the second has NaNs.
+        return meta_nonempty(frame._meta).iloc[:1]
+    row = np.ones((1, *blocks.shape[1:]), blocks.dtype)
+    return row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
+
+
+def _compute_meta(apply: Callable[[Any], Any], parts: Iterable[Delayed]) -> Any:
+    """Return the emptied result for the first part that has rows, or None if none has."""
+    for part in parts:
+        task = delayed(partial(_without_rows, apply), pure=False)(part)
+        (meta,) = compute_tasks([task], is_local=False)
+        if meta is not None:
+            return meta
+    return None
+
+
 def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:
     result = apply(X)
     return None if result is None else result[:0]
 
 
-def _read_labels(needs_classes: bool, values: Any) -> tuple[int, Any]:
-    return len(values), np.unique(values) if needs_classes else values[:0]
+def _read_labels(needs_classes: bool, values: NDArray[Any]) -> tuple[int, NDArray[Any]]:
+    """Return the length of a chunk of y, and its distinct labels if they are needed."""
+    labels = np.unique(values) if needs_classes else values[:0]
+    return len(values), labels
 
 
 def _learn(
-    options: Mapping[str, Any], has_target: bool, shape: tuple[int, ...], model: Any, block: Block
-) -> Any:
+    model: BaseEstimator,
+    block: Block,
+    *,
+    options: Mapping[str, Any],
+    has_target: bool,
+    shape: tuple[int, ...] = (),
+) -> BaseEstimator:
     """Call `partial_fit` for a block, whose samples get the ``shape`` unless it is empty."""
     X = block.X.reshape(-1, *shape) if shape else as_standard(block.X)
     weight = block.sample_weight

@@ -46,7 +46,8 @@ def plot_columns(profiles: Mapping[str, ProfiledTable], titles: Mapping[str, str
     names = [name for profile in profiles.values() for name in profile.features.names]
     if not titles or not titles.keys() <= set(names):
         raise ValueError(
-            f"columns must be some of {shorten_list(list(dict.fromkeys(names)))}, found {list(titles)}"
+            f"columns must be some of {shorten_list(list(dict.fromkeys(names)))}, "
+            f"found {list(titles)}"
         )
     n_across = min(len(titles), _PER_ROW)
     n_down = math.ceil(len(titles) / _PER_ROW)

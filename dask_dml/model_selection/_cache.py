@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from itertools import chain
@@ -19,7 +19,7 @@ import numpy as np
 from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
-from distributed import futures_of
+from distributed import Client, futures_of
 from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import run_without_waiting
@@ -68,41 +68,56 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
         if dataset is None:
             yield _cache_collections([X, *aligned], files)
         else:
-            names = [n for n in ("X", "y", "sample_weight") if getattr(dataset, n) is not None]
-            cached = _cache_collections(
-                [*(getattr(dataset, name) for name in names), *aligned], files
-            )
+            fields = ("X", "y", "sample_weight")
+            names = [name for name in fields if getattr(dataset, name) is not None]
+            arrays = [getattr(dataset, name) for name in names]
+            cached = _cache_collections([*arrays, *aligned], files)
             dataset = copy(dataset)
             vars(dataset).update(zip(names, cached, strict=False))
             yield [dataset, *cached[len(names) :]]
 
 
 def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
+    """Replace the lazy inputs with cached ones. ``files`` will remove any temporary files."""
     warn_of_order(*inputs)
     check_partition_sizes(*filter(is_dask_frame, inputs))
-    opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
-    opened = [unfilled_if_persisted(v) if isinstance(v, da.Array) else v for v in opened]
-    lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
+    opened = [_open_collection(values) for values in inputs]
     # The inputs' graphs are left unoptimized, so that a task shared by X and y runs only once.
-    grids = [_to_parts(opened[n]) for n in lazy]
-    parts = [part for grid in grids for part in grid.ravel()]
+    grids = {n: _to_parts(values) for n, values in enumerate(opened) if is_dask_collection(values)}
+    parts = [part for grid in grids.values() for part in grid.ravel()]
+
     with using_cluster() as client:
         graph = merge_graphs([tuple(parts)])
-        budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
-        sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
-        must_persist = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
-        if must_persist or sum(map(max, compute_tasks(sizes, is_local=False))) <= budget_bytes:
+        estimates = [_estimate_nbytes(opened[n], grid) for n, grid in grids.items()]
+        must_persist = client is not None and (
+            needs_cluster(graph) or _is_shuffled(graph, grids.values())
+        )
+        if must_persist or _fits_in_memory(estimates):
             cached_parts = iter(_persist_parts(parts))
         else:
-            cached_parts = iter(
-                _write_parts(parts, graph, files.enter_context(_temporary_prefix(client)))
-            )
+            prefix = files.enter_context(_temporary_prefix(client))
+            cached_parts = iter(_write_parts(parts, graph, prefix))
+
     cached = list(inputs)
-    for n, grid in zip(lazy, grids, strict=True):
+    for n, grid in grids.items():
         for index in np.ndindex(grid.shape):
             grid[index] = next(cached_parts)
         cached[n] = _assemble(opened[n], grid)
     return cached
+
+
+def _open_collection(values: Any) -> Any:
+    if is_dask_frame(values):
+        return freeze_frames(values)[0]
+    values = unwrap_array(values, "X")
+    return unfilled_if_persisted(values) if isinstance(values, da.Array) else values
+
+
+def _fits_in_memory(estimates: list[list[Any]]) -> bool:
+    """Whether the cache has room for all inputs, given `_estimate_nbytes` of each."""
+    budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
+    total_bytes = sum(max(sizes) for sizes in compute_tasks(estimates, is_local=False))
+    return bool(total_bytes <= budget_bytes)
 
 
 def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
@@ -121,7 +136,7 @@ def _to_parts(values: Any) -> NDArray[Any]:
     return np.array(values.to_delayed(optimize_graph=False))
 
 
-def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> bool:
+def _is_shuffled(graph: Mapping[Any, Any], grids: Iterable[NDArray[Any]]) -> bool:
     """Return whether computing one partition takes a large part of the graph, as after a shuffle.
 
     A single worker could not recompute such a partition on its own. ``grids`` holds one array of
@@ -146,7 +161,7 @@ def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
     return [delayed(_measure_nbytes)(parts.flat[index], parts.size) for index in indices]
 
 
-def _measure_nbytes(part: Any, n_parts: int) -> int:
+def _measure_nbytes(part: object, n_parts: int) -> int:
     return n_parts * int(sizeof(part))
 
 
@@ -162,7 +177,7 @@ def _assemble(like: Any, parts: NDArray[Any]) -> Any:
 
 
 @contextmanager
-def _temporary_prefix(client: Any) -> Iterator[Path]:
+def _temporary_prefix(client: Client | None) -> Iterator[Path]:
     """Yield a path prefix for temporary files, and remove those files on exit.
 
     On a cluster, the files live in each worker's local directory, which Dask removes if the worker
@@ -186,10 +201,10 @@ def _temporary_prefix(client: Any) -> Iterator[Path]:
         run_without_waiting(client, remove)
 
 
-def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path) -> list[Delayed]:
+def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], prefix: Path) -> list[Delayed]:
     """Write each chunk or partition to a temporary file, and return one read task per file."""
     files = [
-        _PartFile(Path(f"{name}-{number}"), GraphLoader(graph, (part.key,)))
+        _PartFile(Path(f"{prefix}-{number}"), GraphLoader(graph, (part.key,)))
         for number, part in enumerate(parts)
     ]
     write = delayed(_write, pure=False)
@@ -197,7 +212,7 @@ def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path)
     compute_tasks(
         [write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False
     )
-    return [*map(read, files)]
+    return list(map(read, files))
 
 
 class _PartFile:
@@ -216,9 +231,10 @@ class _PartFile:
 
     def read(self) -> Any:
         """Load the cached data from any worker's file on this machine, or else recompute it."""
-        own = worker_folder() / self.name
-        others = () if own == self.name else own.parent.parent.glob(f"*/{self.name}")
-        for path in chain([own], others):
+        own_path = worker_folder() / self.name
+        is_on_worker = own_path != self.name
+        neighbors = own_path.parent.parent.glob(f"*/{self.name}") if is_on_worker else ()
+        for path in chain([own_path], neighbors):
             with suppress(OSError):
                 return _read(path)
         part = self._compute().X
@@ -226,7 +242,7 @@ class _PartFile:
         return part
 
 
-def _write(name: Path, part: Any) -> None:
+def _write(name: Path, part: object) -> None:
     path = worker_folder() / name
     # There is no directory to write to on the client, or after the search has ended.
     if not (path.is_absolute() and path.parent.is_dir()):
@@ -280,7 +296,7 @@ class ResultStore:
         self._records.put(self._make_key(fit), to_bytes(result))
 
 
-def _checkpoint_key(value: Any) -> Any:
+def _checkpoint_key(value: object) -> object:
     """Prepare a value for hashing, so that its hash is the same in every process.
 
     Classes and unfitted estimators are replaced by their class names, and scorers by their
@@ -288,9 +304,9 @@ def _checkpoint_key(value: Any) -> Any:
     lists them separately. Functions are left alone, since Dask hashes them by their code.
     """
     if isinstance(value, dict):
-        return {name: _checkpoint_key(each) for name, each in value.items()}
+        return {name: _checkpoint_key(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [*map(_checkpoint_key, value)]
+        return list(map(_checkpoint_key, value))
     if settings := get_scorer_settings(value):
         return _checkpoint_key(settings)
     if is_passthrough_scorer(value):

@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from sklearn.base import clone, is_classifier, is_regressor
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
@@ -20,18 +21,19 @@ from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._jobs.placement import near_workers
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.linear_model._penalty_search import Split
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
 from dask_dml.metrics._labels import Label, check_pos_label, is_guess, warn_of_guess
 from dask_dml.metrics._summary import is_known_class
 from dask_dml.model_selection._cache import cache_data
-from dask_dml.model_selection._candidate_fits import as_indices
+from dask_dml.model_selection._candidate_fits import as_indices, select_target
 from dask_dml.wrappers import ParallelPostFit
 
 
 @near_workers
 def compare_models(
-    models: Mapping[str, Any],
+    models: Mapping[str, BaseEstimator],
     X: Any,
     y: Any = None,
     *,
@@ -123,7 +125,7 @@ def compare_models(
             raise DataError(f"X has no column {groups!r}: groups must be a column name or an array")
         groups = X[groups]
     if groups is not None and isinstance(cv, Integral):
-        cv = (StratifiedGroupKFold if is_classification else GroupKFold)(cv)
+        cv = StratifiedGroupKFold(cv) if is_classification else GroupKFold(cv)
     with cache_data(X, y, groups) as (X, y, groups):
         return _compare(
             models, X, y, groups, cv=cv, pos_label=pos_label, is_classification=is_classification
@@ -131,7 +133,7 @@ def compare_models(
 
 
 def _compare(
-    models: Any,
+    models: Mapping[str, BaseEstimator],
     X: Any,
     y: Any,
     groups: Any,
@@ -150,25 +152,46 @@ def _compare(
         warn_of_guess(classes)
     splitter = check_cv(cv, labels, classifier=is_classification)
     by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
-    splits = [(*map(as_indices, split),) for split in splitter.split(X, labels, **by_group)]
+    splits = [
+        (as_indices(train), as_indices(test))
+        for train, test in splitter.split(X, labels, **by_group)
+    ]
     if is_classification:
         splits = _without_unknown_classes(splits, labels)
+
+    scores = _score_on_splits(
+        models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
+    )
+    folds = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
+    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in folds)
+    return _summarize(folds, splits, main_metric).reindex(list(models))
+
+
+def _score_on_splits(
+    models: Mapping[str, BaseEstimator],
+    X: Any,
+    y: Any,
+    *,
+    splits: list[Split],
+    pos_label: Label | None,
+    is_lazy: bool,
+) -> dict[str, pd.DataFrame]:
+    """Return the metrics by fold of each model that has not failed on any."""
     scores: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
     for split in splits:
         for name, model in models.items():
             if name in errors:
                 continue
-            indices = split
-            if rows.is_lazy and takes_lazy_data(model):
+            train_rows, test_rows = split
+            if is_lazy and takes_lazy_data(model):
                 # With sorted indices, each partition is read only once.
-                indices = (*map(np.sort, split),)
-            elif rows.is_lazy:
+                train_rows = np.sort(train_rows)
+                test_rows = np.sort(test_rows)
+            elif is_lazy:
                 model = ParallelPostFit(model)
-            train, test = [
-                (safe_indexing(X, part), None if y is None else safe_indexing(y, part))
-                for part in indices
-            ]
+            train = safe_indexing(X, train_rows), select_target(y, train_rows)
+            test = safe_indexing(X, test_rows), select_target(y, test_rows)
             try:
                 scores[name].append(_fit_and_evaluate(clone(model), train, test, pos_label))
             except Exception as error:  # noqa: BLE001 - other libraries may raise anything
@@ -178,13 +201,7 @@ def _compare(
                 message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
                 warn_at_call_site(message, FitFailedWarning)
         _check_same_quantile(scores)
-    succeeded = {
-        name: pd.DataFrame(records) for name, records in scores.items() if name not in errors
-    }
-    folds = pd.concat(succeeded, names=["model", "fold"])
-    folds = folds.drop(columns="quantile", errors="ignore")
-    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in folds)
-    return _summarize(folds, splits, main_metric).reindex([*models])
+    return {name: pd.DataFrame(records) for name, records in scores.items() if name not in errors}
 
 
 def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
@@ -201,26 +218,28 @@ def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
         )
 
 
-def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
+def _without_unknown_classes(splits: list[Split], labels: NDArray[Any]) -> list[Split]:
     """Drop test samples whose class is not in the training set, as their loss is undefined."""
-    known = [is_known_class(pd.unique(labels[train]), labels[test]) for train, test in splits]
-    # If a test set has only unknown classes, keep all its samples. `evaluate` then raises a clear
-    # error about them.
-    known = [mask if mask.any() else ~mask for mask in known]
-    dropped = np.concatenate(
-        [labels[test[~mask]] for (_, test), mask in zip(splits, known, strict=True)]
-    )
+    kept_splits = []
+    dropped_by_split = []
+    for train, test in splits:
+        is_kept = is_known_class(pd.unique(labels[train]), labels[test])
+        if not is_kept.any():  # Keep them all, so that `evaluate` raises a clear error about them.
+            is_kept = np.ones_like(is_kept)
+        kept_splits.append((train, test[is_kept]))
+        dropped_by_split.append(labels[test[~is_kept]])
+    dropped = np.concatenate(dropped_by_split)
     if len(dropped):
         warn_at_call_site(
             "Test samples whose class is not in the training set are ignored: "
-            f"{len(dropped):,} of {sorted({*dropped.tolist()})[:5]}. To include them, merge rare "
+            f"{len(dropped):,} of {sorted(set(dropped.tolist()))[:5]}. To include them, merge rare "
             "classes",
             UserWarning,
         )
-    return [(train, test[mask]) for (train, test), mask in zip(splits, known, strict=True)]
+    return kept_splits
 
 
-def _check_models(models: Any) -> bool:
+def _check_models(models: object) -> bool:
     """Check that the models can be compared, and return whether they are classifiers."""
     if not isinstance(models, Mapping) or not models:
         raise TypeError(
@@ -237,7 +256,7 @@ def _check_models(models: Any) -> bool:
                 f"compare_models: {name!r} is neither a classifier nor a regressor, so it has no "
                 "predictions to compare with y"
             )
-    if len({*kinds.values()}) > 1:
+    if len(set(kinds.values())) > 1:
         listed = ", ".join(f"{name!r} is a {kind}" for name, kind in kinds.items())
         raise IncompatibleError(
             f"compare_models: {listed}: compare classifiers and regressors separately"
@@ -246,19 +265,21 @@ def _check_models(models: Any) -> bool:
 
 
 def _fit_and_evaluate(
-    model: Any, train: tuple[Any, Any], test: tuple[Any, Any], pos_label: Label | None
+    model: BaseEstimator, train: tuple[Any, Any], test: tuple[Any, Any], pos_label: Label | None
 ) -> dict[str, float]:
-    started = time.perf_counter()
-    model.fit(*train)
-    seconds = time.perf_counter() - started
+    X_train, y_train = train
+    X_test, y_test = test
+    started_s = time.perf_counter()
+    model.fit(X_train, y_train)
+    fit_s = time.perf_counter() - started_s
     if pos_label is None and is_classifier(model) and len(model.classes_) == 2:
         pos_label = model.classes_[1]  # the same for all models, whatever their thresholds refer to
-    metrics = evaluate(model, *test, pos_label=pos_label)
+    metrics = evaluate(model, X_test, y_test, pos_label=pos_label)
     del metrics["n_rows"]
-    return metrics | {"fit_s": seconds}
+    return metrics | {"fit_s": fit_s}
 
 
-def _summarize(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
+def _summarize(folds: pd.DataFrame, splits: list[Split], main_metric: str) -> pd.DataFrame:
     """Build the result table of `compare_models`; ``folds`` has one row per model and fold.
 
     Each model gets the mean and standard error of every metric and of ``<main_metric>_behind``
@@ -267,11 +288,12 @@ def _summarize(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.D
     """
     best = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
     behind = folds[main_metric].sub(folds[main_metric].xs(best, level="model"), level="fold")
-    folds.insert([*folds].index(main_metric) + 1, f"{main_metric}_behind", behind)
+    folds.insert(list(folds).index(main_metric) + 1, f"{main_metric}_behind", behind)
     seconds = folds.pop("fit_s").groupby("model").median()
     by_model = folds.groupby("model")
     test_train_ratio = np.mean([len(test) / len(train) for train, test in splits])
     means = by_model.mean()
+    # The ratio is Nadeau and Bengio's correction for overlapping training sets.
     errors = by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
     columns: dict[str, pd.Series[Any]] = {}
     for name in map(str, folds):

@@ -16,6 +16,7 @@ import scipy.sparse
 import sklearn.model_selection
 from dask.delayed import Delayed
 from joblib import parallel_config
+from sklearn.base import BaseEstimator
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
 from sklearn.utils import check_random_state
@@ -70,23 +71,22 @@ _GRIDS = ("param_grid", "param_distributions", "parameters")
 
 @contextmanager
 def _open_data(
-    estimator: Any, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
+    estimator: BaseEstimator, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
 ) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
     """Yield X, y and the fit ``params`` in a form that the estimator and all candidates accept.
 
     Lazy data is read only once. If the estimator and all candidates accept lazy data, it is cached
     and stays lazy. Otherwise it is loaded into memory.
     """
-    X, y, *metadata = (
-        compute(v)[0] if isinstance(v, Delayed) else v for v in (X, y, *params.values())
-    )
-    params = dict(zip(params, metadata, strict=True))
+    X = _compute_if_delayed(X)
+    y = _compute_if_delayed(y)
+    params = {name: _compute_if_delayed(value) for name, value in params.items()}
     rows = open_rows(X, y)
     stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
     with ExitStack() as stack:
         stack.enter_context(warned_once())
         if stays_lazy:
-            X, y, *metadata = stack.enter_context(cache_data(X, y, *metadata))
+            X, y, *metadata = stack.enter_context(cache_data(X, y, *params.values()))
             params = dict(zip(params, metadata, strict=True))
             rows = open_rows(X)
         if rows.dataset is not None:
@@ -97,6 +97,10 @@ def _open_data(
             X, y, *metadata = to_memory(X, y, *params.values())
             params = dict(zip(params, metadata, strict=True))
         yield X, y, params
+
+
+def _compute_if_delayed(value: object) -> Any:
+    return compute(value)[0] if isinstance(value, Delayed) else value
 
 
 @contextmanager
@@ -162,8 +166,9 @@ class _SearchMixin(FitsNearWorkers):
         ``groups`` for the splitter, and additional arguments for the estimator's `fit`.
         """
         grids = [getattr(self, name, None) for name in _GRIDS]
-        with _open_data(self.estimator, X, y, params, grids) as data:
-            self._search(*data)
+        with _open_data(self.estimator, X, y, params, candidates=grids) as opened:
+            features, target, metadata = opened
+            self._search(features, target, metadata)
         remember_coordinates(self, read_coordinates(X))
         return self
 
@@ -183,29 +188,35 @@ class _SearchMixin(FitsNearWorkers):
                 X, y, *metadata = to_memory(X, y, *params.values())
                 params = dict(zip(params, metadata, strict=True))
             elif isinstance(self.scorer_, dict):
-                search.scorer_ = {n: adapt_to_lazy_data(each) for n, each in self.scorer_.items()}
+                search.scorer_ = {
+                    name: adapt_to_lazy_data(scorer) for name, scorer in self.scorer_.items()
+                }
             else:
                 search.scorer_ = adapt_to_lazy_data(self.scorer_)
         return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
-        store: ResultStore | None = None
-        if self.checkpoint is not None:
-            if getattr(self, "random_state", 0) is None:
-                raise IncompatibleError(
-                    f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
-                    "different candidates when it resumes: set random_state to an integer"
-                )
-            store = ResultStore(open_records(self.checkpoint), X, y, *params.values())
-        elif (driver := current_driver()) is not None:
-            store = ResultStore(driver.replicas, X, y, *params.values())
-        backend = SharedPasses(store)
+        backend = SharedPasses(self._open_result_store(X, y, params))
         config = parallel_config(backend=backend)
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
         # there keeps the final refit from using it.
         backend.__dict__["terminate"] = config.unregister
         with _raising_original_error(backend, self.estimator), config:
             super().fit(X, y, **params)  # type: ignore[misc]
+
+    def _open_result_store(self, X: Any, y: Any, params: dict[str, Any]) -> ResultStore | None:
+        """Return where finished fits are saved: in the checkpoint, or else with the current job."""
+        if self.checkpoint is not None:
+            is_unseeded = getattr(self, "random_state", 0) is None  # A grid needs no seed.
+            if is_unseeded:
+                raise IncompatibleError(
+                    f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
+                    "different candidates when it resumes: set random_state to an integer"
+                )
+            return ResultStore(open_records(self.checkpoint), X, y, *params.values())
+        if (driver := current_driver()) is not None:
+            return ResultStore(driver.replicas, X, y, *params.values())
+        return None
 
 
 @with_parameters
@@ -399,8 +410,8 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
     def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
         """Run the search. ``classes`` is not needed, as the classes are inferred from y."""
         check_parameters(self)
-        has_several = isinstance(self.scoring, list | tuple | set | dict)
-        if has_several and not isinstance(self.refit, str):
+        has_several_metrics = isinstance(self.scoring, list | tuple | set | dict)
+        if has_several_metrics and not isinstance(self.refit, str):
             raise wrong_argument(self, "refit", "the metric of scoring=... that ranks candidates")
         return super().fit(X, y, **params)
 
@@ -409,41 +420,48 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         cv = self._checked_cv_orig
         if self.cv is None:
             cv = ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
-        self._checked_cv_orig = check_cv([*cv.split(X, y, **split_params)])
+        self._checked_cv_orig = check_cv(list(cv.split(X, y, **split_params)))
 
     def _run_search(self, evaluate_candidates: Callable[..., dict[str, Any]]) -> None:
+        """Run each bracket. Bracket b starts b steps before the last step, which uses all rows."""
         random = check_random_state(self.random_state)
         factor = self.aggressiveness
-        splits = [(random.permutation(a), b) for a, b in self._checked_cv_orig.split()]
+        splits = [
+            (random.permutation(train), test) for train, test in self._checked_cv_orig.split()
+        ]
         n_rows = min(len(train) for train, _ in splits)
-        n_steps = math.floor(math.log(self.max_iter, factor) + 1e-9)
+        min_size = min(n_rows, _MIN_SAMPLES)
+        last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)
         metric = self.refit if isinstance(self.refit, str) else "score"
-        for bracket in range(n_steps, -1, -1):
-            n_drawn = math.ceil((n_steps + 1) / (bracket + 1) * factor**bracket)
-            candidates = [*ParameterSampler(self.parameters, n_drawn, random_state=random)]
-            for step in range(n_steps - bracket, n_steps + 1):
-                size = max(round(n_rows * factor ** (step - n_steps)), min(n_rows, _MIN_SAMPLES))
+
+        for bracket in range(last_step, -1, -1):
+            # This number gives all brackets about the same cost.
+            n_drawn = math.ceil((last_step + 1) / (bracket + 1) * factor**bracket)
+            candidates = list(ParameterSampler(self.parameters, n_drawn, random_state=random))
+            for step in range(last_step - bracket, last_step + 1):
+                n_candidates = len(candidates)
+                size = max(round(n_rows * factor ** (step - last_step)), min_size)
                 cv = check_cv([(np.sort(train[:size]), test) for train, test in splits])
                 step_info = {"iter": step, "n_resources": size, "bracket": bracket}
-                more_results = {
-                    name: [value] * len(candidates) for name, value in step_info.items()
-                }
-                results = evaluate_candidates(candidates, cv, more_results)
-                order = np.argsort(
-                    -results[f"mean_test_{metric}"][-len(candidates) :], kind="stable"
-                )
-                candidates = [candidates[k] for k in order[: math.ceil(len(candidates) / factor)]]
+                more_results = {name: [value] * n_candidates for name, value in step_info.items()}
+                all_results = evaluate_candidates(candidates, cv, more_results)
+
+                scores = all_results[f"mean_test_{metric}"][-n_candidates:]
+                best_first = np.argsort(-scores, kind="stable")
+                n_kept = math.ceil(n_candidates / factor)
+                candidates = [candidates[k] for k in best_first[:n_kept]]
 
     @staticmethod
     def _select_best_index(refit: Any, refit_metric: str, results: dict[str, Any]) -> int:
         if callable(refit):
             return int(BaseSearchCV._select_best_index(refit, refit_metric, results))
-        last = np.flatnonzero(np.equal(results["iter"], max(results["iter"])))
-        return int(last[results[f"rank_test_{refit_metric}"][last].argmin()])
+        finalists = np.flatnonzero(np.equal(results["iter"], max(results["iter"])))
+        ranks = results[f"rank_test_{refit_metric}"][finalists]
+        return int(finalists[ranks.argmin()])
 
 
 @near_workers
-def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
+def cross_validate(estimator: BaseEstimator, X: Any, y: Any = None, **options: Any) -> Any:
     """Evaluate metrics by cross-validation, like scikit-learn's `cross_validate`.
 
     See `GridSearchCV` for how lazy data is read and cached.
@@ -471,7 +489,7 @@ def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any
 
 
 @near_workers
-def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
+def cross_val_score(estimator: BaseEstimator, X: Any, y: Any = None, **options: Any) -> Any:
     """Score an estimator by cross-validation, like scikit-learn's `cross_val_score`.
 
     See `GridSearchCV` for how lazy data is read and cached.
@@ -496,7 +514,7 @@ def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> An
 
 @near_workers
 def cross_val_predict(
-    estimator: Any, X: Any, y: Any = None, *, method: str = "predict", **options: Any
+    estimator: BaseEstimator, X: Any, y: Any = None, *, method: str = "predict", **options: Any
 ) -> Any:
     """Generate out-of-fold predictions, like scikit-learn's `cross_val_predict`.
 
@@ -525,7 +543,7 @@ def cross_val_predict(
 
 @contextmanager
 def _open_arguments(
-    estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
+    estimator: BaseEstimator, X: Any, y: Any, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Open the data with `_open_data`, and yield all arguments for scikit-learn's function."""
     # `groups` must be cached or loaded like the fit parameters, so add it to them. The key "" is
@@ -536,15 +554,23 @@ def _open_arguments(
         yield {**options, "estimator": estimator, **data}
 
 
-def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: Any) -> Any:
-    settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
+def _predict_lazy_folds(
+    estimator: BaseEstimator, X: Any, y: Any, method: str, **options: Any
+) -> Any:
     if current_driver() is not None:
         options["n_jobs"] = 1  # joblib's threads would not see the driver's client
     with parallel_config(require="sharedmem"):
         fits = sklearn.model_selection.cross_validate(
-            estimator, X, y, scoring=_skip_scoring, **settings, **options
+            estimator,
+            X,
+            y,
+            scoring=_skip_scoring,
+            return_estimator=True,
+            return_indices=True,
+            error_score="raise",
+            **options,
         )
-    tests = [*map(as_indices, fits["indices"]["test"])]
+    tests = list(map(as_indices, fits["indices"]["test"]))
     if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(num_samples(X))):
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
@@ -560,5 +586,5 @@ def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: 
     return stack_rows(parts)[np.argsort(np.concatenate(tests))]
 
 
-def _skip_scoring(*_: Any) -> float:
+def _skip_scoring(*_: object) -> float:
     return 0.0

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -117,47 +117,82 @@ def train_test_split(
     if not arrays:
         raise ValueError("train_test_split needs data to split")
     rules = {"stratify": stratify, "groups": groups, "time": time}
-    given = [f"{name}=..." for name, value in rules.items() if value is not None]
+    given = {name: column for name, column in rules.items() if column is not None}
+    _check_one_rule(given, shuffle)
+    opened = [_open(data) for data in arrays]
+
+    # The key is the column that the rule refers to, if any.
+    rule = "random" if shuffle else "position"
+    key = None
+    if given:
+        rule, column = given.popitem()
+        key = _get_column(opened[0], column, rule)
+
+    has_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
+    if has_fractions and _are_partitioned_alike(_with_key(opened, key)):
+        seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
+        fractions = _resolve_fractions(test_size, train_size)
+        return _split_frames(opened, rule, key, fractions=fractions, seed=seed)
+
+    warn_of_order(*opened, key)
+    opened = _prepare_for_indexing(opened)
+    chunk_lengths = [_get_chunk_lengths(array) for array in opened]
+    n_rows = _count_common_rows(opened, chunk_lengths)
+    if key is not None:
+        key = _read_column(key, rule, n_rows)
+    sizes = {"test_size": test_size, "train_size": train_size}
+    indices = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
+
+    # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
+    # lazy input. All inputs use this order, so their rows stay aligned.
+    leading_lengths = next((lengths for lengths in chunk_lengths if lengths is not None), [n_rows])
+    selections = [_group_by_chunk(rows, ends=np.cumsum(leading_lengths)) for rows in indices]
+    results = []
+    for original, array, lengths in zip(arrays, opened, chunk_lengths, strict=True):
+        for rows, row_chunks in selections:
+            if is_dask_frame(array):
+                # Dask would align frames by their divisions, which may differ between sources.
+                part = take_partitions(array, lengths or (), rows, row_chunks).clear_divisions()
+            else:
+                part = _take(original, array, rows)
+            results.append(part)
+    return results
+
+
+def _check_one_rule(names: Iterable[str], shuffle: bool) -> None:
+    given = [f"{name}=..." for name in names]
     if not shuffle:
         given.insert(0, "shuffle=False")
     if len(given) > 1:
         raise IncompatibleError(f"train_test_split: {' and '.join(given)} are mutually exclusive")
-    opened = [_open(data) for data in arrays]
-    keys = {name: _get_column(opened[0], value, name) for name, value in rules.items()}
-    default = ("random" if shuffle else "position", None)
-    rule, key = next(((n, k) for n, k in keys.items() if k is not None), default)
-    has_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
-    if has_fractions and _are_partitioned_alike([*opened, *([] if key is None else [key])]):
-        seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
-        return _split_frames(opened, rule, key, _resolve_fractions(test_size, train_size), seed)
-    warn_of_order(*opened, key)
-    opened = _freeze_together(opened)
-    sizes = {"test_size": test_size, "train_size": train_size}
+
+
+def _prepare_for_indexing(arrays: list[Any]) -> list[Any]:
+    """Freeze the partitions of dask frames, and compute any unknown chunk sizes of dask arrays."""
+    arrays = _freeze_together(arrays)
     # If X is a dask array, its predictions will be arrays too. Convert any dask Series, such as y,
     # to an array so that it can be compared with them.
-    if any(isinstance(array, da.Array) for array in opened):
-        opened = [_as_array(array) for array in opened]
-    known = iter(with_known_chunks(*(array for array in opened if isinstance(array, da.Array))))
-    opened = [next(known) if isinstance(array, da.Array) else array for array in opened]
-    lengths = [_get_chunk_lengths(array) for array in opened]
-    sized = [a if n is None else range(sum(n)) for a, n in zip(opened, lengths, strict=True)]
-    check_consistent_length(*sized)
-    n_rows = sized[0].shape[0] if hasattr(sized[0], "shape") else len(sized[0])
-    key = None if key is None else _read_column(key, rule, n_rows)
-    parts = _split_indices(n_rows, rule, key, sizes, random_state)
-    # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
-    # lazy input. All inputs use this order, so their rows stay aligned.
-    ends = np.cumsum(next((own for own in lengths if own is not None), [n_rows]))
-    chunked = [_group_by_chunk(part, ends) for part in parts]
-    # The divisions are cleared because they may differ between frames from different sources, and
-    # Dask would use them to align the frames.
-    return [
-        take_partitions(array, own or (), rows, row_chunks).clear_divisions()
-        if is_dask_frame(array)
-        else _take(given, array, rows)
-        for given, array, own in zip(arrays, opened, lengths, strict=True)
-        for rows, row_chunks in chunked
+    if any(isinstance(array, da.Array) for array in arrays):
+        arrays = [_as_array(array) for array in arrays]
+    dask_arrays = [array for array in arrays if isinstance(array, da.Array)]
+    measured = iter(with_known_chunks(*dask_arrays))
+    return [next(measured) if isinstance(array, da.Array) else array for array in arrays]
+
+
+def _count_common_rows(arrays: list[Any], chunk_lengths: list[tuple[int, ...] | None]) -> int:
+    """Return the number of rows, after checking that it is the same for all arrays."""
+    # A range stands in for a lazy input, which `len` might compute again.
+    sized = [
+        array if lengths is None else range(sum(lengths))
+        for array, lengths in zip(arrays, chunk_lengths, strict=True)
     ]
+    check_consistent_length(*sized)
+    first = sized[0]
+    return first.shape[0] if hasattr(first, "shape") else len(first)
+
+
+def _with_key(arrays: Sequence[Any], key: Any) -> list[Any]:
+    return list(arrays) if key is None else [*arrays, key]
 
 
 def _open(data: Any) -> Any:
@@ -212,17 +247,21 @@ def _split_indices(
     split = partial(sklearn.model_selection.train_test_split, **sizes)
     if rule == "groups":
         random = check_random_state(random_state)
-        splitter = sklearn.model_selection.GroupShuffleSplit(1, random_state=random, **sizes)
+        splitter = sklearn.model_selection.GroupShuffleSplit(
+            n_splits=1, random_state=random, **sizes
+        )
         return [random.permutation(part) for part in next(splitter.split(indices, groups=key))]
     if rule in ("random", "stratify"):
-        return [*split(indices, stratify=key, random_state=random_state)]
+        return list(split(indices, stratify=key, random_state=random_state))
     # Rows with a missing time sort first, which puts them in the training set.
     if rule == "time":
         indices = pd.Series(key).sort_values(kind="stable", na_position="first").index.to_numpy()
     return [np.sort(part) for part in split(indices, shuffle=False)]
 
 
-def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, list[int]]:
+def _group_by_chunk(
+    rows: NDArray[np.intp], ends: NDArray[Any]
+) -> tuple[NDArray[np.intp], list[int]]:
     """Return ``rows`` stably sorted by chunk, and the number of those rows in each chunk.
 
     ``ends`` holds the exclusive end index of each chunk.
@@ -234,15 +273,15 @@ def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, li
 def _get_column(first: Any, column: Any, argument: str) -> Any:
     """Return the column named ``column`` of the first input, or ``column`` if it is an array."""
     if not isinstance(column, str):
-        return None if column is None else unwrap_array(column, argument)
+        return unwrap_array(column, argument)
     if column in getattr(first, "columns", ()):
         return first[column]
-    known = getattr(first, "columns", [getattr(first, "target", None)])
-    if [*known] == [column]:  # the name refers to the target of a dataset
+    names = getattr(first, "columns", [getattr(first, "target", None)])
+    if list(names) == [column]:  # the name refers to the target of a dataset
         return first.y
     raise DataError(
         f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
-        f"has {', '.join(map(repr, list(known)[:30]))}"
+        f"has {', '.join(map(repr, list(names)[:30]))}"
     )
 
 
@@ -260,19 +299,20 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
 
 def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
     """Return a function that converts times to sortable values, and its result for ``column``."""
-    known = column.dropna()
-    if known.empty:
+    unparsed = column.dropna()
+    if unparsed.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
     key = infer_sort_key(column)
-    values = None if key is None else key(column)
-    unparsed = known if values is None else column[pd.isna(values) & column.notna().to_numpy()]
-    if key is None or values is None or len(unparsed):
-        raise DataError(
-            f"train_test_split(time={column.name!r}): the order of text such as "
-            f"{unparsed.iloc[0]!r} is ambiguous; convert the column with pandas.to_datetime("
-            "..., format=...), or dask.dataframe.to_datetime for dask DataFrames"
-        )
-    return key, values
+    if key is not None:
+        values = key(column)
+        unparsed = column[pd.isna(values) & column.notna().to_numpy()]
+        if unparsed.empty:
+            return key, values
+    raise DataError(
+        f"train_test_split(time={column.name!r}): the order of text such as "
+        f"{unparsed.iloc[0]!r} is ambiguous; convert the column with pandas.to_datetime("
+        "..., format=...), or dask.dataframe.to_datetime for dask DataFrames"
+    )
 
 
 def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
@@ -285,8 +325,10 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
     if read_coordinates(given):
         return given[rows].copy(deep=False, data=array[rows])
     library = type(given).__module__.partition(".")[0]
-    if library in ("polars", "pyarrow"):
-        return given[rows] if library == "polars" else given.take(rows)
+    if library == "polars":
+        return given[rows]
+    if library == "pyarrow":
+        return given.take(rows)
     if hasattr(array, "tocsr"):
         return array.tocsr()[rows]
     if hasattr(array, "iloc"):
@@ -320,17 +362,18 @@ def _split_frames(
     """
     from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
 
-    given = [*frames, *([] if key is None else [key])]
+    given = _with_key(frames, key)
     is_aligned = have_same_rows(given)
     given = freeze_frames(*given)
     test, train = fractions
-    to_values: Any = None
+    to_values: SortKey | None = None
     thresholds: Any = 1.0 - train, test
     starts: Any = range(count_partitions(given[0]))
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(given[-1]), initial=0)
         n_test = math.ceil(round(test * n_rows, 6))
-        n_train = n_rows - n_test if test + train > 1.0 - 1e-6 else math.floor(train * n_rows)
+        uses_all_rows = test + train > 1.0 - 1e-6
+        n_train = n_rows - n_test if uses_all_rows else math.floor(train * n_rows)
         thresholds = n_train, n_train + n_test
     elif rule == "time":
         to_values, values = _to_sortable(
@@ -386,8 +429,10 @@ def _compute_thresholds(
         )
     ends = np.cumsum(counts)
     test, train = fractions
-    at = np.round(np.array([min(train, 1.0), 1.0 - test]) * ends[-1], 6)
-    thresholds: NDArray[Any] = distinct[np.abs(ends[:-1, None] - at).argmin(axis=0)]
+    wanted_ends = np.round(np.array([min(train, 1.0), 1.0 - test]) * ends[-1], 6)
+    # The largest value is no candidate, because it would leave the test set empty.
+    distances = np.abs(ends[:-1, None] - wanted_ends)
+    thresholds: NDArray[Any] = distinct[distances.argmin(axis=0)]
     return thresholds
 
 
@@ -395,12 +440,13 @@ def _compute_thresholds(
 class _PartitionSplit:
     """The rule for splitting each partition.
 
-    For a split by time or by group, ``to_values`` converts the time or group column to sortable
-    values, which are then compared with ``thresholds``.
+    Each row gets a value, which is compared with ``thresholds``, one for the training set and one
+    for the test set. The value is the row's position, or the result of ``to_values`` for its time
+    or group, or else a random number in [0, 1), of which the test set takes the lowest.
     """
 
     rule: str
-    to_values: Any
+    to_values: SortKey | None
     thresholds: Any
     seed: int
 
@@ -410,29 +456,31 @@ class _PartitionSplit:
         For a split by position, ``start`` is the index of the partition's first row in the whole
         frame. Otherwise it is the partition number, and only seeds the random generator.
         """
-        if any(len(each) != len(part) for each in companions):
+        if any(len(other) != len(part) for other in companions):
             raise DataError(
                 "train_test_split: partitions have inconsistent numbers of samples, "
-                f"{[len(each) for each in companions]}: apply the same filter to all inputs, or "
+                f"{[len(other) for other in companions]}: apply the same filter to all inputs, or "
                 "split one DataFrame and select its columns afterwards"
             )
         generator = np.random.default_rng((self.seed, start))
-        low, high = self.thresholds
+        train_limit, test_limit = self.thresholds
         if self.rule == "position":
             values: Any = start + np.arange(len(part))
-            is_taken = (low <= values) & (values < high) if is_test else values < low
+            is_training = values < train_limit
+            is_taken = ~is_training & (values < test_limit) if is_test else is_training
         elif self.to_values is not None:
             values = self.to_values(companions[-1])
             # The negated comparison puts rows with a missing time in the training set.
-            is_taken = values > high if is_test else ~(values > low)
+            is_taken = values > test_limit if is_test else ~(values > train_limit)
         else:
             labels = np.zeros(len(part), int)
             if self.rule == "stratify":
                 labels = pd.factorize(companions[-1], use_na_sentinel=False)[0]
             values = _spread(labels, generator)
-            is_taken = values < high if is_test else values >= low
+            is_taken = values < test_limit if is_test else values >= train_limit
         rows = np.flatnonzero(is_taken)
-        return part.iloc[rows if self.rule in ("position", "time") else generator.permutation(rows)]
+        keeps_order = self.rule in ("position", "time")
+        return part.iloc[rows if keeps_order else generator.permutation(rows)]
 
 
 def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray[np.float64]:
@@ -443,6 +491,7 @@ def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray
     values = np.empty(len(labels))
     # A random offset gives small partitions the right number of test rows on average.
     offsets = generator.random(len(counts))
-    ranks = np.arange(len(labels)) - first[labels[order]]
-    values[order] = (ranks + offsets[labels[order]]) / counts[labels[order]]
+    sorted_labels = labels[order]
+    ranks = np.arange(len(labels)) - first[sorted_labels]  # among the rows of the same label
+    values[order] = (ranks + offsets[sorted_labels]) / counts[sorted_labels]
     return values
