@@ -6,12 +6,13 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import astuple, field
+from dataclasses import astuple, field, fields
 from functools import partial
 from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 from scipy.special import expit
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import Bunch
@@ -61,13 +62,15 @@ from dask_dml.privacy._table import PrivateTable
 
 _MIN_FIT_RHO = 1e-9  # This keeps the cheapest round's noise far below the limit of int64.
 _MIN_RARE_SIGNAL = 15.0  # A class then has three times as many people as its count has noise.
+_BATCH_VALUES = 1_000_000  # A prediction computes about this many values of features at a time.
 
 
 def _give_up_if_released(
     table: PrivateTable, fit: FitRecord, audit: float, error: AuditError
 ) -> str:
     """End a fit that may have paid for wrong answers, and return the explanation, or else ""."""
-    if audit == 1.0 and not error.doubted:
+    were_released_answers_audited = audit == 1.0 and not error.doubted
+    if were_released_answers_audited:
         return ""
     table._ledger.finish(fit.number)  # The next call must not resume it.
     return (
@@ -172,7 +175,8 @@ class PrivateModel(Storable):
         runtime = self._check_arguments(X, y)
         description = self._describe_fit(X, y, name)
         schema = parse_schema(description["schema"])
-        if (rho := to_rho(float(self.epsilon), X._delta)) < _MIN_FIT_RHO:
+        rho = to_rho(float(self.epsilon), X._delta)
+        if rho < _MIN_FIT_RHO:
             raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
         X._ledger.check_budget(description, rho)
         rollback = Rollback(self)
@@ -180,7 +184,7 @@ class PrivateModel(Storable):
             call.begin("reading the rows")
             source = X._open(schema, runtime._client())
             run_id = call.history.run_id
-            while True:
+            while True:  # `open_attempt` swallows a failed audit if the fit may be repeated.
                 with (
                     rollback.open_attempt(),
                     closing(runtime._create_cache(source)) as cache,
@@ -194,9 +198,15 @@ class PrivateModel(Storable):
                     get_obstacle = partial(_give_up_if_released, X, fit, runtime.faults.audit)
                     with (
                         _naming_unfinished_fit(X, fit),
-                        rollback.auditing(executor, None, call.history, scope, get_obstacle),
+                        rollback.auditing(
+                            executor,
+                            keeper=None,
+                            history=call.history,
+                            scope=scope,
+                            get_obstacle=get_obstacle,
+                        ),
                     ):
-                        self._solve(X, fit, gate, run_id, call.callbacks)
+                        self._solve(X, fit, gate, run_id=run_id, callbacks=call.callbacks)
                     X._ledger.finish(fit.number)
                     return self
 
@@ -204,7 +214,7 @@ class PrivateModel(Storable):
     def _is_logistic(self) -> bool:
         return isinstance(self, ClassifierMixin)
 
-    def _check_arguments(self, X: Any, y: Any) -> Runtime:
+    def _check_arguments(self, X: object, y: object) -> Runtime:
         check_parameters(self)
         check_runtime_and_callbacks(self)
         name = f"privacy.{type(self).__name__}"
@@ -217,8 +227,8 @@ class PrivateModel(Storable):
         if not (isinstance(y, str) and y in X._schema and len(X._schema) > 1):
             given = repr(y) if isinstance(y, str) else type(y).__name__
             raise IncompatibleError(
-                f"y must be the name of a column in the schema {[*X._schema]}, found {given}: add "
-                "the range or categories of the target, and of at least one more column"
+                f"y must be the name of a column in the schema {list(X._schema)}, found {given}: "
+                "add the range or categories of the target, and of at least one more column"
             )
         runtime = self.runtime or default_runtime()
         if runtime.driver == "worker" or not runtime.plan.is_synchronous:
@@ -267,17 +277,32 @@ class PrivateModel(Storable):
         """Set the fitted attributes from the schema and the gate's answers, and nothing else."""
         schema = parse_schema(fit.description["schema"])
         *columns, target = schema.values()
-        solver = PrivateSolver(columns, target, fit.rho, self.effects == "piecewise")
-        loss = "log loss" if self._is_logistic else "squared error"
-        sizes = 0, len(columns), 0  # The numbers of rows and blocks are confidential.
-        spec = RunSpec(run_id, "private gradient descent", loss, *sizes, solver.n_rounds, 0.0)
-        no_summary: RoundResult[Any] = RoundResult(None, 0.0, {}, 0)
-        state, _ = run_solver(solver, gate, spec, no_summary, callbacks)
+        solver = PrivateSolver(columns, target, fit.rho, is_piecewise=self.effects == "piecewise")
+        spec = RunSpec(
+            run_id=run_id,
+            solver="private gradient descent",
+            loss="log loss" if self._is_logistic else "squared error",
+            n_rows=0,  # confidential
+            n_columns=len(columns),
+            n_blocks=0,  # confidential
+            max_iter=solver.n_rounds,
+            tol=0.0,
+        )
+        no_summary: RoundResult[Any] = RoundResult(total=None, seconds=0.0, busy_s={}, nbytes=0)
+        state, _ = run_solver(solver, gate, spec, summary=no_summary, callbacks=callbacks)
         self._warn_if_mostly_noise(table, state, fit.rho, len(columns))
-        self._set_model(schema, *solver.compute_model(state))
-        self.n_iter_, self.environment_ = state.n_iter, describe_environment()
-        guarantee = {"epsilon": float(self.epsilon), "delta": table._delta, "rho": fit.rho}
-        self.privacy_ = Bunch(**guarantee, unit=table._unit, fit=fit.number)
+
+        features, coef, intercept = solver.compute_model(state)
+        self._set_model(schema, features, coef, intercept)
+        self.n_iter_ = state.n_iter
+        self.environment_ = describe_environment()
+        self.privacy_ = Bunch(
+            epsilon=float(self.epsilon),
+            delta=table._delta,
+            rho=fit.rho,
+            unit=table._unit,
+            fit=fit.number,
+        )
 
     def _warn_if_mostly_noise(
         self, table: PrivateTable, state: PrivateState, rho: float, n_columns: int
@@ -304,12 +329,16 @@ class PrivateModel(Storable):
     ) -> None:
         *names, target = schema
         self._columns = {name: schema[name] for name in names}
-        self._target_name, self._target, self._features = target, schema[target], features
-        self.feature_names_in_, self.n_features_in_ = np.array(names, object), len(names)
+        self._target_name = target
+        self._target = schema[target]
+        self._features = features
+        self.feature_names_in_ = np.array(names, object)
+        self.n_features_in_ = len(names)
         self.coef_: Any = coef
         self.intercept_: Any = intercept
         if isinstance(self._target, CategoryList):
-            self.coef_, self.intercept_ = coef[None], np.array([intercept])
+            self.coef_ = coef[None]
+            self.intercept_ = np.array([intercept])
             is_numeric = not any(isinstance(label, str) for label in self._target.values)
             self.classes_ = np.array(self._target.values, None if is_numeric else object)
 
@@ -317,7 +346,7 @@ class PrivateModel(Storable):
     def terms_(self) -> list[str]:
         """The name of each term, such as "clip(age, 40, 65)", "ward=A" or "age is missing"."""
         check_is_fitted(self)
-        columns = [*self._columns.items()]
+        columns = list(self._columns.items())
         terms = []
         for j, low, high, _, _ in self._features:
             name, column = columns[j]
@@ -335,16 +364,24 @@ class PrivateModel(Storable):
         if not ((is_frame(frame) or is_dask_frame(frame)) and frame.ndim == 2):
             raise DataError(
                 f"X must be a DataFrame of raw rows, found {type(frame).__name__}: pass one with "
-                f"the columns {[*self._columns]}"
+                f"the columns {list(self._columns)}"
             )
-        frame = select_columns(frame, [*self._columns], "X")
-        model = self._columns, self._features, np.ravel(self.coef_), np.ravel(self.intercept_)
-        predict = partial(_predict_rows, *model, finish)
+        frame = select_columns(frame, list(self._columns), "X")
+        predict = partial(
+            _predict_rows,
+            schema=self._columns,
+            features=self._features,
+            coef=np.ravel(self.coef_),
+            intercept=np.ravel(self.intercept_),
+            finish=finish,
+        )
         if is_frame(frame):
             return predict(frame)
         meta = predict(frame._meta)
         columns = range(meta.shape[1] if meta.ndim == 2 else 1)
-        encoding = FrameEncoding(frame, predict, columns, meta.dtype, 8 * len(columns), meta=meta)
+        encoding = FrameEncoding(
+            frame, predict, columns, dtype=meta.dtype, row_nbytes=8 * len(columns), meta=meta
+        )
         return as_predictions(EncodedRows.of_frame(encoding), self)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -364,12 +401,14 @@ class PrivateModel(Storable):
         given = parse_schema(state["schema"])
         terms = state["terms"]
         coef = np.ravel(self.coef_)
-        schema = {name: given[name] for name in (*self.feature_names_in_, state["target"])}
-        schema[state["target"]] = self._check_target(state["target"], schema[state["target"]])
-        check_arrays(np.float64, (5, len(coef)), terms=terms)
+        target = state["target"]
+        schema = {name: given[name] for name in self.feature_names_in_}
+        schema[target] = self._check_target(target, given[target])
+        check_arrays(np.float64, (len(fields(PrivateFeatures)), len(coef)), terms=terms)
         require(coef.dtype == np.float64 and np.size(self.intercept_) == 1, "coef")
-        require(np.isin(terms[0], range(len(schema) - 1)).all(), "terms")
-        self._set_model(schema, PrivateFeatures(*terms), coef, float(np.ravel(self.intercept_)[0]))
+        features = PrivateFeatures(*terms)
+        require(np.isin(features.columns, range(len(schema) - 1)).all(), "terms")
+        self._set_model(schema, features, coef, intercept=float(np.ravel(self.intercept_)[0]))
         self.privacy_ = Bunch(**state["privacy"])
 
 
@@ -559,26 +598,29 @@ def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRe
     is_logistic = chosen.description["estimator"] == "LogisticRegression"
     kind = LogisticRegression if is_logistic else LinearRegression
     model = kind(epsilon=chosen.description["epsilon"], effects=chosen.description["effects"])
-    model._solve(table, chosen, Gate(None, table._ledger, chosen.number), "", ())
+    replaying_gate = Gate(inner=None, ledger=table._ledger, fit=chosen.number)
+    model._solve(table, chosen, replaying_gate, run_id="", callbacks=())
     return model
 
 
 def _predict_rows(
+    frame: pd.DataFrame,
+    *,
     schema: Schema,
     features: PrivateFeatures,
     coef: Array,
     intercept: Array,
-    finish: Callable[[Array], Any],
-    frame: pd.DataFrame,
-) -> Any:
+    finish: Callable[[Array], NDArray[Any]],
+) -> NDArray[Any]:
     X = encode_rows(schema, frame)
-    batches = np.array_split(X, 1 + len(X) * len(features) // 1_000_000)
-    return finish(np.concatenate([features.compute(rows) @ coef for rows in batches]) + intercept)
+    n_batches = 1 + len(X) * len(features) // _BATCH_VALUES
+    scores = [features.compute(batch) @ coef for batch in np.array_split(X, n_batches)]
+    return finish(np.concatenate(scores) + intercept)
 
 
 def _to_probabilities(scores: Array) -> Array:
     return np.column_stack([expit(-scores), expit(scores)])
 
 
-def _to_classes(classes: Any, scores: Array) -> Any:
+def _to_classes(classes: NDArray[Any], scores: Array) -> NDArray[Any]:
     return classes[(scores > 0.0).astype(np.intp)]

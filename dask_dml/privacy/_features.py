@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -15,6 +15,16 @@ from dask_dml.privacy._schema import Column, Range
 
 MAX_FEATURES = 500  # Drawing the noise for their second moments takes several seconds.
 MAX_PIECES = 12
+
+
+class Term(NamedTuple):
+    """A single one of `PrivateFeatures`."""
+
+    column: int
+    low: float
+    high: float
+    mean: float
+    scale: float
 
 
 @dataclass(frozen=True)
@@ -36,9 +46,10 @@ class PrivateFeatures:
     def __len__(self) -> int:
         return len(self.columns)
 
-    def __iter__(self) -> Iterator[tuple[int, float, float, float, float]]:
+    def __iter__(self) -> Iterator[Term]:
         fields = self.columns.astype(int), self.low, self.high, self.mean, self.scale
-        return zip(*(field.tolist() for field in fields), strict=True)
+        values = [field.tolist() for field in fields]
+        return map(Term._make, zip(*values, strict=True))
 
     def limit(self, reach: float) -> PrivateFeatures:
         """Shorten the pieces, so that no standardized feature exceeds ``reach`` in magnitude."""
@@ -76,19 +87,12 @@ class NoisyHistogram:
     def denoise(cls, column: Column, edges: Array, noisy: Array, std: float) -> Self:
         """Zero the fractions that cannot be told from noise. The last is that of missing values."""
         noisy = np.clip(noisy, 0.0, 1.0)
-        fractions = noisy * (noisy > 2.5 * std)
+        fractions = np.where(noisy > 2.5 * std, noisy, 0.0)
         if isinstance(column, Range):
-            # Keep all bins from the first to the last that is clearly occupied, and its neighbors
-            # for as long as they are probably occupied.
-            occupied = np.flatnonzero(noisy[:-1] > 3.0 * std)
-            first, last = (occupied[0], occupied[-1]) if len(occupied) else (0, len(noisy) - 2)
-            while first > 0 and noisy[first - 1] > 0.5 * std:
-                first -= 1
-            while last < len(noisy) - 2 and noisy[last + 1] > 0.5 * std:
-                last += 1
+            occupied = _locate_occupied_bins(noisy[:-1], std)
             fractions[:-1] = 0.0
-            fractions[first : last + 1] = noisy[first : last + 1]
-        return cls(edges, fractions[:-1], float(fractions[-1]))
+            fractions[occupied] = noisy[occupied]
+        return cls(edges, fractions[:-1], missing=float(fractions[-1]))
 
     def refine(self) -> Array:
         """Return edges for the same number of bins, narrower where the density is high."""
@@ -101,23 +105,62 @@ class NoisyHistogram:
         """Return the mean and standard deviation of the values, clipped to an interval."""
         edges = np.clip(self.edges, low, high)
         middles = (edges[1:] + edges[:-1]) / 2.0
-        variances = np.diff(edges) ** 2 / 12.0
+        variances = np.diff(edges) ** 2 / 12.0  # of a uniform distribution in each bin
         weights = self.fractions if self.fractions.any() else None
         mean = float(np.average(middles, weights=weights))
         variance = np.average((middles - mean) ** 2 + variances, weights=weights)
-        return mean, math.sqrt(variance) or high - low
+        std = math.sqrt(variance) if variance else high - low  # A scale must not be 0.
+        return mean, std
 
-    def split(self, n_pieces: int) -> Iterator[tuple[float, float, float, float]]:
-        """Yield the limits, mean and scale of up to ``n_pieces`` pieces of a numeric column."""
+    def split(self, column: int, n_pieces: int) -> Iterator[Term]:
+        """Yield up to ``n_pieces`` pieces of a numeric column, narrower where it is dense."""
         cumulative = np.append(0.0, np.cumsum(np.sqrt(self.fractions)))
         inner = np.searchsorted(cumulative, cumulative[-1] * np.arange(1, n_pieces) / n_pieces)
         inner = inner[cumulative[inner] < cumulative[-1]]
-        knots = sorted({*self.edges[[0, *inner, -1]].tolist()})
+        knots = sorted(set(self.edges[[0, *inner, -1]].tolist()))
         for low, high in pairwise(knots):
             mean, std = self.compute_moments(low, high)
             # All pieces of a column together get the variance of a balanced indicator, 1 / 4.
             scale = 2.0 * std * math.sqrt(len(knots) - 1)
-            yield low, high, mean, scale
+            yield Term(column, low=low, high=high, mean=mean, scale=scale)
+
+
+def _locate_occupied_bins(noisy: Array, std: float) -> slice:
+    """Span the bins that are clearly occupied, and their neighbors while they probably are."""
+    occupied = np.flatnonzero(noisy > 3.0 * std)
+    if not len(occupied):
+        return slice(0, len(noisy))
+    first = occupied[0]
+    last = occupied[-1]
+    while first > 0 and noisy[first - 1] > 0.5 * std:
+        first -= 1
+    while last < len(noisy) - 1 and noisy[last + 1] > 0.5 * std:
+        last += 1
+    return slice(first, last + 1)
+
+
+class _CandidateTerm(NamedTuple):
+    term: Term
+    fraction: float  # of the people that it concerns
+    variance: float  # after standardization
+
+
+def _propose_terms(
+    index: int, column: Column, histogram: NoisyHistogram, n_pieces: int
+) -> Iterator[_CandidateTerm]:
+    """Yield a column's pieces or categories, and then the indicator of its missing values."""
+    indicators: list[tuple[float, float]] = []
+    if not isinstance(column, Range):
+        indicators.extend(enumerate(histogram.fractions.tolist()))
+    elif histogram.fractions.any():
+        pieces = list(histogram.split(index, n_pieces))
+        for piece in pieces:
+            yield _CandidateTerm(piece, fraction=1.0, variance=0.25 / len(pieces))
+    indicators.append((math.nan, histogram.missing))
+    for code, fraction in indicators:
+        if fraction:
+            term = Term(index, low=code, high=code, mean=fraction, scale=1.0)
+            yield _CandidateTerm(term, fraction, variance=fraction * (1.0 - fraction))
 
 
 def choose_features(
@@ -127,17 +170,13 @@ def choose_features(
 
     Rare categories get no feature. Beyond `MAX_FEATURES`, the rarest of the others are dropped.
     """
-    # A candidate is the fraction of people that it concerns, its variance, and its fields.
-    candidates = []
+    candidates: list[_CandidateTerm] = []
     for j, (column, histogram) in enumerate(zip(columns, histograms, strict=True)):
-        indicators: list[tuple[float, float]] = [(math.nan, histogram.missing)]
-        if not isinstance(column, Range):
-            indicators = [*enumerate(histogram.fractions.tolist()), *indicators]
-        elif histogram.fractions.any():
-            pieces = [*histogram.split(n_pieces)]
-            candidates += [(1.0, 0.25 / len(pieces), (j, *piece)) for piece in pieces]
-        candidates += [(p, p * (1.0 - p), (j, code, code, p, 1.0)) for code, p in indicators if p]
-    ranks = np.argsort([-fraction for fraction, _, _ in candidates], kind="stable")
-    chosen = [candidates[rank] for rank in sorted(ranks[:MAX_FEATURES])]
-    fields = np.array([feature for _, _, feature in chosen], np.float64).reshape(-1, 5).T
-    return PrivateFeatures(*fields), 1.0 + sum(variance for _, variance, _ in chosen)
+        candidates.extend(_propose_terms(j, column, histogram, n_pieces))
+    by_frequency = np.argsort([-candidate.fraction for candidate in candidates], kind="stable")
+    chosen = [candidates[index] for index in sorted(by_frequency[:MAX_FEATURES])]
+
+    terms = np.array([candidate.term for candidate in chosen], np.float64)
+    fields = terms.reshape(-1, len(Term._fields)).T  # There may be no terms at all.
+    mean_squared_norm = 1.0 + sum(candidate.variance for candidate in chosen)
+    return PrivateFeatures(*fields), mean_squared_norm

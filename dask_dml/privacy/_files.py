@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 
 from dask_dml._data.io import csv
 from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, arrow, list_files
@@ -23,14 +23,15 @@ from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
 
 
-def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Any]:
+def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]:
     """Return a Delayed frame for each part of the files, with those of ``names`` that it has."""
     kind, listed = list_files(paths, None)
     if kind == "svmlight":
         raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
     # The rows of a file that two patterns match would otherwise count twice.
     files = {_identify(file): file for file in listed}.values()
-    split, read = (_split_csv, _read_csv) if kind == "csv" else (_split_parquet, _read_parquet)
+    split = _split_csv if kind == "csv" else _split_parquet
+    read = _read_csv if kind == "csv" else _read_parquet
     parts = [part for of_file in scan_files(split, files) for part in of_file]
     check_parts_fit(parts, names)
     return [delayed(read, pure=False)(part, names) for part in parts]
@@ -41,7 +42,8 @@ def identify_version(paths: Sequence[str]) -> str | None:
 
     Sizes and checksums are not used. Whether a fit is resumed would then depend on the rows.
     """
-    for file in list_files(paths, None)[1]:
+    _, cached_files = list_files(paths, None)
+    for file in cached_files:
         file.filesystem.invalidate_cache()  # An object store's listing may predate a change.
     _, files = list_files(paths, None)
     try:
@@ -67,16 +69,18 @@ def _identify(file: File) -> str | Path:
 
 def _split_csv(file: File) -> list[Any]:
     options = CsvOptions(encoding="utf-8")
-    return csv.scan_file(csv.read_head(file, options), options, ())[0]
+    parts, _ = csv.scan_file(csv.read_head(file, options), options, columns=())
+    return parts
 
 
-def _read_csv(part: Any, names: Sequence[str]) -> pd.DataFrame:
+def _read_csv(part: csv.CsvPart, names: Sequence[str]) -> pd.DataFrame:
     present = [name for name in names if name in part.names or name in part.file.folders]
-    return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), {})
+    return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), attrs={})
 
 
 def _split_parquet(file: File) -> list[Any]:
-    return scan_parquet(file)[0]
+    parts, _ = scan_parquet(file)
+    return parts
 
 
 def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:

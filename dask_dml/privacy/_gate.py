@@ -36,9 +36,9 @@ class Gate(Executor):
         if not (isinstance(query, QUERIES) and type(query) in QUERIES):
             _refuse(type(query).__name__)
         number = self._n_asked
-        self._n_asked = self._n_asked + 1
+        self._n_asked += 1
         if (answer := self._ledger.get_answer(self._fit, number)) is not None:
-            return RoundResult(answer, 0.0, {"ledger": 0.0}, 0, passes=0.0)
+            return RoundResult(answer, seconds=0.0, busy_s={"ledger": 0.0}, nbytes=0, passes=0.0)
         if self._inner is None:
             raise IncompatibleError(
                 f"fit {self._fit} was interrupted after {number} answers: repeat its call to fit "
@@ -46,7 +46,9 @@ class Gate(Executor):
             )
         exact = self._inner.run_round(query, round)
         noisy, rho = add_noise(exact.total, query.noise_std)
-        recorded = self._ledger.record(self._fit, number, LEDGER_NAMES[type(query)], rho, noisy)
+        recorded = self._ledger.record(
+            self._fit, number, query=LEDGER_NAMES[type(query)], rho=rho, answer=noisy
+        )
         return replace(exact, total=recorded)
 
     def derive(self, step: Step) -> None:

@@ -96,14 +96,14 @@ class Ledger:
             fits = self._verify(database)
             fit = self._resume_or_allocate(fits, description, rho)
             if fit not in fits:
-                _append(database, "fits", fit.number, json.dumps(description), rho)
+                _append(database, "fits", (fit.number, json.dumps(description), rho))
             return fit
 
     def finish(self, fit: int) -> None:
         """Mark a fit as finished, so that the next one is a new charge."""
         with self._transaction() as database:
             if not database.execute("SELECT 1 FROM finished WHERE fit = ?", [fit]).fetchone():
-                _append(database, "finished", fit)
+                _append(database, "finished", (fit,))
 
     def get_answer(self, fit: int, number: int) -> Sums | None:
         """Return the answer to a fit's query with this number, or None if there is none yet."""
@@ -124,7 +124,7 @@ class Ledger:
                     f"query {number} costs rho={rho:.3g}, but fit {fit} has only {float(left):.3g} "
                     "left. Its answer was not released. This is a bug in dask_dml: please report it"
                 )
-            _append(database, "answers", fit, number, query, rho, answer.astype("<i8").tobytes())
+            _append(database, "answers", (fit, number, query, rho, answer.astype("<i8").tobytes()))
         return answer
 
     def compute_balance(self) -> tuple[float, float]:
@@ -135,7 +135,8 @@ class Ledger:
         spent = sum(Fraction(fit.rho) for fit in fits)
         # The margin ensures that `to_rho` maps the remaining epsilon to at most the remaining rho.
         left = float(self._budget - spent) * (1.0 - 1e-9)
-        left = left if left > 1e-5 * self._budget else 0.0  # Any less is left only by rounding.
+        if left <= 1e-5 * self._budget:  # So little is left only by rounding.
+            left = 0.0
         return to_epsilon(float(spent), self._delta), to_epsilon(left, self._delta)
 
     def _resume_or_allocate(
@@ -154,7 +155,7 @@ class Ledger:
                 "It is free to get an earlier model with privacy.rebuild(table), or to resume an "
                 f"interrupted fit by repeating its call with its name{''.join(unfinished)}"
             )
-        return FitRecord(len(fits), description, rho, False)
+        return FitRecord(len(fits), description, rho, is_finished=False)
 
     def _create(self) -> None:
         # The file appears complete or not at all, so an empty file is always a damaged ledger.
@@ -165,7 +166,7 @@ class Ledger:
                     database.execute(f"CREATE TABLE {name} ({columns})")
                 database.execute("INSERT INTO checksum VALUES ('0')")
                 for name, value in self.settings.items():
-                    _append(database, "settings", name, json.dumps(value))
+                    _append(database, "settings", (name, json.dumps(value)))
             with suppress(FileExistsError):  # Another process was faster.
                 self.path.hardlink_to(draft)
         except (sqlite3.Error, OSError) as error:
@@ -249,14 +250,16 @@ def _sum_costs(database: sqlite3.Connection, table: str, fit: int) -> Fraction:
     return sum((Fraction(rho) for (rho,) in rows), Fraction())
 
 
-def _append(database: sqlite3.Connection, table: str, *row: Any) -> None:
-    database.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", row)
+def _append(database: sqlite3.Connection, table: str, row: tuple[object, ...]) -> None:
+    """Insert a row, and update the checksum, which is the XOR of the hashes of all rows."""
+    placeholders = ", ".join("?" * len(row))
+    database.execute(f"INSERT INTO {table} VALUES ({placeholders})", row)
     (checksum,) = database.execute("SELECT value FROM checksum").fetchone()
     updated = int(checksum, 16) ^ _hash_row(table, row)
     database.execute("UPDATE checksum SET value = ?", [f"{updated:x}"])
 
 
-def _hash_row(table: str, row: tuple[Any, ...]) -> int:
+def _hash_row(table: str, row: tuple[object, ...]) -> int:
     text = json.dumps([table, *row], default=bytes.hex)
     return int.from_bytes(hashlib.sha256(text.encode()).digest())
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +29,9 @@ Sums: TypeAlias = NDArray[np.int64]
 
 SENSITIVITY = 2**28  # The sums of up to 2**34 people fit in int64, with room for the noise.
 _BATCH_ROWS = 2**12
-_TARGET, _WEIGHT = -2, -1  # columns of a block
+# The last two columns of a block.
+_TARGET = -2
+_WEIGHT = -1
 # Fixed-point scales: the integers that stand for 1 in features and in coefficients.
 _FEATURE_SCALE = 2**10
 _COEF_SCALE = 2**16
@@ -46,7 +48,7 @@ _MAX_ROW_NORM = math.isqrt(SENSITIVITY // _DIAGONAL)
 NORM_EDGES = 2.0 ** np.arange(-12.0, 8.0, 0.5)
 
 
-def _quantize(values: Any, limit: Any) -> Array:
+def _quantize(values: Array, limit: Array | int) -> Array:
     """Round to integers of magnitude at most ``limit``. NaN becomes 0."""
     rounded: Array = np.rint(np.clip(np.nan_to_num(values), -np.floor(limit), np.floor(limit)))
     return rounded
@@ -112,7 +114,8 @@ class ColumnHistograms(BoundedQuery):
 
     def read(self, answer: Sums) -> list[Array]:
         """Return the number of people in each bin of each histogram."""
-        return np.split(answer / self.scale, np.cumsum([len(each) + 2 for each in self.edges])[:-1])
+        n_bins = [len(edges) + 2 for edges in self.edges]  # see `_count`
+        return np.split(answer / self.scale, np.cumsum(n_bins)[:-1])
 
 
 @dataclass(frozen=True)
@@ -131,7 +134,9 @@ class SecondMoments(BoundedQuery):
         Z = _standardize(self.features, block.X[rows])
         weight = block.X[rows, _WEIGHT]
         norms = np.maximum(np.sqrt(_sum_squares(Z)), self.radius * _FEATURE_SCALE)
-        Z = np.trunc(Z * np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)[:, None])
+        # Shrink each row to the radius, and let the radius be `_MAX_ROW_NORM` for a weight of 1.
+        factors = np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)
+        Z = np.trunc(Z * factors[:, None])
         # This enforces the bound, however the scaling above was rounded.
         Z[_DIAGONAL * _sum_squares(Z) > SENSITIVITY * weight] = 0.0
         products: Array = (Z.T @ Z) * np.where(np.eye(Z.shape[1]), _DIAGONAL, _OFF_DIAGONAL)
@@ -139,9 +144,11 @@ class SecondMoments(BoundedQuery):
 
     def read(self, answer: Sums) -> Array:
         """Return the symmetric matrix."""
-        upper = np.zeros((len(self.features) + 1,) * 2)
-        upper[np.triu_indices(len(upper))] = answer / self.scale
-        return np.where(np.eye(len(upper)), upper * (_OFF_DIAGONAL / _DIAGONAL), upper + upper.T)
+        size = len(self.features) + 1
+        upper = np.zeros((size, size))
+        upper[np.triu_indices(size)] = answer / self.scale
+        is_diagonal = np.eye(size, dtype=bool)
+        return np.where(is_diagonal, upper * (_OFF_DIAGONAL / _DIAGONAL), upper + upper.T)
 
 
 @dataclass(frozen=True)
@@ -166,8 +173,9 @@ class Whiten(Step):
                 rows = slice(at, at + _BATCH_ROWS)
                 Z = _standardize(self.features, block.X[rows])
                 factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
-                cached[rows, -1] = _quantize(factors * _MAX_INT16, _MAX_INT16)
-                Z = _quantize(Z * (cached[rows, -1:] / _MAX_INT16), _MAX_INT16)
+                cached[rows, -1] = _quantize(factors * _MAX_INT16, _MAX_INT16)  # caps them at 1
+                rounded_factors = cached[rows, -1:] / _MAX_INT16
+                Z = _quantize(Z * rounded_factors, _MAX_INT16)
                 cached[rows, :-1] = _quantize(Z @ matrix / _COEF_SCALE, _MAX_INT16)
         return cached
 

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._data.columns.parse_text import (
     BOOLEANS,
@@ -65,15 +65,17 @@ class CategoryList:
         """Map the names of the categories, and other spellings of booleans, to their indices."""
         codes = {_canonical_name(value): code for code, value in enumerate(self.values)}
         for spellings in _BOOLEAN_SPELLINGS:
-            if len(matches := [codes[name] for name in spellings if name in codes]) == 1:
+            matches = [codes[name] for name in spellings if name in codes]
+            if len(matches) == 1:
                 codes |= dict.fromkeys(spellings, matches[0])
         return codes
 
-    def get_code(self, value: Any) -> float:
+    def get_code(self, value: object) -> float:
         """Return the index of a value's category, or NaN if it has none."""
         name = _canonical_name(value)
         with suppress(ValueError):
-            name = name if name in self.codes else plain_name(name)  # such as "1.5" for "1.50"
+            if name not in self.codes:
+                name = plain_name(name)  # such as "1.5" for "1.50"
         return self.codes.get(name, math.nan)
 
     def encode(self, column: pd.Series[Any]) -> Array:
@@ -85,7 +87,7 @@ Column: TypeAlias = Range | CategoryList
 Schema: TypeAlias = Mapping[str, Column]
 
 
-def parse_schema(given: Any) -> Schema:
+def parse_schema(given: object) -> Schema:
     """Check the user's schema, in which a tuple is a range and a list holds categories."""
     if not (isinstance(given, Mapping) and given and all(isinstance(name, str) for name in given)):
         raise IncompatibleError(
@@ -102,14 +104,16 @@ def _parse_column(name: str, entry: Any) -> Column:
         case {"categories": [*categories], **others} if not others:
             entry = categories
     if isinstance(entry, tuple) and len(entry) == 2 and all(isinstance(v, Real) for v in entry):
-        magnitude = max(abs(entry[0]), abs(entry[1]))
+        low, high = entry
+        magnitude = max(abs(low), abs(high))
         # Squares must be finite, and float64 must be able to divide the range into many bins.
-        if 1e-100 < magnitude < 1e100 and entry[1] - entry[0] > 1e-10 * magnitude:
-            return Range(float(entry[0]), float(entry[1]))
+        if 1e-100 < magnitude < 1e100 and high - low > 1e-10 * magnitude:
+            return Range(float(low), float(high))
     elif isinstance(entry, list | range):
         values = [value.item() if isinstance(value, np.generic) else value for value in entry]
         names = {_canonical_name(value) for value in values if isinstance(value, str | int | float)}
-        if 0 < len(values) == len(names - {""}):
+        are_valid_and_distinct = len(names - {""}) == len(values)
+        if values and are_valid_and_distinct:
             return CategoryList(values)
     raise IncompatibleError(
         f"column {name!r} has no usable range or categories in the schema, found {entry!r:.80}: "
@@ -149,7 +153,7 @@ def _is_number(value: object) -> bool:
 def schema_to_json(schema: Schema) -> dict[str, dict[str, list[Any]]]:
     """Return a schema in the form for `parse_schema` that needs no tuples."""
     return {
-        name: {"range" if isinstance(entry, tuple) else "categories": [*entry]}
+        name: {"range" if isinstance(entry, tuple) else "categories": list(entry)}
         for name, entry in format_schema(schema).items()
     }
 
@@ -157,7 +161,7 @@ def schema_to_json(schema: Schema) -> dict[str, dict[str, list[Any]]]:
 def format_schema(schema: Schema) -> dict[str, Any]:
     """Return a schema in the form that `parse_schema` takes."""
     return {
-        name: (column.low, column.high) if isinstance(column, Range) else [*column.values]
+        name: (column.low, column.high) if isinstance(column, Range) else list(column.values)
         for name, column in schema.items()
     }
 
@@ -165,7 +169,8 @@ def format_schema(schema: Schema) -> dict[str, Any]:
 def select_columns(frame: Any, names: Sequence[str], argument: str) -> Any:
     """Return some columns of a pandas or Dask DataFrame, checking only their names and dtypes."""
     for name in names:
-        if (n_matches := [*frame.columns].count(name)) != 1:
+        n_matches = list(frame.columns).count(name)
+        if n_matches != 1:
             raise DataError(
                 f"{argument} must have one column {name!r}, but has {n_matches}: rename a column, "
                 "or call reset_index() if this is the index"
@@ -175,7 +180,7 @@ def select_columns(frame: Any, names: Sequence[str], argument: str) -> Any:
                 f"column {name!r} of {argument} holds dates or durations: replace it with numbers, "
                 "such as the year or a count of days, and give their range in the schema"
             )
-    return frame[[*names]]
+    return frame[list(names)]
 
 
 def encode_rows(schema: Schema, frame: pd.DataFrame) -> Array:
@@ -213,13 +218,15 @@ def read_person_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
     return _map_values(column, read, np.object_)
 
 
-def _map_values(column: pd.Series[Any], function: Callable[[Any], Any], dtype: Any) -> NDArray[Any]:
+def _map_values(
+    column: pd.Series[Any], function: Callable[[Any], Any], dtype: DTypeLike
+) -> NDArray[Any]:
     if column.dtype == object or getattr(column.dtype, "storage", "") == "python":
         # `factorize` would merge values such as 1 and True, and keep whichever comes first.
         return np.fromiter(map(function, column), dtype, len(column))
     codes, distinct = pd.factorize(column)
     results: NDArray[Any] = np.fromiter(map(function, [*distinct, None]), dtype)
-    return results[codes]
+    return results[codes]  # The code -1 of a missing value selects the result for None.
 
 
 def _read_number(value: Any) -> float:
@@ -234,10 +241,11 @@ def _read_number(value: Any) -> float:
     return math.nan
 
 
-def _canonical_name(value: Any) -> str:
+def _canonical_name(value: object) -> str:
     """Return one name for 3, 3.0, "3" and "3.0", or "" for a missing value."""
     with suppress(ArithmeticError, ValueError):
         if not is_missing_value(value):
             name = category_name(value).strip()
-            return name[:-2] if name.endswith(".0") and name[:-2].lstrip("-").isdecimal() else name
+            integer = name.removesuffix(".0")
+            return integer if integer.lstrip("-").isdecimal() else name
     return ""

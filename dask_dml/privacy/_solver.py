@@ -51,7 +51,7 @@ from dask_dml.privacy._schema import CategoryList, Column, Range
 VERSION = 2
 RARE_RATE = 0.1  # Below this, the size of the rarer class matters more than that of the table.
 
-# A plan lists the stage of each round, and its share of the budget.
+# A plan lists the stage of each round, and its weight when the budget is divided.
 _SETUP = [("count", 2.0), ("locate", 3.0), ("locate", 3.0), ("describe", 7.0), ("whiten", 10.0)]
 _STEP = [("descend", 2.5)]
 _CLIP = [("clip", 0.5)]
@@ -66,7 +66,9 @@ _MAX_LOGIT_STEP = 0.35
 _CHANGE_DECAY = 0.8
 _INTERCEPT_ERROR = 0.2  # the typical error of the log-odds before the calibration
 _SIGNAL_PER_PIECE = 4.0
-_SHORT_REACH, _LONG_REACH = 8, 1000  # see `PrivateFeatures.limit`
+# The largest magnitudes of a standardized feature; see `PrivateFeatures.limit`.
+_SHORT_REACH = 8
+_LONG_REACH = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,19 +111,20 @@ class PrivateSolver(Solver[PrivateState]):
         self._is_logistic = isinstance(target, CategoryList)
         self._plan = _LOGISTIC_PLAN if self._is_logistic else _REGRESSION_PLAN
         if not any(isinstance(column, Range) for column in self._columns):
-            self._plan = [(stage, share) for stage, share in self._plan if stage != "locate"]
+            self._plan = [(stage, weight) for stage, weight in self._plan if stage != "locate"]
         self.n_rounds = len(self._plan)
         self._rho = rho * (1.0 - 1e-9)  # The margin is for OpenDP, which rounds costs upwards.
 
     def start(self) -> PrivateState:
-        return PrivateState(edges=self._make_edges(1))
+        return PrivateState(edges=self._make_edges(n_bins=1))
 
     def steps(self, state: PrivateState) -> Sequence[Step]:
         return [] if state.whiten is None else [state.whiten]
 
     def ask(self, state: PrivateState) -> BoundedQuery:
-        stage, share = self._plan[state.n_iter]
-        rho = self._rho * share / sum(each for _, each in self._plan)
+        total_weight = sum(weight for _, weight in self._plan)
+        stage, weight = self._plan[state.n_iter]
+        rho = self._rho * weight / total_weight
         if stage == "whiten":
             squared_radius = state.mean_squared_norm * (2.0 if self._is_logistic else 1.0)
             return SecondMoments(rho, state.features, math.sqrt(squared_radius))
@@ -131,12 +134,13 @@ class PrivateSolver(Solver[PrivateState]):
             return Gradient(rho, self._look_ahead(state), state.clip_norm)
         if stage == "calibrate":
             return Residuals(rho, self._average(state))
-        chosen = [*range(len(self._columns))]
+        chosen = list(range(len(self._columns)))
         if stage == "count":
-            chosen = chosen[-1:]
+            chosen = chosen[-1:]  # the target
         elif stage == "locate":
             chosen = [j for j in chosen if isinstance(self._columns[j], Range)]
-        return ColumnHistograms(rho, chosen, [state.edges[j][1:-1] for j in chosen])
+        inner_edges = [state.edges[j][1:-1] for j in chosen]
+        return ColumnHistograms(rho, chosen, inner_edges)
 
     def tell(self, state: PrivateState, query: Query[Any], answer: Sums) -> PrivateState:
         updates: dict[str, Callable[..., PrivateState]] = {
@@ -148,7 +152,7 @@ class PrivateSolver(Solver[PrivateState]):
             "descend": self._descend,
             "calibrate": self._calibrate,
         }
-        stage = self._plan[state.n_iter][0]
+        stage, _ = self._plan[state.n_iter]
         n_iter = state.n_iter + 1
         state = updates[stage](state, query, answer)
         return replace(state, n_iter=n_iter, reason=ALL_ROUNDS if n_iter == self.n_rounds else "")
@@ -156,13 +160,14 @@ class PrivateSolver(Solver[PrivateState]):
     def compute_model(self, state: PrivateState) -> tuple[PrivateFeatures, Array, float]:
         """Return the features, their coefficients in their own units, and the intercept."""
         iterate = self._average(state)
-        mean = iterate.coef
         features = state.features
         # In a skewed table, a few extreme rows decide the squared error. It pays to extrapolate to
         # them only if the predictions vary far more than the residuals, which the gradients show.
-        if mean @ state.moments @ mean < 10.0 * state.median_norm**2:
+        prediction_variance = iterate.coef @ state.moments @ iterate.coef
+        if prediction_variance < 10.0 * state.median_norm**2:
             features = features.limit(_SHORT_REACH)
-        weights = state.whiten.matrix @ mean
+        # Undo the whitening, and then the standardization. The first weight is the constant's.
+        weights = state.whiten.matrix @ iterate.coef
         coef = iterate.y_scale * weights[1:] / features.scale
         at_mean = iterate.y_center + iterate.y_scale * weights[0] + state.intercept_shift
         return features, coef, float(at_mean - coef @ features.mean)
@@ -185,6 +190,7 @@ class PrivateSolver(Solver[PrivateState]):
         ]
 
     def _look_ahead(self, state: PrivateState) -> Iterate:
+        """Return the point at which Nesterov's method takes the next gradient."""
         coef = state.iterates[-1] + _MOMENTUM * (state.iterates[-1] - state.iterates[-2])
         return self._make_iterate(state, coef)
 
@@ -192,13 +198,16 @@ class PrivateSolver(Solver[PrivateState]):
         return self._make_iterate(state, np.mean(state.iterates[-_N_AVERAGED:], axis=0))
 
     def _make_iterate(self, state: PrivateState, coef: Array) -> Iterate:
-        scaling = (0.0, 1.0) if self._is_logistic else (state.y_mean, state.y_std)
-        return Iterate(coef, self._is_logistic, *scaling)
+        if self._is_logistic:
+            return Iterate(coef, is_logistic=True, y_center=0.0, y_scale=1.0)
+        return Iterate(coef, is_logistic=False, y_center=state.y_mean, y_scale=state.y_std)
 
     # -- what each stage adds to the state ----------------------------------------------------
 
     def _count(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
-        counts = query.read(answer)[0][:-1]
+        """Estimate the number of people and the rate of the second class, and choose the bins."""
+        (histogram,) = query.read(answer)
+        counts = histogram[:-1]  # without the bin of missing values
         n_people = max(float(counts.sum()), 10.0)
         n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
         # A rate below the noise cannot be told from zero. A regression replaces the rate later.
@@ -213,19 +222,21 @@ class PrivateSolver(Solver[PrivateState]):
         )
 
     def _locate(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
-        edges = [*state.edges]
+        edges = list(state.edges)
         for j, histogram in zip(query.columns, self._denoise(state, query, answer), strict=True):
             edges[j] = histogram.refine()
         return replace(state, edges=edges)
 
     def _describe(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
+        """Choose the features. The higher the signal-to-noise ratio, the more pieces they have."""
         *histograms, target = self._denoise(state, query, answer)
         if not self._is_logistic:
             y_mean, y_std = target.compute_moments(target.edges[0], target.edges[-1])
             state = replace(state, y_mean=y_mean, y_std=y_std)
         n_columns = len(histograms)
         signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
-        n_pieces = int(max(min(0.7 * math.sqrt(signal), MAX_PIECES, MAX_FEATURES // n_columns), 1))
+        max_pieces = min(MAX_PIECES, MAX_FEATURES // n_columns)
+        n_pieces = max(min(int(0.7 * math.sqrt(signal)), max_pieces), 1)
         # A classifier follows the tails of a column only as far as the noise permits.
         reach = min(max(n_pieces, 2), _SHORT_REACH) if self._is_logistic else _LONG_REACH
         if self._is_logistic and state.minority_rate < RARE_RATE:
@@ -242,31 +253,30 @@ class PrivateSolver(Solver[PrivateState]):
         return state.y_std**2 if self._is_logistic else 0.25
 
     def _whiten(self, state: PrivateState, query: SecondMoments, answer: Sums) -> PrivateState:
+        """Choose the whitening, the penalty and the start, along the moments' eigenvectors."""
         n = state.n_people
-        values, vectors = np.linalg.eigh(query.read(answer) / n)
-        # Noise alone gives eigenvalues of up to twice this level. It moves a larger eigenvalue t to
-        # t + noise_level^2 / t (the spiked Wigner model), which we solve for t.
-        noise_level = query.noise_std / query.scale / n * math.sqrt(len(values))
-        is_significant = values > 2.0 * noise_level
-        root = np.sqrt(np.maximum(values**2 - 4.0 * noise_level**2, 0.0))
-        values = is_significant * (values + root) / 2.0
-        unexplained = (state.mean_squared_norm - values.sum()) / max((~is_significant).sum(), 1)
-        values[~is_significant] = np.clip(unexplained, noise_level / 10.0, noise_level)
-        bounds = values + 3.0 * noise_level + 1e-3
-        n_effective = (values / bounds).sum()
-        factors = 1.0 / (bounds * n_effective)
+        noisy_values, vectors = np.linalg.eigh(query.read(answer) / n)
+        noise_level = query.noise_std / query.scale / n * math.sqrt(len(noisy_values))
+        values = _denoise_eigenvalues(noisy_values, noise_level, trace=state.mean_squared_norm)
+        upper_bounds = values + 3.0 * noise_level + 1e-3
+        n_effective = (values / upper_bounds).sum()
+        # Whitening multiplies the eigenvalues by these factors, after which they add up to 1.
+        factors = 1.0 / (upper_bounds * n_effective)
+
         # The penalty grows in the directions in which the gradients' noise drowns their signal.
         signal_to_noise = self._rho * n * self._information(state) * values * factors
         penalty = (0.25 + 0.5 / signal_to_noise) * state.mean_squared_norm * factors
         from_eigenvalues = partial(_compose_matrix, vectors)
         intercept = math.log(state.y_mean / (1.0 - state.y_mean)) if self._is_logistic else 0.0
+        inverse_whitening = from_eigenvalues(1.0 / np.sqrt(factors))
+        intercept_only = inverse_whitening[0] * intercept
         return replace(
             state,
             whiten=Whiten(state.features, query.radius, from_eigenvalues(np.sqrt(factors))),
             moments=from_eigenvalues(values * factors),
             penalty=from_eigenvalues(penalty),
             n_effective=float(n_effective),
-            iterates=[from_eigenvalues(1.0 / np.sqrt(factors))[0] * intercept] * 2,
+            iterates=[intercept_only, intercept_only],  # Momentum needs two.
         )
 
     def _clip(self, state: PrivateState, query: GradientNorms, answer: Sums) -> PrivateState:
@@ -304,6 +314,21 @@ class PrivateSolver(Solver[PrivateState]):
         noise_std = query.noise_std / SENSITIVITY / (state.n_people * state.y_std**2)
         reliability = _INTERCEPT_ERROR**2 / (_INTERCEPT_ERROR**2 + noise_std**2)
         return replace(state, intercept_shift=float(reliability * shift))
+
+
+def _denoise_eigenvalues(noisy: Array, noise_level: float, trace: float) -> Array:
+    """Estimate the eigenvalues that a symmetric matrix had before noise was added to it.
+
+    Noise alone gives eigenvalues of up to twice ``noise_level``. It moves a larger eigenvalue t to
+    t + noise_level^2 / t (the spiked Wigner model), which we solve for t. The other eigenvalues
+    share what is left of the ``trace``.
+    """
+    is_significant = noisy > 2.0 * noise_level
+    root = np.sqrt(np.maximum(noisy**2 - 4.0 * noise_level**2, 0.0))
+    values = np.where(is_significant, (noisy + root) / 2.0, 0.0)
+    unexplained = (trace - values.sum()) / max((~is_significant).sum(), 1)
+    values[~is_significant] = np.clip(unexplained, noise_level / 10.0, noise_level)
+    return values
 
 
 def _estimate_logistic_hessian(state: PrivateState, query: Gradient) -> Array:

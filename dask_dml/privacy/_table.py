@@ -137,7 +137,8 @@ class PrivateTable:
     @property
     def spent_epsilon(self) -> float:
         """The epsilon of all fits so far, taken together."""
-        return self._ledger.compute_balance()[0]
+        spent, _ = self._ledger.compute_balance()
+        return spent
 
     @property
     def remaining_epsilon(self) -> float:
@@ -145,7 +146,8 @@ class PrivateTable:
 
         It is more than the budget minus `spent_epsilon`, because fits compose under zCDP.
         """
-        return self._ledger.compute_balance()[1]
+        _, remaining = self._ledger.compute_balance()
+        return remaining
 
     @property
     def fits(self) -> pd.DataFrame:
@@ -160,11 +162,11 @@ class PrivateTable:
 
     def __repr__(self) -> str:
         return (
-            f"PrivateTable(columns={[*self._schema]}, ledger={str(self._ledger.path)!r}, "
+            f"PrivateTable(columns={list(self._schema)}, ledger={str(self._ledger.path)!r}, "
             f"epsilon={self._epsilon:g}, delta={self._delta:g}, unit={self._unit!r})"
         )
 
-    def _refuse_reading(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def _refuse_reading(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
             "the rows of a PrivateTable may not be read, counted or sent elsewhere: pass it "
             "directly to the fit of privacy.LogisticRegression or privacy.LinearRegression, "
@@ -172,16 +174,20 @@ class PrivateTable:
         )
 
     # These are the ways in which estimators, ours and others, get at their input.
-    __array__ = __len__ = __iter__ = __getitem__ = __reduce__ = _refuse_reading
+    __array__ = _refuse_reading
+    __len__ = _refuse_reading
+    __iter__ = _refuse_reading
+    __getitem__ = _refuse_reading
+    __reduce__ = _refuse_reading
 
     def __bool__(self) -> bool:
         return True
 
     def _describe_source(self) -> list[str] | str:
-        return sorted(map(without_secrets, self._paths)) or "DataFrame"
+        return sorted(map(without_secrets, self._paths)) if self._paths else "DataFrame"
 
     def _identify_rows(self, name: str | None) -> dict[str, str | None]:
-        """Return what an earlier fit has in common with this one only if it has the same rows.
+        """Return a name and a version of the files, which are equal only for fits of equal rows.
 
         Frames are not compared by their values: being charged or not would reveal whether a filter
         has removed somebody.
@@ -189,41 +195,57 @@ class PrivateTable:
         version = identify_version(self._paths) if self._paths else None
         return {"name": name or version or f"fit-{uuid.uuid4().hex[:16]}", "files": version}
 
-    def _open(self, schema: Schema, client: Any) -> Source:
+    def _open(self, schema: Schema, client: Client | str | None) -> Source:
         """Return blocks whose X has the encoded columns of ``schema``, and then a weight.
 
         The last column of the schema is the target. A row's values and weight are in one array, so
         they stay together even if a source returns its rows in another order when it is read again.
         """
-        encode = partial(_encode, schema, self._unit)
         column_names = (*schema, "weight")
         if is_frame(self._source):
-            rows = _weigh(encode(self._source))
-            chunks = choose_grid(len(rows), rows.shape[1], 8, memory_bytes=_GRID_BYTES).row_chunks
-            return ArraySource(rows, np.zeros(len(rows), np.int8), None, column_names, chunks)
-        names = _list_columns(schema, self._unit)
+            rows = _weigh(_encode(schema, self._unit, self._source))
+            grid = choose_grid(len(rows), rows.shape[1], rows.itemsize, memory_bytes=_GRID_BYTES)
+            return ArraySource(
+                X=rows,
+                y=np.zeros(len(rows), np.int8),
+                sample_weight=None,
+                feature_names=column_names,
+                row_chunks=grid.row_chunks,
+            )
         with self._choose_scheduler(client):
-            if is_dask_frame(self._source):
-                parts = delayed_partitions(self._source[names])
-            else:
-                parts = open_partitions(self._source, names)
-            parts = [*map(delayed(encode, pure=False), parts)]
-            if self._unit is not None:
-                # If a person's rows were in several blocks, their weights would add up to over 1.
-                frame = dd.from_delayed(parts, meta=encode(pd.DataFrame(columns=names)))
-                parts = delayed_partitions(frame.shuffle(_PERSON, shuffle_method="tasks"))
-            shape = (math.nan,) * len(parts), (len(column_names),)
-            X = join_chunks(parts, _weigh, shape, np.empty((0, 0)))
-            # After a shuffle, every block depends on the whole table, so it is computed only once.
-            (X,) = with_known_chunks(X if self._unit is None else X.persist())
-        widths = (MAX_PIECES if isinstance(c, Range) else len(c.values) for c in schema.values())
-        row_nbytes = 8.0 * len(column_names) + 2.0 * min(sum(widths), MAX_FEATURES)  # with `Whiten`
-        nbytes = tuple(n * row_nbytes for n in X.chunks[0])
-        y = da.zeros(len(X), chunks=X.chunks[:1], dtype=np.int8)
-        # If a chunk were split, and read again in another order, a row could be counted twice.
-        return DaskSource((X,), y, None, column_names, nbytes, min_parts=0)
+            X = self._encode_lazily(schema)
+        row_nbytes = _estimate_row_nbytes(schema)
+        return DaskSource(
+            parts=(X,),
+            y=da.zeros(len(X), chunks=X.chunks[:1], dtype=np.int8),
+            sample_weight=None,
+            feature_names=column_names,
+            known_nbytes=tuple(n_rows * row_nbytes for n_rows in X.chunks[0]),
+            # If a chunk were split, and read again in another order, a row could be counted twice.
+            min_parts=0,
+        )
 
-    def _choose_scheduler(self, client: Any) -> AbstractContextManager[Any]:
+    def _encode_lazily(self, schema: Schema) -> da.Array:
+        """Return the X of `_open` for files or a Dask frame."""
+        encode = partial(_encode, schema, self._unit)
+        names = _list_columns(schema, self._unit)
+        if is_dask_frame(self._source):
+            parts = delayed_partitions(self._source[names])
+        else:
+            parts = open_partitions(self._source, names)
+        parts = list(map(delayed(encode, pure=False), parts))
+        if self._unit is not None:
+            # If a person's rows were in several blocks, their weights would add up to over 1.
+            frame = dd.from_delayed(parts, meta=encode(pd.DataFrame(columns=names)))
+            parts = delayed_partitions(frame.shuffle(_PERSON, shuffle_method="tasks"))
+        chunks = (math.nan,) * len(parts), (len(schema) + 1,)
+        X = join_chunks(parts, _weigh, chunks, np.empty((0, 0)))
+        if self._unit is not None:
+            # After a shuffle, every block depends on the whole table, so it is computed only once.
+            X = X.persist()
+        return with_known_chunks(X)[0]
+
+    def _choose_scheduler(self, client: Client | str | None) -> AbstractContextManager[Any]:
         """Keep the rows off a default cluster if the runtime names another place."""
         if isinstance(client, Client):
             return client.as_current()
@@ -232,14 +254,25 @@ class PrivateTable:
         return dask.config.set(scheduler="threads") if is_here else nullcontext()
 
 
+def _estimate_row_nbytes(schema: Schema) -> float:
+    """Count a row's float64 values and weight, and the int16 features that `Whiten` caches."""
+    n_features = sum(
+        MAX_PIECES if isinstance(column, Range) else len(column.values)
+        for column in schema.values()
+    )
+    return 8.0 * (len(schema) + 1) + 2.0 * min(n_features, MAX_FEATURES)
+
+
+def _make_absolute(location: str | os.PathLike[str]) -> str:
+    path = as_local_path(location)
+    return str(location if path is None else path.resolve())
+
+
 def _check_source(source: Any) -> Any:
     """Return a frame, or a list of absolute paths and URLs."""
     paths = source if isinstance(source, list | tuple) else [source]
     if paths and all(isinstance(path, str | os.PathLike) for path in paths):
-        local = map(as_local_path, paths)
-        return [
-            str(path.resolve() if path else url) for url, path in zip(paths, local, strict=True)
-        ]
+        return [_make_absolute(path) for path in paths]
     frame = unwrap_array(source, "source")
     if isinstance(frame, EncodedRows) or not (is_frame(frame) or is_dask_frame(frame)):
         raise IncompatibleError(
@@ -252,7 +285,7 @@ def _check_source(source: Any) -> Any:
 
 
 def _list_columns(schema: Schema, unit: str | None) -> list[str]:
-    return [*schema] if unit is None else [*schema, unit]
+    return list(schema) if unit is None else [*schema, unit]
 
 
 def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFrame:
@@ -261,7 +294,8 @@ def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFram
     rows = pd.DataFrame(encode_rows(schema, part)).rename(columns=str)
     if unit is not None:
         rows[_PERSON] = pd.array(read_person_ids(part[unit]), "str")
-    return rows.dropna(subset=rows.columns[len(schema) - 1 :])
+    target_and_person = rows.columns[len(schema) - 1 :]
+    return rows.dropna(subset=target_and_person)
 
 
 def _weigh(part: pd.DataFrame) -> Array:
