@@ -82,14 +82,23 @@ class Criterion:
         """Return the sum of a batch's losses, given a number that is their sum or their mean."""
         values = outputs.detach()
         last = len(targets) - 1
-        first_loss, last_loss, repeated, joint = (
-            float(self._compute(values[rows], targets[rows]))
-            for rows in ([0], [last], [0, last] * 2, [0, last])
-        )
+
+        def compute_for(rows: list[int]) -> float:
+            return float(self._compute(values[rows], targets[rows]))
+
+        # Repeating the samples doubles a sum, and leaves a mean unchanged.
+        first_loss = compute_for([0])
+        last_loss = compute_for([last])
+        repeated = compute_for([0, last, 0, last])
+        joint = compute_for([0, last])
         is_sum = abs(repeated - 2.0 * joint) < abs(repeated - joint)
+
+        # Any mean of two losses lies between them, unless the criterion broadcasts by mistake.
         mean = joint / 2.0 if is_sum else joint
+        midpoint = (first_loss + last_loss) / 2.0
+        half_range = abs(first_loss - last_loss) / 2.0
         margin = 1e-3 * (abs(first_loss) + abs(last_loss)) + 1e-6
-        if abs(mean - (first_loss + last_loss) / 2.0) > abs(first_loss - last_loss) / 2.0 + margin:
+        if abs(mean - midpoint) > half_range + margin:
             raise IncompatibleError(
                 f"criterion gives {first_loss:.4g} and {last_loss:.4g} for two samples, but "
                 f"{joint:.4g} for both: return their mean. It gets {_describe(outputs, targets)}, "
@@ -113,11 +122,11 @@ class Criterion:
                 f"criterion fails on {_describe(outputs, targets)}: {error}. Choose one that "
                 "takes these"
             ) from error
-        shapes = (), (len(targets),), (len(targets), 1), outputs.shape
-        if not isinstance(losses, torch.Tensor) or losses.shape not in shapes:
-            found = getattr(losses, "shape", type(losses).__name__)
+        valid_shapes = (), (len(targets),), (len(targets), 1), outputs.shape
+        if not isinstance(losses, torch.Tensor) or losses.shape not in valid_shapes:
+            returned = getattr(losses, "shape", type(losses).__name__)
             raise IncompatibleError(
-                f"criterion returns {found} for {_describe(outputs, targets)}: return a tensor "
+                f"criterion returns {returned} for {_describe(outputs, targets)}: return a tensor "
                 "with the loss of each sample, or with their mean"
             )
         if outputs.requires_grad and not losses.requires_grad:
@@ -136,7 +145,7 @@ class Criterion:
                 "it themselves"
             )
         torch = import_torch()
-        function = getattr(self.function, "func", self.function)
+        function = getattr(self.function, "func", self.function)  # unwraps a partial
         functions = torch.nn.functional
         takes_logs = isinstance(function, torch.nn.NLLLoss) or function is functions.nll_loss
         takes_probabilities = (
@@ -151,8 +160,8 @@ class Criterion:
     def check_labels(self, labels: NDArray[Any], argument: str, known_from: str) -> None:
         """Raise a `DataError` if some labels are not among the classes."""
         assert self.classes is not None
-        known = set(self.classes.tolist())
-        if unknown := [label for label in labels.tolist() if label not in known]:
+        classes = set(self.classes.tolist())
+        if unknown := [label for label in labels.tolist() if label not in classes]:
             raise DataError(
                 f"{argument} has the classes {unknown[:10]}, but {known_from} has only "
                 f"{self.classes.tolist()[:10]}: remove these rows, or train on all classes"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import field, replace
 from functools import cache, cached_property, partial
@@ -51,6 +51,7 @@ from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
     Module,
     Network,
+    Weights,
     get_weights,
     import_torch,
     list_embeddings,
@@ -237,10 +238,14 @@ class _TorchEstimator(RunParameters, Estimator):
             start = get_start(run.source)
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             recipe = self._make_recipe(start, summary.total)
-            schedule = self._make_schedule(run, summary.total, seed, has_own_set=X_val is not None)
-            solver = self._make_solver(recipe, schedule, start.module, X_val is not None)
+            schedule = self._make_schedule(
+                run, summary.total, seed, has_validation_set=X_val is not None
+            )
+            solver = self._make_solver(
+                recipe, schedule, start.module, has_validation_set=X_val is not None
+            )
             with self._adding_validation(
-                run, X_val, y_val, rows, recipe, summary.total
+                run, X_val, y_val, training=rows, recipe=recipe, summary=summary.total
             ) as validating_run:
                 run.executor.derive(AddRecipeSlot())
                 measure = partial(_measure_training_loss, run, recipe, schedule)
@@ -249,12 +254,12 @@ class _TorchEstimator(RunParameters, Estimator):
                 spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
                 state, passes = validating_run.train(solver, spec, summary)
             loss = measure(state.vector)
-            problem = self._judge(solver, state, measure, first_loss, loss)
+            problem = self._diagnose(solver, state, measure, first_loss=first_loss, loss=loss)
         Replica(start.module).load(state.vector)
         self.module_ = start.module
         self.loss_ = loss
         self.n_iter_ = state.n_iter
-        self.n_passes_ = passes + 2.0
+        self.n_passes_ = passes + 2.0  # The loss was measured before and after training.
         self.sample_shape_ = start.network.shape
         self._takes_ids = start.network.takes_ids
         self._target_shape = (len(summary.total.targets),) if summary.total.targets else ()
@@ -264,7 +269,7 @@ class _TorchEstimator(RunParameters, Estimator):
             warnings.warn(problem, ConvergenceWarning, stacklevel=3)
         return self
 
-    def _judge(
+    def _diagnose(
         self,
         solver: NetworkSolver,
         state: NetworkState,
@@ -272,13 +277,15 @@ class _TorchEstimator(RunParameters, Estimator):
         first_loss: float,
         loss: float,
     ) -> str:
-        """Return the message of a `ConvergenceWarning` or "", unless an error is due."""
+        """Return the message of a `ConvergenceWarning` or "". Raises if the fit has failed."""
         if not math.isfinite(loss):
             raise make_divergence_error(state.n_iter)
         first = solver.descent.query.state.ravel()
-        if loss < 0.0 and falls_without_end(
-            lambda points: np.array([*map(measure, points)]), first, state.vector - first
-        ):
+
+        def measure_all(points: Iterable[Array]) -> Array:
+            return np.array([measure(point) for point in points])
+
+        if loss < 0.0 and falls_without_end(measure_all, first, state.vector - first):
             raise IncompatibleError(
                 f"criterion has no lower bound: it is {loss:.4g}, and keeps falling in the "
                 "direction that training took. Check its sign"
@@ -358,14 +365,14 @@ class _TorchEstimator(RunParameters, Estimator):
             mean_weight=summary.weight / summary.n_rows,
         )
 
-    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
+    def _make_criterion(self, probed: Probe, summary: DataSummary) -> Criterion:
         """Check that the module's outputs suit the targets, and return the loss between them."""
         raise NotImplementedError
 
     def _make_schedule(
-        self, run: Run, summary: DataSummary, seed: int, has_own_set: bool
+        self, run: Run, summary: DataSummary, seed: int, has_validation_set: bool
     ) -> BlockSchedule:
-        holds_out = self.early_stopping and not has_own_set
+        holds_out = self.early_stopping and not has_validation_set
         if holds_out and (1.0 - self.validation_fraction) * max(summary.row_chunks) < 2:
             raise DataError(
                 f"validation_fraction={self.validation_fraction} leaves too few of "
@@ -399,7 +406,7 @@ class _TorchEstimator(RunParameters, Estimator):
         return schedule
 
     def _make_solver(
-        self, recipe: Recipe, schedule: BlockSchedule, module: Module, has_own_set: bool
+        self, recipe: Recipe, schedule: BlockSchedule, module: Module, has_validation_set: bool
     ) -> NetworkSolver:
         replica = Replica(module)
         vector = replica.flatten()
@@ -418,13 +425,14 @@ class _TorchEstimator(RunParameters, Estimator):
         momentum = np.zeros_like(vector)
         momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
         eta = float(self.learning_rate)
-        if query.decay is not None and not self.early_stopping:  # That seldom reaches the decay.
+        if query.decay is not None and not self.early_stopping:
+            # Keep the mean rate at `learning_rate`. Early stopping seldom reaches the decay.
             eta /= 1.0 - _DECAY_FRACTION / 2.0
         progress = DescentProgress(tol=-math.inf, max_iter=int(self.epochs), eta=eta)
         return NetworkSolver(
             descent=LocalSGD(query=query, progress=progress, outer_momentum=momentum),
             lr_scheduler=self.lr_scheduler,
-            has_validation=has_own_set or self.early_stopping,
+            has_validation=has_validation_set or self.early_stopping,
             patience=self.n_iter_no_change if self.early_stopping else math.inf,
         )
 
@@ -436,6 +444,24 @@ class _TorchEstimator(RunParameters, Estimator):
         if X is None:
             yield run
             return
+        source = self._open_validation_set(X, y, training, recipe)
+        with closing(LocalExecutor(source)) as executor:
+            query = DataSummaryQuery(self._target_kind, source.feature_names)
+            try:
+                validation = executor.run_round(query).total
+            except DataError as error:
+                raise DataError(f"in X_val or y_val: {error}") from error
+            if recipe.criterion.classes is not None:
+                recipe.criterion.check_labels(validation.classes, "y_val", known_from="y")
+            elif len(validation.split_targets()) != len(summary.split_targets()):
+                raise DataError(
+                    f"y_val has {len(validation.split_targets())} columns, but y has "
+                    f"{len(summary.split_targets())}: pass the same targets"
+                )
+            yield replace(run, executor=WithValidationSet(run.executor, executor))
+
+    def _open_validation_set(self, X: Any, y: Any, training: Rows, recipe: Recipe) -> Source:
+        """Open X_val and y_val, and check that they have the columns of the training set."""
         if isinstance(X, tuple):
             raise IncompatibleError("X_val is a tuple: pass the samples as X_val, and y_val apart")
         rows, form = open_samples(self, X, y)
@@ -456,24 +482,11 @@ class _TorchEstimator(RunParameters, Estimator):
                 f"{training.names or recipe.network.shape}: prepare both alike. "
                 "A pipeline does not transform X_val unless it is told to"
             )
-        names, expected = (list(getattr(each.y, "columns", ())) for each in (rows, training))
+        names = list(getattr(rows.y, "columns", ()))
+        expected = list(getattr(training.y, "columns", ()))
         if names and expected and names != expected:
             raise DataError(f"y_val has the columns {names}, but y has {expected}: pass the same")
-        with closing(LocalExecutor(source)) as executor:
-            try:
-                found = executor.run_round(
-                    DataSummaryQuery(self._target_kind, source.feature_names)
-                ).total
-            except DataError as error:
-                raise DataError(f"in X_val or y_val: {error}") from error
-            if recipe.criterion.classes is not None:
-                recipe.criterion.check_labels(found.classes, "y_val", known_from="y")
-            elif len(found.split_targets()) != len(summary.split_targets()):
-                raise DataError(
-                    f"y_val has {len(found.split_targets())} columns, but y has "
-                    f"{len(summary.split_targets())}: pass the same targets"
-                )
-            yield replace(run, executor=WithValidationSet(run.executor, executor))
+        return source
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -482,7 +495,7 @@ class _TorchEstimator(RunParameters, Estimator):
         y, weight = rows.target_and_weight(self)
         return score_predictions(self, y, self.predict(X), weight)
 
-    def _map_outputs(self, finish: Callable[[Any], Any], X: Any) -> Any:
+    def _map_outputs(self, finish: Callable[[Array], NDArray[Any]], X: Any) -> Any:
         """Apply ``finish`` to the module's outputs for each block, lazily if X is lazy."""
         check_is_fitted(self)
         width = len(self.classes_) if is_classifier(self) else math.prod(self._target_shape)
@@ -508,7 +521,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if self.validation_fraction >= 1.0:
             raise wrong_argument(self, "validation_fraction", "a number between 0 and 1")
         if self.lr_scheduler is not None:
-            replay_scheduler(self.lr_scheduler, self.learning_rate, (), self.epochs)
+            replay_scheduler(self.lr_scheduler, self.learning_rate, losses=(), epochs=self.epochs)
 
     def _state(self) -> dict[str, Any]:
         content = import_torch("safetensors.numpy").save(get_weights(self.module_))
@@ -521,10 +534,8 @@ class _TorchEstimator(RunParameters, Estimator):
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore({"loss": math.nan} | state)  # Earlier versions did not measure it.
-        self.sample_shape_, self._target_shape = (
-            tuple(state["sample_shape"]),
-            tuple(state["target_shape"]),
-        )
+        self.sample_shape_ = tuple(state["sample_shape"])
+        self._target_shape = tuple(state["target_shape"])
         require(np.prod(self.sample_shape_) == self.n_features_in_, "sample_shape")
         try:
             weights = import_torch("safetensors.numpy").load(state["safetensors"].tobytes())
@@ -550,25 +561,28 @@ def _holds_integers(X: Any) -> bool:
 class _BlockPredictor:
     """Predicts blocks. It holds plain weights, so that refitting does not change lazy results."""
 
-    def __init__(self, network: Network, weights: Any, finish: Callable[[Any], Any]) -> None:
-        self._parts = network, weights, finish
+    def __init__(
+        self, network: Network, weights: Weights, finish: Callable[[Array], NDArray[Any]]
+    ) -> None:
+        self._network = network
+        self._weights = weights
+        self._finish = finish
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _BlockPredictor, self._parts
+        return _BlockPredictor, (self._network, self._weights, self._finish)
 
     @cached_property
-    def _module(self) -> Any:
-        return self._parts[0].build(self._parts[1])
+    def _module(self) -> Module:
+        return self._network.build(self._weights)
 
-    def __call__(self, X: Any) -> Any:
-        network, _, finish = self._parts
-        outputs = network.predict(self._module, X)
+    def __call__(self, X: Any) -> NDArray[Any]:
+        outputs = self._network.predict(self._module, X)
         if not np.isfinite(outputs).all():
             raise DataError(
                 "the module's outputs are NaN or infinite for some samples: fill in or drop any "
                 "missing or infinite values of X before predict"
             )
-        return finish(outputs)
+        return self._finish(outputs)
 
 
 @with_parameters
@@ -612,16 +626,17 @@ class TorchClassifier(ClassifierMixin, _TorchEstimator):
         """Return the class probabilities, float64 of shape (n, n_classes); lazy if X is lazy."""
         return self._map_outputs(_compute_probabilities, X)
 
-    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
+    def _make_criterion(self, probed: Probe, summary: DataSummary) -> Criterion:
         classes = self.classes_ if self._is_warm else summary.classes
         criterion = Criterion.from_argument(self.criterion, classes)
         criterion.check_labels(summary.classes, "y", known_from="the fit that warm_start continues")
-        criterion.check_logits(found.ending)
+        criterion.check_logits(probed.ending)
         n_classes = len(classes)
-        n_outputs = found.n_outputs
+        n_outputs = probed.n_outputs
         if n_classes < 2:
             raise DataError(f"y has only one class, {summary.classes.tolist()}: pass two or more")
-        if n_outputs != n_classes and (n_outputs, n_classes) != (1, 2):
+        is_binary_logit = n_outputs == 1 and n_classes == 2
+        if n_outputs != n_classes and not is_binary_logit:
             raise IncompatibleError(
                 f"the module returns {n_outputs} outputs for each sample, but y has {n_classes} "
                 f"classes: give its last layer {n_classes} outputs"
@@ -629,8 +644,10 @@ class TorchClassifier(ClassifierMixin, _TorchEstimator):
         return criterion
 
 
-def _compute_probabilities(logits: NDArray[Any]) -> NDArray[Any]:
-    return np.asarray(softmax(np.pad(logits, [(0, 0), (int(logits.shape[1] == 1), 0)]), axis=1))
+def _compute_probabilities(logits: Array) -> Array:
+    if logits.shape[1] == 1:  # A single logit is relative to the first class.
+        logits = np.hstack([np.zeros_like(logits), logits])
+    return np.asarray(softmax(logits, axis=1))
 
 
 def _predict_labels(classes: NDArray[Any], logits: NDArray[Any]) -> NDArray[Any]:
@@ -665,9 +682,10 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
         check_is_fitted(self)
         return self._map_outputs(partial(_reshape_rows, self._target_shape), X)
 
-    def _make_criterion(self, found: Probe, summary: DataSummary) -> Criterion:
-        n_outputs = found.n_outputs
-        if n_outputs != (n_targets := len(summary.targets) or 1):
+    def _make_criterion(self, probed: Probe, summary: DataSummary) -> Criterion:
+        n_outputs = probed.n_outputs
+        n_targets = max(len(summary.targets), 1)
+        if n_outputs != n_targets:
             raise IncompatibleError(
                 f"the module returns {n_outputs} outputs for each sample, but y has {n_targets} "
                 f"columns: give its last layer {n_targets} outputs"

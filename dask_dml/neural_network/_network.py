@@ -27,7 +27,8 @@ Module: TypeAlias = Any
 Tensor: TypeAlias = Any
 
 # PyTorch has one random generator for all threads of a process.
-_GENERATOR = threading.RLock()
+_GENERATOR_LOCK = threading.RLock()
+EXAMPLE_ROWS = 2  # rows of the input on which a module is tried before training
 _PREDICTED_ROWS = 512  # rows in each forward pass of a prediction
 _INPUT_ERRORS = (RuntimeError, IndexError, TypeError)
 
@@ -52,7 +53,7 @@ def single_threaded() -> Iterator[Any]:
 @contextmanager
 def seeded(torch: Any, seed: int) -> Iterator[None]:
     """Make initial weights and dropout deterministic, although replicas run in several threads."""
-    with _GENERATOR:
+    with _GENERATOR_LOCK:
         before = torch.default_generator.get_state()
         torch.default_generator.manual_seed(seed)
         try:
@@ -82,7 +83,7 @@ def copy_module(module: Module, shared: Iterable[Tensor] = ()) -> Module | None:
 
 def get_dtype(module: Module) -> np.dtype[Any]:
     """Return the float type of a module's parameters."""
-    is_double = any(str(each.dtype) == "torch.float64" for each in module.parameters())
+    is_double = any(str(parameter.dtype) == "torch.float64" for parameter in module.parameters())
     return np.dtype(np.float64 if is_double else np.float32)
 
 
@@ -110,10 +111,14 @@ class Network:
                     f"make_module returned {type(module).__name__}: return a torch.nn.Module"
                 )
             # The function may return existing layers, as for fine-tuning, which must not change.
-            module = module if (copied := copy_module(module)) is None else copied
+            copied = copy_module(module)
+            if copied is not None:
+                module = copied
         if weights is not None:
             try:
-                module.load_state_dict({name: torch.tensor(each) for name, each in weights.items()})
+                module.load_state_dict(
+                    {name: torch.tensor(values) for name, values in weights.items()}
+                )
             except RuntimeError as error:
                 raise IncompatibleError(
                     "make_module builds a module that does not match the trained weights: pass the "
@@ -139,10 +144,10 @@ class Network:
             except _INPUT_ERRORS as error:
                 errors.append(error)
                 continue
-            if not isinstance(output, torch.Tensor) or output.shape[:1] != (2,):
+            if not isinstance(output, torch.Tensor) or output.shape[:1] != (EXAMPLE_ROWS,):
                 raise IncompatibleError(
-                    f"the module returns {getattr(output, 'shape', type(output).__name__)} for 2 "
-                    "samples: return one tensor with a row for each sample"
+                    f"the module returns {getattr(output, 'shape', type(output).__name__)} for "
+                    f"{EXAMPLE_ROWS} samples: return one tensor with a row for each sample"
                 )
             return network
         raise IncompatibleError(
@@ -151,8 +156,8 @@ class Network:
         ) from errors[0]
 
     def make_example(self, module: Module) -> Tensor:
-        """Return an input of two samples."""
-        return self._as_input(module, np.full((2, *self.shape), self.example_value))
+        """Return an input of `EXAMPLE_ROWS` samples."""
+        return self._as_input(module, np.full((EXAMPLE_ROWS, *self.shape), self.example_value))
 
     def call(self, module: Module, X: Any) -> Tensor:
         """Return the outputs for at least one row, shape (n, n_outputs)."""
@@ -201,5 +206,5 @@ def _check_tensors(module: Module) -> None:
             )
     if any(getattr(part, "sparse", None) is True for part in module.modules()):
         raise IncompatibleError("AdamW needs dense gradients: give the embeddings sparse=False")
-    if not any(each.requires_grad for each in module.parameters()):
+    if not any(parameter.requires_grad for parameter in module.parameters()):
         raise IncompatibleError("make_module returned a module with nothing to train")

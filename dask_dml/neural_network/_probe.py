@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dask_dml.neural_network._network import (
+    EXAMPLE_ROWS,
     Module,
     Network,
     Tensor,
@@ -38,44 +39,45 @@ def probe(network: Network, module: Module) -> Probe:
     def count_reuses(layer: Module, _: object, output: object) -> None:
         # A layer applies its weights once for each position, such as a pixel or a token.
         weight = getattr(layer, "weight", None)
-        if (
-            isinstance(output, torch.Tensor)
-            and isinstance(weight, torch.Tensor)
-            and weight.ndim > 1
-        ):
-            n_reuses[layer] = n_reuses.get(layer, 0.0) + output.numel() / len(weight) / 2
+        if not (isinstance(output, torch.Tensor) and isinstance(weight, torch.Tensor)):
+            return
+        if weight.ndim > 1:
+            n_positions = output.numel() / len(weight) / EXAMPLE_ROWS
+            n_reuses[layer] = n_reuses.get(layer, 0.0) + n_positions
 
     layers = set(module.modules()).difference(list_embeddings(module))
     with single_threaded() as torch, seeded(torch, 0), torch.enable_grad():
-        hookable = [each for each in layers if not isinstance(each, torch.jit.ScriptModule)]
+        hookable = [layer for layer in layers if not isinstance(layer, torch.jit.ScriptModule)]
         hooks = [layer.register_forward_hook(count_reuses) for layer in hookable]
         try:
             output = module(network.make_example(module))
         finally:
             for hook in hooks:
                 hook.remove()
-    products = [
-        each.numel() * max(round(n_reuses.get(layer, 0.0)), 1)
-        for layer in layers
-        for each in layer.parameters(recurse=False)
-    ]
+
+    n_multiply_adds = 0
+    for layer in layers:
+        n_weights = sum(tensor.numel() for tensor in layer.parameters(recurse=False))
+        n_uses = max(round(n_reuses.get(layer, 0.0)), 1)
+        n_multiply_adds += n_weights * n_uses
     return Probe(
-        n_outputs=output.numel() // 2,
-        n_trainable=sum(each.numel() for each in module.parameters() if each.requires_grad),
-        sample_flops=2.0 * sum(products),
+        n_outputs=output.numel() // EXAMPLE_ROWS,
+        n_trainable=sum(tensor.numel() for tensor in module.parameters() if tensor.requires_grad),
+        sample_flops=2.0 * n_multiply_adds,
         ending=_name_ending(output),
     )
 
 
 def _name_ending(output: Tensor) -> str:
+    """Return `Probe.ending`, by walking back from the output through autograd's graph."""
     operation = output.grad_fn
     while _name_operation(operation) in _FINISHING:
-        inputs = [each for each, _ in operation.next_functions if each is not None]
+        inputs = [node for node, _ in operation.next_functions if node is not None]
         operation = inputs[0] if len(inputs) == 1 else None
     name = _name_operation(operation)
     if name == "LogSoftmax":
         return "log-softmax"
-    values = output.detach().numpy().reshape(2, -1)
+    values = output.detach().numpy().reshape(EXAMPLE_ROWS, -1)
     if not np.all((values >= 0.0) & (values <= 1.0)):
         return ""
     if name == "Sigmoid":

@@ -64,7 +64,7 @@ class Recipe:
 
     def make_replica(self, vector: NDArray[Any]) -> Replica:
         """Return a new module with these values. It shares its frozen parameters with others."""
-        frozen = [each for each in self._template.parameters() if not each.requires_grad]
+        frozen = [tensor for tensor in self._template.parameters() if not tensor.requires_grad]
         module = copy_module(self._template, shared=frozen)
         replica = Replica(self.network.build(self.weights) if module is None else module)
         replica.load(vector)
@@ -76,25 +76,26 @@ class Replica:
 
     def __init__(self, module: Module) -> None:
         self.module = module
-        self.parameters = [each for each in module.parameters() if each.requires_grad]
+        self.parameters = [tensor for tensor in module.parameters() if tensor.requires_grad]
         self._frozen_layers = _list_frozen_layers(module)
-        frozen = {id(each) for layer in self._frozen_layers for each in layer.buffers()}
+        frozen = {id(buffer) for layer in self._frozen_layers for buffer in layer.buffers()}
         # Buffers are kept by name, since training may replace the tensors.
         self._buffer_names = [
             name
-            for name, each in module.named_buffers()
-            if id(each) not in frozen and _may_change(each)
+            for name, buffer in module.named_buffers()
+            if id(buffer) not in frozen and _may_change(buffer)
         ]
 
     @property
     def n_parameters(self) -> int:
         """The number of values before the buffers."""
-        return sum(each.numel() for each in self.parameters)
+        return sum(tensor.numel() for tensor in self.parameters)
 
     def _locate(self) -> Iterator[tuple[Tensor, slice]]:
+        """Yield each tensor that training changes, and its slice of the vector."""
         buffers = dict(self.module.named_buffers(remove_duplicate=False))
         start = 0
-        for tensor in (*self.parameters, *map(buffers.__getitem__, self._buffer_names)):
+        for tensor in self.parameters + [buffers[name] for name in self._buffer_names]:
             yield tensor, slice(start, start + tensor.numel())
             start += tensor.numel()
 
@@ -135,7 +136,7 @@ def _list_frozen_layers(module: Module) -> list[Module]:
         if not isinstance(sequence, import_torch().nn.Sequential):
             continue
         children = list(sequence)
-        with_parameters = [at for at, child in enumerate(children) if [*child.parameters()]]
+        with_parameters = [at for at, child in enumerate(children) if list(child.parameters())]
         for before, after in pairwise(with_parameters):
             if _is_frozen(children[before]) and _is_frozen(children[after]):
                 layers += children[before + 1 : after]
@@ -143,8 +144,8 @@ def _list_frozen_layers(module: Module) -> list[Module]:
 
 
 def _is_frozen(layer: Module) -> bool:
-    flags = [each.requires_grad for each in layer.parameters()]
-    return bool(flags) and not any(flags)
+    are_trainable = [parameter.requires_grad for parameter in layer.parameters()]
+    return bool(are_trainable) and not any(are_trainable)
 
 
 class _RecipeSlot:
@@ -169,10 +170,12 @@ class AddRecipeSlot(Step):
 
 
 def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
-    slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name) or _RecipeSlot()
-    slot.recipe = slot.recipe or sent
+    """Return the recipe that a block has kept, or else keep the one that the query has sent."""
+    slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name, _RecipeSlot())
     if slot.recipe is None:
-        raise StaleBlockError
+        if sent is None:
+            raise StaleBlockError
+        slot.recipe = sent
     return slot.recipe
 
 
@@ -214,13 +217,14 @@ class TrainReplica(LocalSteps):
             optimizer = torch.optim.AdamW(
                 replica.parameters, weight_decay=recipe.weight_decay, fused=True
             )
-            total_loss = self._take_steps(recipe, replica, optimizer, block, batches)
+            total_loss = self._take_steps(recipe, replica, optimizer, block=block, batches=batches)
         with np.errstate(all="ignore"):  # The solver reports a replica that has diverged.
             change = replica.flatten() - before
             are_used = []
             for table, span in replica.locate_embeddings():
                 is_used = _mark_used_rows(optimizer, table)
-                change[span].reshape(len(table), -1)[~is_used] = 0.0
+                table_change = change[span].reshape(len(table), -1)  # a view
+                table_change[~is_used] = 0.0  # Only weight decay has moved these rows.
                 are_used.append(is_used)
             result = n_rows * np.concatenate([change, *are_used], dtype=change.dtype)
         return StepSums(n_rows, result, np.array([n_rows * total_loss / len(rows)]))
@@ -326,7 +330,7 @@ class MeasureLoss(Query[WeightedLoss]):
         rows = np.arange(len(block.y))
         if self.schedule.validation_fraction:
             is_held_out = self.schedule.mark_validation_rows(len(rows))
-            rows = rows[is_held_out == (self.rows == "validation")]
+            rows = rows[is_held_out] if self.rows == "validation" else rows[~is_held_out]
         module = recipe.make_replica(self.vector).module
         weight = aligned_weight(block.sample_weight)
         total = 0.0

@@ -100,8 +100,9 @@ class NetworkSolver(Solver[NetworkState]):
                 "rows a positive weight, lower learning_rate, or scale X and y"
             )
         losses = (*state.validation_losses, loss)
-        n_stalled = len(losses) - 1 - int(np.argmin(losses))
-        is_best = n_stalled == 0 and self.patience < math.inf
+        n_stalled = len(losses) - 1 - int(np.argmin(losses))  # epochs since the best one
+        stops_early = self.patience < math.inf
+        is_best = stops_early and n_stalled == 0
         return replace(
             state,
             validation_loss=loss,
@@ -135,7 +136,10 @@ def replay_scheduler(
         follows_loss = isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
         for loss in losses:
             optimizer.step()
-            scheduler.step(*([loss] if follows_loss else []))
+            if follows_loss:
+                scheduler.step(loss)
+            else:
+                scheduler.step()
     except DaskDMLError:
         raise
     except (TypeError, ValueError, AttributeError) as error:
