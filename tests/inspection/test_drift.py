@@ -135,7 +135,7 @@ class TestTarget:
         return dml.write_dataset(path, X, y, chunks=500, **options)
 
     @pytest.mark.slow
-    def test_shares_of_classes(self, tmp_path):
+    def test_drift_of_class_fractions(self, tmp_path):
         old = self.write(tmp_path / "a.zarr", np.repeat(["a", "b", "c"], [800, 150, 50]))
         new = self.write(tmp_path / "b.zarr", np.repeat(["a", "b", "d"], [810, 40, 150]))
         table = dml.compare(old, str(tmp_path / "b.zarr")).target
@@ -147,7 +147,7 @@ class TestTarget:
         assert dml.compare(new, new).target["verdict"].unique().tolist() == ["none"]
 
     @pytest.mark.slow
-    def test_numbers(self, tmp_path):
+    def test_drift_of_a_numeric_target(self, tmp_path):
         y = np.random.default_rng(4).normal(size=2_000)
         old = self.write(tmp_path / "a.zarr", y, target="delay")
         new = self.write(tmp_path / "b.zarr", y + 1.0, target="delay")

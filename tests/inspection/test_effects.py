@@ -17,7 +17,7 @@ from dask_dml.inspection._effects import (
 
 @pytest.mark.parametrize("share", [0.001, 0.02, 0.5])
 @pytest.mark.parametrize("n", [30, 1_000])
-def test_the_p_value_of_a_share_is_not_below_the_exact_binomial_one(share, n):
+def test_the_p_value_of_a_fraction_is_not_below_the_exact_binomial_one(share, n):
     most = 10**9  # rows of a group so large that its share is practically known
     k = np.arange(n + 1)
     found = proportion_difference(

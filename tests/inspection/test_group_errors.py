@@ -153,7 +153,7 @@ def errors_of_fitted_model(kind, seed, mean_rate, n_train=20_000, n_test=5_000):
     [(errors_of_correct_model, kind) for kind in KINDS]
     + [(errors_of_fitted_model, kind) for kind in KINDS[:3]],
 )
-def test_few_of_200_correct_models_are_blamed(errors_of, kind, record_property):
+def test_few_of_200_correct_models_get_a_false_alarm(errors_of, kind, record_property):
     rates = np.geomspace(1e-4, 0.5, 200)
     n_blamed = sum(bool(errors_of(kind, seed, rate)) for seed, rate in enumerate(rates))
     record_property("n_blamed", n_blamed)

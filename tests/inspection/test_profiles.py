@@ -154,7 +154,7 @@ def test_labels_of_every_kind_are_counted(tmp_path, labels):
         assert shares.loc[i].to_dict() == {other: float(other == label) for other in shares}
 
 
-def test_categories_are_profiled_as_their_indicators(tmp_path):
+def test_categories_are_profiled_as_one_hot_columns(tmp_path):
     rng = np.random.default_rng(3)
     frame = pd.DataFrame(
         {
@@ -221,7 +221,7 @@ class TestOutliers:
     def found(self, X, chunks=200):
         return dml.profile(da.from_array(X, chunks=(chunks, -1))).outliers
 
-    def test_well_mixed_rows_have_none(self, rows):
+    def test_shuffled_rows_have_no_outlier_blocks(self, rows):
         assert self.found(rows).empty
         assert "No block differs from the rest" in repr(dml.profile(rows))
 

@@ -40,7 +40,7 @@ def test_quantiles_of_a_sample_keep_the_bound_on_rank_errors(order):
     assert np.sqrt((errors**2).mean()) < 0.002
 
 
-def test_zeros_that_are_not_stored_count():
+def test_implicit_zeros_of_sparse_data_count():
     rng = np.random.default_rng(4)
     X = scipy.sparse.random_array((300, 9), density=0.3, rng=rng, format="csr")
     X.data -= 0.5

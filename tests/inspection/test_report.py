@@ -74,7 +74,7 @@ def report(tmp_path):
 
 
 @pytest.mark.slow
-def test_it_says_how_good_the_model_is_beside_a_constant(model, table, report, tmp_path):
+def test_the_model_is_compared_with_a_baseline(model, table, report, tmp_path):
     results = report(model, table, table["late"])["results"]
     metrics = {name: (own, constant) for name, _, own, constant in results["metrics"]}
     known = evaluate(model, table, table["late"])
@@ -116,7 +116,7 @@ def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
 
 
 @pytest.mark.slow
-def test_fits_on_a_sample_tell_the_same_errors_as_the_covariance(table, report):
+def test_bootstrap_errors_match_those_from_the_covariance(table, report):
     X = table[["km"]]
     y = table["late"]
     errors = []
@@ -162,7 +162,7 @@ def test_thresholds_count_all_rows(model, table, report):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dask", "polars", "files", "lists", "dataset"])
-def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
+def test_the_test_set_may_be_in_any_container(kind, model, table, report, tmp_path):
     X = table[["km", "noise"]].to_numpy()
     y = table["late"].to_numpy()
     if kind == "dask":
@@ -215,7 +215,7 @@ def test_three_classes_have_a_confusion_matrix(table, report):
 # -- input that lacks something -----------------------------------------------------------------
 
 
-def test_the_target_is_needed_with_rows(model, table, tmp_path):
+def test_a_test_set_needs_a_target(model, table, tmp_path):
     with pytest.raises(DataError, match="needs the target of X: pass y as well, or omit X"):
         dml.write_report(model, tmp_path / "report.html", table)
     assert not [*tmp_path.iterdir()]
@@ -227,7 +227,7 @@ def test_other_columns_are_named(model, table, tmp_path):
         dml.write_report(model, tmp_path / "report.html", other, table["late"])
 
 
-def test_a_folder_that_is_not_there_is_named_before_work(model, tmp_path):
+def test_a_missing_folder_is_reported_before_any_work(model, tmp_path):
     with pytest.raises(FileNotFoundError, match=r"there is no folder .*new: create it"):
         dml.write_report(model, tmp_path / "new" / "report.html")
 
@@ -303,7 +303,7 @@ def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
 
 
 @pytest.mark.slow
-def test_a_model_that_is_worse_than_a_constant_is_called_so(model, table, report):
+def test_a_model_worse_than_the_baseline_is_flagged(model, table, report):
     assert not report(model, table, table["late"])["results"]["is_worse"]
     assert report(model, table, 1 - table["late"])["results"]["is_worse"]
 

@@ -58,7 +58,7 @@ def reports(table, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "trees", "numbers", "bare"])
-def test_all_fits_on_narrow_and_wide_screens(reports, name):
+def test_the_page_fits_narrow_and_wide_screens(reports, name):
     with open_page() as page:
         for width in (400, 800, 1_600):
             page.set_viewport_size({"width": width, "height": 900})
@@ -82,7 +82,7 @@ def test_costs_choose_the_threshold(reports):
 
 
 @pytest.mark.slow
-def test_folded_parts_are_printed(reports):
+def test_collapsed_sections_are_printed(reports):
     with open_page() as page:
         page.goto((reports / "linear.html").as_uri())
         solver = page.get_by_text("Distance to the optimum")

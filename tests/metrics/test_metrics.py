@@ -189,7 +189,7 @@ def test_a_missing_value_is_refused_with_its_row(argument, kind):
         metrics.mean_squared_error(**given | {argument: kind(given[argument])})
 
 
-def test_a_score_says_which_row_of_all_has_no_target():
+def test_score_names_the_global_row_of_a_missing_target():
     X = np.arange(60.0)[:, None]
     y = np.arange(60.0)
     model = Ridge().fit(X, y)
@@ -216,7 +216,7 @@ def test_the_log_loss_is_that_of_the_probabilities(model, n_classes):
     assert metrics.evaluate(model, X, y[:, None])["log_loss"] == pytest.approx(expected)
 
 
-def test_answers_are_those_of_the_model(tmp_path):
+def test_metrics_use_the_labels_that_the_model_predicts(tmp_path):
     X = np.random.default_rng(0).normal(size=(300, 2))
     y = X[:, 0] + np.sin(50 * X[:, 1]) > 0.0
     model = FixedThresholdClassifier(GaussianNB(), threshold=0.1).fit(X, y)

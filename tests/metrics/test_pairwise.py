@@ -27,7 +27,7 @@ Y_BLOCKS = da.from_array(Y, chunks=(70, 4))
         "polynomial_kernel", "rbf_kernel", "sigmoid_kernel",
     ],
 )  # fmt: skip
-def test_lazy_pairs_are_those_of_scikit_learn(name):
+def test_lazy_pairwise_results_match_scikit_learn(name):
     lazy = getattr(own, name)
     plain = getattr(pairwise, name)
     for others in (Y[:7], Y_BLOCKS):

@@ -60,7 +60,7 @@ def test_no_faults_leave_no_mark(ax):
     assert len(ax.lines) == 1
 
 
-def test_an_empty_history_is_an_empty_picture(ax):
+def test_an_empty_history_gives_an_empty_plot(ax):
     plot_history(HISTORY[:0], FAULTS[:0], ax)
     assert len(ax.lines[0].get_xdata()) == 0
 

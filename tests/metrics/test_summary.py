@@ -31,7 +31,7 @@ def of_predictions(y, predicted, weight, average):
 
 @pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
-def test_two_classes(seed, weighted):
+def test_metrics_of_two_classes(seed, weighted):
     rng = np.random.default_rng(seed)
     classes = np.array(["late", "on time"], dtype=object)
     y = classes[np.r_[0, 1, rng.integers(0, 2, 58)]]
@@ -56,7 +56,7 @@ def test_two_classes(seed, weighted):
 
 @pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
-def test_several_classes(seed, weighted):
+def test_metrics_of_several_classes(seed, weighted):
     rng = np.random.default_rng(seed)
     classes = np.array([2, 5, 7, 11])
     y = rng.choice(classes, 60)
@@ -78,7 +78,7 @@ def test_several_classes(seed, weighted):
 
 @pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
-def test_numbers_far_from_zero(seed, weighted):
+def test_regression_metrics_of_targets_far_from_zero(seed, weighted):
     rng = np.random.default_rng(seed)
     y = 1e6 + rng.normal(size=60)
     predicted = y + rng.normal(size=60)
@@ -98,7 +98,7 @@ def test_numbers_far_from_zero(seed, weighted):
     )
 
 
-def test_a_sure_and_wrong_score_has_a_finite_loss():
+def test_a_confident_wrong_score_has_a_finite_loss():
     found = classification_metrics(np.array([0, 1]), np.array([0, 1]), np.array([800.0, 800.0]))
     assert found["log_loss"] == 400.0
 

@@ -63,7 +63,7 @@ def test_models_of_both_packages_have_the_scores_of_scikit_learn(orders, is_lazy
 
 
 @pytest.mark.slow
-def test_a_steady_difference_is_more_certain_than_the_models_scores(orders):
+def test_paired_differences_have_smaller_standard_errors_than_scores(orders):
     X = orders[["amount"]].to_numpy()
     models = {"linear": Ridge(), "weak": Ridge(alpha=200.0), "constant": Ridge(alpha=1e12)}
     found = dml.compare_models(models, X, orders["total"])
@@ -73,7 +73,7 @@ def test_a_steady_difference_is_more_certain_than_the_models_scores(orders):
     assert found["rmse_behind_se"]["weak"] < 0.5 * found["rmse_se"]["weak"]
 
 
-def test_scores_that_are_no_odds_give_no_log_loss_of_their_own(orders):
+def test_decision_scores_are_not_mistaken_for_log_odds(orders):
     X = orders[["amount"]]
     y = orders["returned"]
     splits = [*StratifiedKFold(2).split(X, y)]

@@ -30,11 +30,11 @@ from dask_dml.model_selection import (
     HalvingRandomSearchCV,
     HyperbandSearchCV,
     RandomizedSearchCV,
+    _cache,
     compute_n_splits,
     cross_val_score,
     cross_validate,
 )
-from dask_dml.model_selection import _cache as keeping
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import MinMaxScaler, StandardScaler
 
@@ -82,10 +82,10 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     X, y = rows
     n_loaded = []
     if not is_in_memory:
-        monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
+        monkeypatch.setattr(_cache, "_CACHE_FRACTION", 0.0)
         monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
-        read = keeping._read
-        monkeypatch.setattr(keeping, "_read", lambda path: n_loaded.append(1) or read(path))
+        read = _cache._read
+        monkeypatch.setattr(_cache, "_read", lambda path: n_loaded.append(1) or read(path))
     single = Source(X)
     source = Source(X)
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())
@@ -218,7 +218,7 @@ print(Tree.n_fits, search.best_params_)
 
 
 @pytest.mark.slow
-def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
+def test_a_search_resumes_after_its_process_was_killed(tmp_path):
     command = [sys.executable, "-c", DIE, str(tmp_path / "search")]
     assert subprocess.run([*command, "5"], check=False).returncode == -signal.SIGKILL
     again = subprocess.run([*command, "-1"], check=True, capture_output=True, text=True)
@@ -229,9 +229,9 @@ def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
 def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_path, monkeypatch):
     X, y = rows
     written = []
-    write = keeping.ResultStore.write
+    write = _cache.ResultStore.write
     monkeypatch.setattr(
-        keeping.ResultStore, "write", lambda *args: written.append(1) or write(*args)
+        _cache.ResultStore, "write", lambda *args: written.append(1) or write(*args)
     )
 
     def count(X, grid, model=None):
@@ -259,7 +259,7 @@ def test_a_resumed_search_has_the_undisturbed_scores(rows, tmp_path, monkeypatch
     )
     expected = search.fit(*data).cv_results_["mean_test_score"]
     written = []
-    write = keeping.ResultStore.write
+    write = _cache.ResultStore.write
 
     def write_until_interrupted(*arguments):
         if len(written) == n_saved:
@@ -268,7 +268,7 @@ def test_a_resumed_search_has_the_undisturbed_scores(rows, tmp_path, monkeypatch
 
     search.set_params(checkpoint=tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(keeping.ResultStore, "write", write_until_interrupted)
+        patch.setattr(_cache.ResultStore, "write", write_until_interrupted)
         with pytest.raises(KeyboardInterrupt):
             search.fit(*data)
     np.testing.assert_array_equal(search.fit(*data).cv_results_["mean_test_score"], expected)
@@ -280,7 +280,7 @@ def test_the_number_of_splits_needs_no_rows():
     assert unread.n_reads == 0
 
 
-def test_an_error_of_all_fits_is_raised_itself():
+def test_the_original_error_is_raised_if_all_fits_fail():
     X = pd.DataFrame({"a": [1.0, 2.0, 3.0, 4.0], "b": ["x", "y", "z", "x"]})
     search = GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2)
     with pytest.raises(DataError, match=r"^(?!.*fits failed).*'b'"):

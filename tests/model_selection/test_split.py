@@ -72,7 +72,7 @@ def test_a_split_without_a_seed_can_be_computed_twice(orders):
     pd.testing.assert_frame_equal(test.compute(), test.compute())
 
 
-def test_rare_classes_have_their_share(frame, orders):
+def test_stratification_keeps_the_fraction_of_rare_classes(frame, orders):
     _, test = computed(*train_test_split(frame, test_size=0.25, stratify="returned"))
     expected = 0.25 * (orders["returned"] == "yes").sum()
     assert (test["returned"] == "yes").sum() == pytest.approx(expected, abs=4)
@@ -85,7 +85,7 @@ def test_groups_stay_together(frame):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [{"groups": "city"}, {"time": "year"}])
-def test_few_groups_and_times_give_rows_of_both_kinds(frame, rule):
+def test_few_groups_or_times_leave_neither_set_empty(frame, rule):
     few = frame.assign(city="c" + (frame["customer"] % 4).astype(str), year=frame["customer"] % 2)
     for seed in range(5):
         train, test = computed(*train_test_split(few, test_size=0.2, random_state=seed, **rule))
@@ -102,7 +102,7 @@ def test_a_group_is_the_same_whatever_the_types_of_its_partitions():
     assert set(test["g"].value_counts()) == {2}
 
 
-def test_tests_are_later_than_training(frame):
+def test_the_test_set_is_later_than_the_training_set(frame):
     train, test = computed(*train_test_split(frame, test_size=0.1, time="at"))
     assert train["at"].max() < test["at"].min()
 
@@ -197,7 +197,7 @@ def test_a_model_is_fitted_to_a_split_frame(orders):
     assert model.score(test[["number", "customer"]], test["returned"]) > 0.9
 
 
-def test_what_does_not_go_together_is_refused(orders):
+def test_incompatible_arguments_are_refused(orders):
     lazy = dd.from_pandas(orders, npartitions=4)
     with pytest.raises(
         IncompatibleError, match=r"stratify=\.\.\. and time=\.\.\. are mutually exclusive"
@@ -217,7 +217,7 @@ def test_what_does_not_go_together_is_refused(orders):
 
 
 @pytest.mark.parametrize("kind", [pl.from_pandas, pa.Table.from_pandas, scipy.sparse.coo_array])
-def test_tables_and_matrices_keep_their_kind(kind):
+def test_tables_and_matrices_keep_their_type(kind):
     frame = pd.DataFrame({"a": np.arange(1.0, 9.0), "b": 1.0})
     train, test = train_test_split(kind(frame), test_size=2, random_state=0)
     assert type(test).__module__.split(".")[0] == kind(frame).__class__.__module__.split(".")[0]

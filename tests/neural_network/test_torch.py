@@ -49,7 +49,7 @@ def test_images_are_learned_and_predicted_lazily(model):
         model.predict(IMAGES[:, 0])
 
 
-def test_an_interrupted_fit_resumes_to_the_same_bits_and_leaves_torch_alone(model, tmp_path, torch):
+def test_an_interrupted_fit_resumes_identically_and_leaves_torch_alone(model, tmp_path, torch):
     def interrupt(event):
         if getattr(event, "round", -1) == 2:
             raise KeyboardInterrupt

@@ -65,7 +65,7 @@ def test_new_fits_get_new_noise_and_compose_by_zcdp_until_the_budget_ends(ledger
 
 
 @pytest.mark.slow
-def test_the_remaining_budget_can_be_spent_to_the_last_bit(ledger):
+def test_the_remaining_budget_can_be_spent_in_full(ledger):
     table = open_table(PATIENTS, ledger, epsilon=3.0)
     privacy.LogisticRegression(epsilon=0.7).fit(table, "died")
     privacy.LinearRegression(epsilon=table.remaining_epsilon).fit(table, "days")

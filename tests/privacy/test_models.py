@@ -61,7 +61,7 @@ def assert_nearly_optimal(model):
         assert loss < log_loss(TEST["died"], best) + 0.02
 
 
-def test_a_model_learns_bent_effects_from_raw_rows(model):
+def test_a_model_learns_nonlinear_effects_from_raw_rows(model):
     assert_nearly_optimal(model)
     guarantee = {"epsilon": 1.0, "delta": 1e-6, "rho": pytest.approx(0.024356, 1e-4), "unit": None}
     assert model.privacy_ == guarantee | {"fit": 0}
