@@ -299,7 +299,7 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
 
     def shift_by(offsets: NDArray[Any]) -> pd.Series[Any]:
         values = np.where(is_present, times + offsets, times)
-        shifted = pd.Series(values, column.index, name=column.name)
+        shifted: Any = pd.Series(values, column.index, name=column.name)
         zone = getattr(column.dtype, "tz", None)
         if zone is None:
             return shifted
@@ -504,7 +504,7 @@ def _explain_trees(
     return {"rows": len(table), "class": str(label), "unit": unit, "columns": explanations}
 
 
-def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> Array | None:
+def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> NDArray[np.floating] | None:
     """Return the percentile ranks of times or numbers, and None for other columns."""
     values = steps.read_times(column)
     if values is None:

@@ -26,7 +26,7 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     is_compared = (old_medians == new_medians) & (before.n_values > 0) & (after.n_values > 0)
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
     for j in np.flatnonzero(is_compared):
-        effect.size[j], effect.p_value[j] = _compare_quantiles(before, after, column=j)
+        effect.size[j], effect.p_value[j] = _compare_quantiles(before, after, column=int(j))
     is_in_one_only = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
     for j in np.flatnonzero(is_in_one_only):
         effect.size[j], effect.p_value[j] = _compare_one_sided(

@@ -163,7 +163,7 @@ class GraphPlan(Plan):
     def __init__(self) -> None:
         self._token = uuid.uuid4().hex
         self._tasks: dict[Any, Task] = {}
-        self._sources: list[Delayed] = []
+        self._sources: list[Any] = []
 
     def call(self, function: Callable[..., Any], *arguments: object) -> TaskRef:
         return self._add_task(funcname(function), function, *arguments)
