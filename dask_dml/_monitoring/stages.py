@@ -66,7 +66,7 @@ class TrackedCall:
         run = RunSpec(
             run_id=self.history.run_id,
             solver="",
-            why="",
+            loss="",
             n_rows=n_rows,
             n_columns=n_columns,
             n_blocks=n_blocks,
