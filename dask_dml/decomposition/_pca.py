@@ -240,8 +240,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
         may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
-        columns = ColumnRequest(Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, name)
-        with self._open_run(rows, columns) as opened:
+        request = ColumnRequest(Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, name)
+        with self._open_run(rows, request) as opened:
             n_columns = len(names := opened.source.feature_names)
             if n_known:
                 self._feature_schema.check_width(n_columns)
