@@ -84,6 +84,7 @@ class ClusterExecutor(Executor):
         policy = policy or current_policy()
         layout = BlockLayout(source)
         self.source = source
+        self.policy = policy
         self._n_blocks = layout.n_blocks
         self._n_rounds_so_far = 0
         self._timings = defaultdict[str, RoundTimings](RoundTimings)  # by `Query.label`
@@ -305,7 +306,7 @@ class ClusterExecutor(Executor):
 
         is_bulky = query.is_bulky or self._estimate_result_nbytes(query) > _BULKY_BYTES
         usual_s = timings.estimate_duration_s(is_bulky)
-        limit_s = straggler_limit_s(usual_s, self.context.policy.speculation_factor)
+        limit_s = straggler_limit_s(usual_s, self.policy.speculation_factor)
         return partial(
             self._rpc.call, delta, is_bulky, limit_s, shards, self.blocks.keys(), receipt_request
         )
