@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, ClassVar, Self
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from scipy.special import logsumexp
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
@@ -74,7 +74,14 @@ class ClassQuery(Query[ClassSums]):
     reads = frozenset({"X", "y", "sample_weight"})
 
     def __call__(self, block: Block) -> ClassSums:
-        summary = compute_block_summary(TargetKind.CLASSES, self.feature_names, *block[:4])
+        summary = compute_block_summary(
+            TargetKind.CLASSES,
+            self.feature_names,
+            block=block.number,
+            X=block.X,
+            y=block.y,
+            sample_weight=block.sample_weight,
+        )
         weight = aligned_weight(block.sample_weight)
         by_label = {}
         for label in summary.classes.tolist():
@@ -129,17 +136,17 @@ class _NaiveBayes(Estimator):
         """
         self._check_arguments()
         rows = open_rows(X, y, sample_weight)
-        with self._open_run(rows) as opened:
-            names = opened.source.feature_names
+        with self._open_run(rows) as run:
+            names = run.source.feature_names
             query = ClassQuery(names, self._summarize_class, is_aggregate=rows.is_pinned)
-            class_sums = opened.executor.run_round(query).total
+            class_sums = run.executor.run_round(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         self.classes_ = class_sums.summary.classes
         self.class_count_ = class_sums.summary.class_weight
         self.n_passes_ = 1.0
-        classes = [class_sums.by_label[label] for label in self.classes_.tolist()]
-        self._learn(classes, class_sums.summary, rows.dtype)
+        sums_by_class = [class_sums.by_label[label] for label in self.classes_.tolist()]
+        self._learn(sums_by_class, class_sums.summary, rows.dtype)
         return self
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
@@ -150,8 +157,11 @@ class _NaiveBayes(Estimator):
         refuse_extra_dimensions(X)
         check_coordinates(self, X)
         coordinates = self._coordinates or read_coordinates(X)
-        given = {"X": X, "y": y, "sample_weight": sample_weight}
-        X, y, sample_weight = compute(*(unwrap_if_array(v, name) for name, v in given.items()))
+        X, y, sample_weight = compute(
+            unwrap_if_array(X, "X"),
+            unwrap_if_array(y, "y"),
+            unwrap_if_array(sample_weight, "sample_weight"),
+        )
         super().partial_fit(X, y, classes, sample_weight)
         remember_coordinates(self, coordinates)
         self.n_passes_ = 1.0
@@ -162,7 +172,7 @@ class _NaiveBayes(Estimator):
         """Compute the sufficient statistics of X, which holds one block's rows of one class."""
         raise NotImplementedError
 
-    def _learn(self, classes: Sequence[Any], summary: DataSummary, dtype: Any) -> None:
+    def _learn(self, sums_by_class: Sequence[Any], summary: DataSummary, dtype: DTypeLike) -> None:
         """Set the remaining fitted attributes from the per-class sums; ``dtype`` is X's dtype."""
         raise NotImplementedError
 
@@ -187,7 +197,13 @@ class _NaiveBayes(Estimator):
             f"for each class, that add up to 1, got {getattr(self, name)!r}"
         )
 
-    def _map(self, transform: Callable[[Array], Any], X: Any, dtype: Any, width: int = 0) -> Any:
+    def _map(
+        self,
+        transform: Callable[[Array], NDArray[np.generic]],
+        X: Any,
+        dtype: DTypeLike,
+        width: int = 0,
+    ) -> Any:
         """Compute log P(x, y) for each block of X, and apply ``transform`` to the result.
 
         ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and ``width`` are
@@ -233,8 +249,11 @@ class _NaiveBayes(Estimator):
 
 
 def _convert_sums(
-    to_joint: Callable[[Array], Array], transform: Callable[[Array], Any], dtype: Any, sums: Array
-) -> Any:
+    to_joint: Callable[[Array], Array],
+    transform: Callable[[Array], NDArray[np.generic]],
+    dtype: DTypeLike,
+    sums: Array,
+) -> NDArray[np.generic]:
     joint = to_joint(sums)
     check_finite(joint)
     return transform(joint).astype(dtype, copy=False)
@@ -282,7 +301,12 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     var_smoothing: NotNegative = 1e-9
 
     _fitted = ("theta", "var", "class_count", "class_prior")
-    _shapes: ClassVar = dict(zip(_fitted, [("kp",), ("kp",), ("k",), ("k",)], strict=True))
+    _shapes: ClassVar = {
+        "theta": ("kp",),
+        "var": ("kp",),
+        "class_count": ("k",),
+        "class_prior": ("k",),
+    }
     _fitted_numbers = ("epsilon", "n_passes")
 
     @staticmethod
@@ -291,10 +315,12 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         # Leave out the minimum and maximum, because they would reveal values from private rows.
         return Moments(moments.weight, moments.mean, moments.scatter)
 
-    def _learn(self, classes: Sequence[Moments], summary: DataSummary, dtype: Any) -> None:
+    def _learn(
+        self, sums_by_class: Sequence[Moments], summary: DataSummary, dtype: DTypeLike
+    ) -> None:
         self.epsilon_ = self.var_smoothing * float(summary.feature_moments.variance.max())
-        self.theta_ = np.stack([each.mean for each in classes])
-        self.var_ = np.stack([each.variance for each in classes]) + self.epsilon_
+        self.theta_ = np.stack([moments.mean for moments in sums_by_class])
+        self.var_ = np.stack([moments.variance for moments in sums_by_class]) + self.epsilon_
         self.class_prior_ = self.class_count_ / self.class_count_.sum()
         if self.priors is not None:
             self.class_prior_ = self._check_priors("priors")
@@ -306,31 +332,34 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
 
     def _sum_log_likelihoods(self) -> ColumnSum:
         means = self.theta_.astype(np.float64)
-        variances, priors = (
-            np.maximum(each, _TINY, dtype=np.float64) for each in (self.var_, self.class_prior_)
-        )
-        scales = np.log(2.0 * np.pi * variances).sum(axis=1)
+        variances = np.maximum(self.var_, _TINY, dtype=np.float64)
+        priors = np.maximum(self.class_prior_, _TINY, dtype=np.float64)
+        log_normalizers = np.log(2.0 * np.pi * variances).sum(axis=1)
         return ColumnSum(
             contribution=_sum_standardized_squares,
             parameters={"means": means, "variances": variances},
             names=self._feature_schema.display_names,
             n_sums=len(means),
-            finish=partial(_compute_gaussian_joint, priors, scales),
+            finish=partial(_compute_gaussian_joint, priors, log_normalizers),
         )
 
 
 def _sum_standardized_squares(X: Any, means: Array, variances: Array) -> Array:
+    """Sum (x - mean)^2 / variance over the features, shape (n_samples, n_classes)."""
     X = expand_codes(X)
     if isinstance(X, np.ndarray):
-        pairs = zip(means, variances, strict=True)
-        return np.stack([((X - m) ** 2 / v).sum(axis=1) for m, v in pairs], axis=1)
+        by_class = [
+            ((X - mean) ** 2 / variance).sum(axis=1)
+            for mean, variance in zip(means, variances, strict=True)
+        ]
+        return np.stack(by_class, axis=1)
     # For sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse.
     squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
     return np.asarray(squares + (means**2 / variances).sum(axis=1))
 
 
-def _compute_gaussian_joint(priors: Array, scales: Array, squares: Array) -> Array:
-    return np.asarray(np.log(priors) - 0.5 * (scales + squares))
+def _compute_gaussian_joint(priors: Array, log_normalizers: Array, squares: Array) -> Array:
+    return np.asarray(np.log(priors) - 0.5 * (log_normalizers + squares))
 
 
 @with_parameters
@@ -359,14 +388,21 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     class_prior: Any = None
 
     _fitted = ("feature_count", "feature_log_prob", "class_count", "class_log_prior")
-    _shapes: ClassVar = dict(zip(_fitted, [("kp",), ("kp",), ("k",), ("k",)], strict=True))
+    _shapes: ClassVar = {
+        "feature_count": ("kp",),
+        "feature_log_prob": ("kp",),
+        "class_count": ("k",),
+        "class_log_prior": ("k",),
+    }
     _fitted_numbers = ("n_passes",)
 
     @staticmethod
     def _summarize_class(X: BlockMatrix, weight: Array | None) -> Array:
         return sum_columns(X, weight).sums
 
-    def _learn(self, classes: Sequence[Array], summary: DataSummary, dtype: Any) -> None:
+    def _learn(
+        self, sums_by_class: Sequence[Array], summary: DataSummary, dtype: DTypeLike
+    ) -> None:
         if self.class_prior is not None:
             self._check_priors("class_prior")
         if summary.lower.min() < 0.0:
@@ -375,7 +411,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
                 f"Negative values in data passed to MultinomialNB (input X): column {column!r} has "
                 f"{summary.lower.min():g}, but counts must be non-negative; use GaussianNB instead"
             )
-        self.feature_count_ = np.stack(classes)
+        self.feature_count_ = np.stack(sums_by_class)
         with np.errstate(divide="ignore"):
             self._update_feature_log_prob(self._check_alpha())
             self._update_class_log_prior(self.class_prior)
