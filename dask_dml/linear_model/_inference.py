@@ -116,7 +116,7 @@ class Summary(Printed):
             "Std. error": rows["std_error"].map("{:.6g}".format),
             f"{self.statistic} value": rows["statistic"].map("{:.3f}".format),
             f"Pr(>|{self.statistic}|)": rows["p_value"].map("{:.3g}".format),
-            "": [next((s for p, s in _STARS if value <= p), "") for value in rows["p_value"]],
+            "": [_significance_code(p_value) for p_value in rows["p_value"]],
             f"{50 - 50 * level:g} %": rows["lower"].map("{:.6g}".format),
             f"{50 + 50 * level:g} %": rows["upper"].map("{:.6g}".format),
         }
@@ -130,6 +130,13 @@ class Summary(Printed):
             f"Log-likelihood     {self.log_likelihood:.6g}\n"
             f"AIC, BIC           {self.aic:.6g}, {self.bic:.6g}",
         ]
+
+
+def _significance_code(p_value: float) -> str:
+    for threshold, code in _STARS:
+        if p_value <= threshold:
+            return code
+    return ""
 
 
 class LikelihoodRatio(NamedTuple):
@@ -174,59 +181,69 @@ def compute_inference_summary(
     """
     if not 0.0 < level < 1.0:
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
-    estimate, inverse = _compute_estimates(likelihood)
+    estimate, unscaled_covariance = _compute_estimates(likelihood)
     _check_precision(likelihood, estimate, columns)
+
     loss = likelihood.loss
-    n = likelihood.weight
+    n_observations = likelihood.weight
     rank = int(np.isfinite(estimate).sum())
-    df = n - rank
-    is_free = loss.has_dispersion
+    df_residual = n_observations - rank
     dispersion = 1.0
-    if is_free:
-        dispersion = likelihood.pearson / df if df > 0.0 else np.nan
-    covariance = dispersion * inverse
-    error = np.sqrt(np.diagonal(covariance))
-    with np.errstate(divide="ignore", invalid="ignore"):
-        statistic = estimate / error
-    tail = ndtr(-np.abs(statistic))
-    half_width = error * ndtri(0.5 + 0.5 * level)
-    if is_free and df > 0.0:
-        tail = stdtr(df, -np.abs(statistic))
-        half_width = error * stdtrit(df, 0.5 + 0.5 * level)
+    if loss.has_dispersion:
+        dispersion = likelihood.pearson / df_residual if df_residual > 0.0 else np.nan
+    covariance = dispersion * unscaled_covariance
+    uses_t = loss.has_dispersion and df_residual > 0.0
+    tests = _compute_wald_tests(estimate, covariance, level, df=df_residual if uses_t else None)
+
     has_intercept = likelihood.theta.shape[1] > len(likelihood.center)
-    names = [INTERCEPT, *columns] if has_intercept else [*columns]
+    n_intercepts = max(loss.n_outputs - 1, 1) if has_intercept else 0
+    names = [INTERCEPT, *columns] if has_intercept else list(columns)
     if loss.n_outputs > 1:
         names = [f"{label}: {name}" for label in classes[1:] for name in names]
-    table = pd.DataFrame(
-        {
-            "estimate": estimate,
-            "std_error": error,
-            "statistic": statistic,
-            "p_value": 2.0 * tail,
-            "lower": estimate - half_width,
-            "upper": estimate + half_width,
-        },
-        index=names,
-    )
+
     log_likelihood, n_parameters = _log_likelihood(likelihood, rank)
     return Summary(
-        model,
-        f"{loss.family}, {loss.link} link",
-        table,
-        pd.DataFrame(covariance, index=names, columns=names),
-        level,
-        dispersion,
-        "t" if is_free else "z",
-        n,
-        rank,
-        df,
-        n - (max(loss.n_outputs - 1, 1) if has_intercept else 0),
-        2.0 * likelihood.loss_sum,
-        2.0 * likelihood.null_loss_sum,
-        log_likelihood,
-        2.0 * n_parameters - 2.0 * log_likelihood,
-        float(np.log(n)) * n_parameters - 2.0 * log_likelihood,
+        model=model,
+        family=f"{loss.family}, {loss.link} link",
+        coefficients=pd.DataFrame(tests, index=names),
+        covariance=pd.DataFrame(covariance, index=names, columns=names),
+        level=level,
+        dispersion=dispersion,
+        statistic="t" if loss.has_dispersion else "z",
+        n_observations=n_observations,
+        df_model=rank,
+        df_residual=df_residual,
+        df_null=n_observations - n_intercepts,
+        deviance=2.0 * likelihood.loss_sum,
+        null_deviance=2.0 * likelihood.null_loss_sum,
+        log_likelihood=log_likelihood,
+        aic=2.0 * n_parameters - 2.0 * log_likelihood,
+        bic=float(np.log(n_observations)) * n_parameters - 2.0 * log_likelihood,
     )
+
+
+def _compute_wald_tests(
+    estimate: Array, covariance: Array, level: float, df: float | None
+) -> dict[str, Array]:
+    """Return the columns of `Summary.coefficients`: t-tests, or z-tests if ``df`` is None."""
+    std_error = np.sqrt(np.diagonal(covariance))
+    with np.errstate(divide="ignore", invalid="ignore"):
+        statistic = estimate / std_error
+    upper_quantile = 0.5 + 0.5 * level
+    if df is None:
+        tail = ndtr(-np.abs(statistic))
+        half_width = std_error * ndtri(upper_quantile)
+    else:
+        tail = stdtr(df, -np.abs(statistic))
+        half_width = std_error * stdtrit(df, upper_quantile)
+    return {
+        "estimate": estimate,
+        "std_error": std_error,
+        "statistic": statistic,
+        "p_value": 2.0 * tail,
+        "lower": estimate - half_width,
+        "upper": estimate + half_width,
+    }
 
 
 def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
@@ -291,44 +308,68 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     if len(theta) > 1:
         theta = theta[1:] - theta[0]
         information = information[n_terms:, n_terms:]
-    size = len(theta) * n_terms
-    # As in R, the intercept goes first, so that a constant feature is dropped rather than the
-    # intercept.
-    first = np.roll(np.arange(n_terms), n_terms - n_columns)
-    order = (np.arange(len(theta))[:, None] * n_terms + first).ravel()
-    flat = theta.ravel()[order]
-    matrix = information[np.ix_(order, order)]
-    squared_norms = np.diagonal(information).copy()
-    if n_terms > n_columns:
-        total = np.diagonal(information)[n_terms - 1 :: n_terms]
+    has_intercept = n_terms > n_columns
+
+    squared_norms = np.diagonal(information).copy()  # of the features before centering
+    if has_intercept:
+        intercept_information = np.diagonal(information)[n_terms - 1 :: n_terms]
         centers = np.append(likelihood.center, 0.0)
-        squared_norms += np.outer(total, centers**2).ravel()
+        squared_norms += np.outer(intercept_information, centers**2).ravel()
+
+    # Each class has its intercept last. As in R, it goes first, so that a constant feature is
+    # dropped rather than the intercept.
+    order = np.arange(theta.size).reshape(theta.shape)
+    if has_intercept:
+        order = np.roll(order, shift=1, axis=1)
+    flat_order = order.ravel()
+    coef = theta.ravel()[flat_order]
+    information = information[np.ix_(flat_order, flat_order)]
+
     # For each coefficient, this is the fraction of the null deviance that its feature would explain
     # if it were uncorrelated with the other features.
-    explained = flat**2 * np.diagonal(matrix) / (likelihood.null_loss_sum or 1.0)
-    kept = _select_independent(matrix, squared_norms[order], explained)
-    dropped = np.setdiff1d(np.arange(size), kept)
-    root = np.sqrt(np.diagonal(matrix)[kept])
-    factor = linalg.cho_factor(matrix[np.ix_(kept, kept)] / root[:, None] / root)
+    explained = coef**2 * np.diagonal(information) / (likelihood.null_loss_sum or 1.0)
+    kept = _select_independent(information, squared_norms[flat_order], explained)
+    estimate, covariance = _drop_collinear(coef, information, kept)
+    if has_intercept:
+        _uncenter_intercepts(estimate, covariance, kept, likelihood.center)
+    return estimate, covariance
 
-    def solve(right: Array) -> Array:
-        scaled = linalg.cho_solve(factor, right / root[:, None])
-        return np.asarray(scaled / root[:, None])
+
+def _drop_collinear(coef: Array, information: Array, kept: NDArray[np.intp]) -> tuple[Array, Array]:
+    """Return the estimates and covariance of the ``kept`` coefficients, with NaN for the others."""
+    size = len(coef)
+    dropped = np.setdiff1d(np.arange(size), kept)
+    # The matrix is scaled to a unit diagonal, so that the units of the features do not matter.
+    scale = np.sqrt(np.diagonal(information)[kept])
+    cholesky = linalg.cho_factor(information[np.ix_(kept, kept)] / scale[:, None] / scale)
+
+    def solve(right_hand_side: Array) -> Array:
+        scaled = linalg.cho_solve(cholesky, right_hand_side / scale[:, None])
+        return np.asarray(scaled / scale[:, None])
 
     # A dropped feature is a linear combination of the kept ones, which absorb its coefficient.
+    combinations = solve(information[np.ix_(kept, dropped)])
     estimate = np.full(size, np.nan)
-    estimate[kept] = flat[kept] + solve(matrix[np.ix_(kept, dropped)]) @ flat[dropped]
+    estimate[kept] = coef[kept] + combinations @ coef[dropped]
     covariance = np.full((size, size), np.nan)
     covariance[np.ix_(kept, kept)] = solve(np.eye(len(kept)))
-    if n_terms > n_columns:
-        # Convert the intercept from centered features back to the original ones.
-        for start in kept[kept % n_terms == 0]:
-            slopes = kept[(kept > start) & (kept < start + n_terms)]
-            center = likelihood.center[slopes - start - 1]
-            estimate[start] -= center @ estimate[slopes]
-            covariance[start, kept] -= center @ covariance[np.ix_(slopes, kept)]
-            covariance[kept, start] -= covariance[np.ix_(kept, slopes)] @ center
     return estimate, covariance
+
+
+def _uncenter_intercepts(
+    estimate: Array, covariance: Array, kept: NDArray[np.intp], center: Array
+) -> None:
+    """Subtract ``center @ slopes`` from each intercept, and adjust the covariance, in place.
+
+    ``estimate`` holds the classes one after the other, each with its intercept before its slopes.
+    """
+    n_terms = len(center) + 1
+    for intercept in kept[kept % n_terms == 0]:
+        slopes = kept[(kept > intercept) & (kept < intercept + n_terms)]
+        means = center[slopes - intercept - 1]
+        estimate[intercept] -= means @ estimate[slopes]
+        covariance[intercept, kept] -= means @ covariance[np.ix_(slopes, kept)]
+        covariance[kept, intercept] -= covariance[np.ix_(kept, slopes)] @ means
 
 
 def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[str]) -> None:
@@ -338,12 +379,16 @@ def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[
     """
     center = likelihood.center
     n_terms = likelihood.theta.shape[1]
-    coef = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_terms - len(center) :])
-    parts = np.abs(coef * center).max(axis=0, initial=0.0)
-    lost = likelihood.information[n_terms - 1, n_terms - 1] * np.spacing(parts.sum()) ** 2
-    if lost > _MAX_DEVIANCE_ERROR * likelihood.loss_sum > 0.0:
+    n_intercepts = n_terms - len(center)  # for each class
+    slopes = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_intercepts:])
+    shifts = np.abs(slopes * center).max(axis=0, initial=0.0)  # of the intercept, by each feature
+    rounding_error = np.spacing(shifts.sum())
+    added_deviance = likelihood.information[n_terms - 1, n_terms - 1] * rounding_error**2
+    limit = _MAX_DEVIANCE_ERROR * likelihood.loss_sum
+    if limit > 0.0 and added_deviance > limit:
+        column = columns[int(shifts.argmax())]
         raise IncompatibleError(
-            f"summary() cannot resolve the intercept: column {columns[int(parts.argmax())]!r} is "
+            f"summary() cannot resolve the intercept: column {column!r} is "
             "far from zero, so subtract its mean before fit"
         )
 
@@ -360,36 +405,41 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
     A nearly collinear column is kept if dropping it would change the deviance. If such a column is
     collinear to within rounding error, an `IncompatibleError` is raised.
     """
-    diagonal = np.where(np.diagonal(matrix) > _CONSTANT * squared_norms, np.diagonal(matrix), 0.0)
-    root = np.sqrt(np.where(diagonal > 0.0, diagonal, np.inf))
-    left = matrix / root[:, None] / root
+    diagonal = np.diagonal(matrix)
+    varies = (diagonal > _CONSTANT * squared_norms) & (diagonal > 0.0)
+    scale = np.sqrt(np.where(varies, diagonal, np.inf))
+    # These are the correlations, from which each kept column is eliminated in turn.
+    residual = matrix / scale[:, None] / scale
     kept = []
-    for j in range(len(left)):
-        is_needed = explained[j] * max(left[j, j], _ROUNDING) > _SUM_RTOL
-        if is_needed and diagonal[j] > 0.0 and left[j, j] <= _ROUNDING:
+    for j in range(len(residual)):
+        pivot = residual[j, j]  # the fraction of this column that earlier ones do not explain
+        is_needed = explained[j] * max(pivot, _ROUNDING) > _SUM_RTOL
+        if is_needed and varies[j] and pivot <= _ROUNDING:
             raise IncompatibleError(
                 "summary() cannot compute standard errors, because some features are nearly "
                 "collinear and the fit needs them all: subtract means before you take powers or "
                 "products"
             )
-        if left[j, j] > (_ROUNDING if is_needed else _ALIASED):
+        min_pivot = _ROUNDING if is_needed else _ALIASED
+        if pivot > min_pivot:
             kept.append(j)
-            left[j + 1 :, j + 1 :] -= np.outer(left[j + 1 :, j], left[j, j + 1 :]) / left[j, j]
+            later = slice(j + 1, None)
+            residual[later, later] -= np.outer(residual[later, j], residual[j, later]) / pivot
     return np.array(kept, dtype=np.intp)
 
 
 def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
-    """Return the log-likelihood and the number of estimated parameters."""
+    """Return the log-likelihood and the number of parameters, including any dispersion."""
     loss = likelihood.loss
     n = likelihood.weight
-    total = likelihood.loss_sum
+    half_deviance = likelihood.loss_sum
     if loss.family == "gaussian":
-        if total <= 0.0:
+        if half_deviance <= 0.0:
             return np.inf, rank + 1
-        return -0.5 * n * float(np.log(2.0 * np.pi * 2.0 * total / n) + 1.0), rank + 1
+        return -0.5 * n * float(np.log(2.0 * np.pi * 2.0 * half_deviance / n) + 1.0), rank + 1
     if loss.family == "gamma":
         # R estimates the shape of the gamma distribution from the deviance.
-        shape = n / (2.0 * total) if total > 0.0 else np.inf
-        each = shape * np.log(shape) - gammaln(shape) - shape
-        return float(n * each + likelihood.constant - shape * total), rank + 1
-    return likelihood.constant - total, rank
+        shape = n / (2.0 * half_deviance) if half_deviance > 0.0 else np.inf
+        per_observation = shape * np.log(shape) - gammaln(shape) - shape
+        return float(n * per_observation + likelihood.constant - shape * half_deviance), rank + 1
+    return likelihood.constant - half_deviance, rank

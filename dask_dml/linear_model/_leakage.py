@@ -30,19 +30,21 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
     classes, counts = np.unique(y, return_counts=True)
     if len(classes) != 2 or len(y) < _MIN_ROWS or counts.min() < _MIN_CLASS_ROWS:
         return []
-    class_masks = (y == classes[0], y == classes[1])
+    in_first = y == classes[0]
+    in_second = y == classes[1]
+
     leaky_categorical = []
     if isinstance(X, CategoricalBlock):
-        for first, size, codes in zip(X.offsets, X.sizes, X.codes.T, strict=True):
-            category_counts = [
-                np.bincount(codes[mask] + 1, minlength=size + 1) for mask in class_masks
-            ]
-            if not np.any(np.minimum(*category_counts)):
-                leaky_categorical.append(names[int(first)].rpartition("=")[0] or names[int(first)])
+        for offset, codes in zip(X.offsets, X.codes.T, strict=True):
+            shares_a_category = np.isin(codes[in_first], codes[in_second]).any()
+            if not shares_a_category:
+                one_hot_name = names[int(offset)]
+                column, _, _ = one_hot_name.rpartition("=")
+                leaky_categorical.append(column or one_hot_name)
         X = X.numbers
+
     numbers = np.asarray(as_dense(X))
-    lowest, highest = (
-        [extreme(numbers[mask], axis=0) for mask in class_masks] for extreme in (np.min, np.max)
-    )
-    is_separated = (highest[0] < lowest[1]) | (highest[1] < lowest[0])
-    return [*(names[j] for j in np.flatnonzero(is_separated).tolist()), *leaky_categorical]
+    is_below = numbers[in_first].max(axis=0) < numbers[in_second].min(axis=0)
+    is_above = numbers[in_first].min(axis=0) > numbers[in_second].max(axis=0)
+    leaky_numeric = [names[j] for j in np.flatnonzero(is_below | is_above).tolist()]
+    return leaky_numeric + leaky_categorical
