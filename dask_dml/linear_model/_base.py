@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 from dask.base import is_dask_collection
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
@@ -79,6 +79,13 @@ _ADVICE = {
     BIASED: "Peers with differently distributed data converge to the optimum only with "
     "Runtime(rule='tracking')",
 }
+
+
+class NewtonRequirement(NamedTuple):
+    """Why an estimator works only with Newton's method, in the words of its error message."""
+
+    parameter: str  # the name of the parameter that is responsible
+    shortcoming: str  # what any other solver lacks, to follow "this solver"
 
 
 @with_parameters
@@ -155,40 +162,48 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         is_auto = self._method == "auto"
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows, self._request_columns(), may_fetch=lambda _: is_auto) as run:
-            outcomes = self._minimize(run)
-        self._set_solutions(outcomes)
+            solutions = self._minimize(run)
+
+        self._set_solutions(solutions)
         source = run.source
-        bounded = [bound_rounding(outcome, source.feature_names) for outcome in outcomes]
-        state, advice = max(bounded, key=_uncertainty)
-        self.gap_ = float(state.gap)
-        self.n_passes_ = float(outcomes[-1].passes)
+        bounded = [bound_rounding(solution, source.feature_names) for solution in solutions]
+        worst_state, advice = max(bounded, key=_uncertainty)
+        self.gap_ = float(worst_state.gap)
+        self.n_passes_ = float(solutions[-1].passes)
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
-        self._likelihood = outcomes[0].likelihood if len(outcomes) == 1 else None
+        self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
+        self._set_ownership(X, run.run_id)
+
+        has_whole_rows = source.columns.n_parts == 1
+        better_solver = "newton" if has_whole_rows else "block-newton"
+        self._warn_unless_converged(worst_state, advice, better_solver)
+        may_inspect_rows = has_whole_rows and not source.columns.is_owned
+        if self._target_kind is TargetKind.CLASSES and may_inspect_rows:
+            self._warn_about_leakage(source)
+        return self
+
+    def _set_ownership(self, X: object, run_id: str) -> None:
+        """Record which party holds which columns, if X is split between parties."""
         self._ownership = None
         self._slice_owner = None
         if isinstance(X, OwnedDataset):
             columns = {owner.name: owner.columns for owner in X.owners}
-            self._ownership = Ownership(run.run_id, columns, X.target_party.name)
-        has_whole_rows = source.columns.n_parts == 1
-        self._warn_unless_converged(state, advice, "newton" if has_whole_rows else "block-newton")
-        if (
-            self._target_kind is TargetKind.CLASSES
-            and not source.columns.is_owned
-            and has_whole_rows
-        ):
-            self._warn_about_leakage(source)
-        return self
+            self._ownership = Ownership(run_id, columns, X.target_party.name)
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
-        """Set the fitted attributes, given one outcome per column of y."""
-        solutions = [outcome.problem.coefficients(outcome.state.point) for outcome in outcomes]
-        coef, intercept = (np.concatenate(parts) for parts in zip(*solutions, strict=True))
-        if outcomes[0].problem.summary.targets:
-            self.coef_ = coef if len(coef) > 1 or self._keeps_column else coef[0]
-            self.intercept_ = intercept if self.fit_intercept else 0.0
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        """Set the fitted attributes, given one solution per column of y."""
+        pairs = [solution.problem.coefficients(solution.state.point) for solution in solutions]
+        coefs = np.concatenate([coef for coef, _ in pairs])
+        intercepts = np.concatenate([intercept for _, intercept in pairs])
+        is_y_2d = bool(solutions[0].problem.summary.targets)
+        if is_y_2d:
+            keeps_2d = len(coefs) > 1 or self._keeps_column
+            self.coef_ = coefs if keeps_2d else coefs[0]
+            self.intercept_ = intercepts if self.fit_intercept else 0.0
         else:
-            self.coef_, self.intercept_ = coef[0], intercept[0]
-        n_iter = [max(int(outcome.state.n_iter), 1) for outcome in outcomes]
+            self.coef_ = coefs[0]
+            self.intercept_ = intercepts[0]
+        n_iter = [max(int(solution.state.n_iter), 1) for solution in solutions]
         self.n_iter_: Any = n_iter[0] if len(n_iter) == 1 else np.array(n_iter)
 
     def _warn_about_leakage(self, source: Source) -> None:
@@ -196,7 +211,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         objective = self.history_["objective"]
         if objective.iloc[-1] > _LEAKAGE_THRESHOLD * objective.max():
             return
-        block = source.loaders()[0]()
+        load_first_block = source.loaders()[0]
+        block = load_first_block()
         if leaky := detect_leaky_features(block.X, block.y, source.feature_names):
             warn_at_call_site(
                 f"{', '.join(map(repr, leaky))} alone can separate the classes perfectly in "
@@ -209,21 +225,18 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self, state: OptimizerState, advice: str, better_solver: str
     ) -> None:
         name = f"{type(self).__name__}(solver={self.solver!r})"
+        is_certified = state.gap <= max(self.tol, _ROUNDING)  # False for NaN
         if state.reason != CONVERGED:
             default_advice = "Increase the number of iterations: raise max_iter"
             if self._method in ("lbfgs", "gd"):
                 default_advice += f", or use solver={better_solver!r}"
-            specific_advice = {STALLED: advice}
+            advice_by_reason = self._advice | _ADVICE | {STALLED: advice}
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
                 f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
-                f"{(self._advice | _ADVICE | specific_advice).get(state.reason, default_advice)}"
+                f"{advice_by_reason.get(state.reason, default_advice)}"
             )
-        elif (
-            self._has_gap_bound()
-            and np.isfinite(state.value)
-            and not state.gap <= max(self.tol, _ROUNDING)
-        ):
+        elif self._has_gap_bound() and np.isfinite(state.value) and not is_certified:
             gap_text = "its relative gap is unknown"
             if np.isfinite(state.gap):
                 gap_text = f"its relative gap is only known to be below {state.gap:.1e}"
@@ -240,39 +253,40 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _minimize(self, run: Run) -> list[Solution]:
         """Summarize the data, then solve the optimization problem for each column of y."""
         source = run.source
-        plan = run.plan
+        n_features = len(source.feature_names)
         has_whole_rows = source.columns.n_parts == 1
         # Initialize from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
         fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
-        has_moments = len(source.feature_names) <= self._max_moment_features()
-        with_moments = has_whole_rows and plan.is_synchronous and has_moments
-        is_wide = len(source.feature_names) > PRECONDITIONED_FEATURES
-        with_predecessors = is_wide and has_whole_rows and not self._needs_newton
-        summary = self._summarize_data(run, fraction, with_moments, with_predecessors)
-        outcomes: list[Solution] = []
-        for total in summary.total.split_targets():
-            weighted, encoder = self._encode_target(total)
+        is_narrow = n_features <= self._max_moment_features()
+        is_wide = n_features > PRECONDITIONED_FEATURES
+        summary = self._summarize_data(
+            run,
+            fraction,
+            with_moments=has_whole_rows and is_narrow and run.plan.is_synchronous,
+            with_predecessors=has_whole_rows and is_wide and not self._newton_requirement,
+        )
+
+        passes = 1.0  # that of the data summary
+        solutions: list[Solution] = []
+        for target_summary in summary.total.split_targets():
+            weighted, encoder = self._encode_target(target_summary)
             problem = self._formulate(weighted)
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
-            start = self._initial_point(problem)
-            solver = self._required_solver(problem)
-            passes = outcomes[-1].passes if outcomes else 1.0
-            target_summary = replace(summary, total=total)
-            outcomes.append(
-                solve(
-                    problem,
-                    encoder,
-                    start,
-                    solver or self._method,
-                    run,
-                    target_summary,
-                    fraction,
-                    passes,
-                )
+            solution = solve(
+                problem,
+                encoder,
+                start=self._initial_point(problem),
+                method=self._required_solver(problem) or self._method,
+                run=run,
+                summary=replace(summary, total=target_summary),
+                sample_fraction=fraction,
+                passes=passes,
             )
-        return outcomes
+            solutions.append(solution)
+            passes = solution.passes
+        return solutions
 
     def _summarize_data(
         self,
@@ -281,11 +295,14 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         with_moments: bool = False,
         with_predecessors: bool = False,
     ) -> RoundResult[LinearDataSummary]:
-        kind = self._target_kind
-        names = run.source.feature_names
-        return run.summarize(
-            LinearDataSummaryQuery(kind, names, fraction, with_moments, with_predecessors)
+        query = LinearDataSummaryQuery(
+            self._target_kind,
+            run.source.feature_names,
+            sample_fraction=fraction,
+            with_moments=with_moments,
+            with_predecessors=with_predecessors,
         )
+        return run.summarize(query)
 
     def _choose_sample_fraction(self, source: Source) -> float:
         """Return the fraction of rows to subsample for an initial fit in this process.
@@ -293,15 +310,15 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         Returns 0 if there should be no initial fit. That is the case for federated data, whose rows
         must stay with their parties, and for proximal solvers, which draw their own subsamples.
         """
-        if not self._starts_from_sample or self._needs_newton or source.columns.is_owned:
+        if not self._starts_from_sample or self._newton_requirement or source.columns.is_owned:
             return 0.0
         n_rows = sum(source.row_chunks)
         row_nbytes = sum(source.block_nbytes) / n_rows
         return choose_sample_fraction(n_rows, len(source.feature_names), row_nbytes)
 
     def _expected_rounds(self, source: Source) -> int:
-        is_known = len(source.feature_names) <= self._max_moment_features()
-        return 1 if is_known else super()._expected_rounds(source)
+        is_solved_from_moments = len(source.feature_names) <= self._max_moment_features()
+        return 1 if is_solved_from_moments else super()._expected_rounds(source)
 
     def _is_warm(self) -> bool:
         # Check `intercept_` rather than `coef_`: one party's part of a federated model can have
@@ -310,17 +327,17 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     def _initial_point(self, problem: Problem) -> Array:
         """Return the previous solution if warm-starting, otherwise the intercept-only model."""
-        if self._is_warm():
-            coef = np.atleast_2d(self.coef_)
-            intercept = np.atleast_1d(self.intercept_)
-            n_targets = len(problem.summary.targets)
+        if not self._is_warm():
+            return problem.start()
+        coef = np.atleast_2d(self.coef_)
+        intercept = np.atleast_1d(self.intercept_)
+        n_targets = len(problem.summary.targets)
+        if n_targets and n_targets == len(coef):  # This problem is for one column of y.
             target = problem.summary.target
-            if n_targets and n_targets == len(coef):
-                coef = coef[[target]]
-                intercept = np.broadcast_to(intercept, n_targets)[[target]]
-            if coef.shape == (problem.loss.n_outputs, len(problem.center)):
-                return problem.point(coef, intercept)
-        return problem.start()
+            coef = coef[[target]]
+            intercept = np.broadcast_to(intercept, n_targets)[[target]]
+        has_same_shape = coef.shape == (problem.loss.n_outputs, len(problem.center))
+        return problem.point(coef, intercept) if has_same_shape else problem.start()
 
     # -- the objective, which subclasses define ---------------------------------------------
 
@@ -349,12 +366,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return True
 
     @property
-    def _needs_newton(self) -> tuple[str, str] | None:
-        """Why this estimator needs Newton's method, or None if any solver works.
-
-        The reason is a pair of strings for the error message: the name of the parameter that is
-        responsible, and what the other solvers lack.
-        """
+    def _newton_requirement(self) -> NewtonRequirement | None:
+        """Why this estimator needs Newton's method, or None if any solver works."""
         return None
 
     def _request_columns(self) -> ColumnRequest:
@@ -399,11 +412,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 f"{', '.join(OWN_SOLVERS)}, or a solver name from scikit-learn or dask-ml"
             )
         super()._check_arguments()
-        if self._needs_newton and self._method not in ("auto", "newton"):
-            argument, requirement = self._needs_newton
+        if self._newton_requirement and self._method not in ("auto", "newton"):
+            argument, shortcoming = self._newton_requirement
             raise IncompatibleError(
                 f"{name}({argument}={getattr(self, argument)!r}, solver={solver!r}): this solver "
-                f"{requirement}; use solver='auto'"
+                f"{shortcoming}; use solver='auto'"
             )
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
@@ -414,13 +427,13 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 f"{name} needs exact gradients, and {lossy} is lossy: remove that option, or "
                 "use SGDClassifier or SGDRegressor"
             )
-        reasons = {
-            f"{name}(checkpoint=...)": self.checkpoint is not None,
-            f"{name}(solver={self.solver!r})": self._method != "auto",
-            f"the objective of this {name}": self._needs_newton or not self._has_gap_bound(),
-        }
-        if reason := next((reason for reason, holds in reasons.items() if holds), ""):
-            super()._check_plan(plan, reason)
+        # The base class refuses any plan that is not synchronous, for the given reason.
+        if self.checkpoint is not None:
+            super()._check_plan(plan, f"{name}(checkpoint=...)")
+        elif self._method != "auto":
+            super()._check_plan(plan, f"{name}(solver={self.solver!r})")
+        elif self._newton_requirement or not self._has_gap_bound():
+            super()._check_plan(plan, f"the objective of this {name}")
 
 
 @with_parameters
@@ -471,7 +484,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         """
         return self._map_raw_predictions(X, squeeze_outputs, np.float64)
 
-    def _prediction(self) -> tuple[Finish, Any]:
+    def _prediction(self) -> tuple[Finish, DTypeLike]:
         return partial(_predict_labels, self.classes_), self.classes_.dtype
 
     score = LinearEstimator.score
@@ -481,18 +494,20 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
             return compute_lazy_accuracy(self, X, y, weight)
         return float(ClassifierMixin.score(self, X, y, weight))
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
-        super()._set_solutions(outcomes)
-        (outcome,) = outcomes
-        self.coef_, self.intercept_ = outcome.problem.coefficients(outcome.state.point)
-        self.classes_ = np.asarray(outcome.problem.summary.classes)
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        super()._set_solutions(solutions)
+        (solution,) = solutions
+        self.coef_, self.intercept_ = solution.problem.coefficients(solution.state.point)
+        self.classes_ = np.asarray(solution.problem.summary.classes)
 
 
 def _predict_labels(classes: NDArray[Any], raw_prediction: Array) -> NDArray[Any]:
     is_binary = raw_prediction.shape[1] == 1
-    return np.asarray(
-        classes[(raw_prediction[:, 0] > 0.0) * 1 if is_binary else raw_prediction.argmax(axis=1)]
-    )
+    if is_binary:
+        indices = (raw_prediction[:, 0] > 0.0).astype(np.intp)
+    else:
+        indices = raw_prediction.argmax(axis=1)
+    return np.asarray(classes[indices])
 
 
 class LinearRegressor(RegressorMixin, LinearEstimator):
@@ -515,9 +530,12 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
         return "auto" if self.positive and self.solver == "lbfgs" else super()._method
 
     @property
-    def _needs_newton(self) -> tuple[str, str] | None:
-        requirement = "positive", "lacks the proximal step that positive coefficients need"
-        return requirement if self.positive else None
+    def _newton_requirement(self) -> NewtonRequirement | None:
+        if not self.positive:
+            return None
+        return NewtonRequirement(
+            "positive", "lacks the proximal step that positive coefficients need"
+        )
 
     def _whole_rows_reason(self) -> str:
         if self.positive:

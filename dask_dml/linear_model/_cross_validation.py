@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from numbers import Integral
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from dask_dml._data.block_source import Source
-from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
+from dask_dml._linear_sums.summary import LinearDataSummary
 from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import EvaluationSpec
+from dask_dml._optimize.protocol import EvaluationSpec, OptimizerState
 from dask_dml._optimize.proximal_newton import ProximalNewton
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
@@ -35,6 +36,14 @@ T = TypeVar("T")
 _MAX_COORDINATES = 2000
 # Maximum number of penalties in an automatically generated grid.
 _MAX_PENALTIES = 10_000
+
+
+class PenaltyGrid(NamedTuple):
+    """The candidates of a cross-validation for one target, and how they are fitted and scored."""
+
+    problems: list[Problem]  # one for each penalty
+    metric: folds.FoldMetric
+    tol: float  # applies to the models that are fitted on the folds
 
 
 class CrossValidated(LinearEstimator):
@@ -64,7 +73,8 @@ class CrossValidated(LinearEstimator):
         name: str,
         problem: Problem,
         solver: Solver[Any],
-        summary: RoundResult[Any],
+        *,
+        summary: RoundResult[LinearDataSummary],
         passes: float = 1.0,
     ) -> tuple[list[Any], float]:
         """Run a chain of solvers; return their final states and the number of passes over X."""
@@ -82,13 +92,8 @@ class JointlySolved(CrossValidated):
 
     alpha_per_target: bool = False  # `RidgeCV` exposes this as a parameter
 
-    def _formulate_grid(
-        self, summary: DataSummary
-    ) -> tuple[list[Problem], folds.FoldMetric, float]:
-        """Return a problem for each candidate penalty, the scoring metric, and a tolerance.
-
-        The tolerance applies to the models fitted on the folds.
-        """
+    def _formulate_grid(self, summary: DataSummary) -> PenaltyGrid:
+        """Return the candidates for the target that ``summary`` describes."""
         raise NotImplementedError
 
     def _set_scores(
@@ -98,49 +103,77 @@ class JointlySolved(CrossValidated):
         raise NotImplementedError
 
     def _minimize(self, run: Run) -> list[Solution]:
+        """Cross-validate each target in turn, and then refit each on all rows."""
         fraction = self._choose_sample_fraction(run.source)
-        passes = 1.0
         summary = self._summarize_data(run, fraction)
         encoded = [self._encode_target(total) for total in summary.total.split_targets()]
         n_folds, block_folds = self._make_folds(run.source, summary.total)
+
         solvers: list[JointNewton] = []
         for weighted, encoder in encoded:
-            problems, metric, tol = self._formulate_grid(weighted)
-            middle = self._middle(problems)
-            start = middle.start()
-            if fraction and is_worth_solving(middle, fraction):
-                start, passes = solve_sample(middle, encoder, summary)
-            theta = middle.request(EvaluationSpec(start, 1)).theta
-            fold_encoder = folds.FoldEncoder(encoder, block_folds)
+            grid = self._formulate_grid(weighted)
+            middle = self._make_middle_problem(grid.problems)
+            theta, passes = compute_grid_start(middle, encoder, summary, fraction)
             solver = JointNewton(
-                problems, n_folds, fold_encoder, theta, metric, tol, self._max_iter
+                problems=grid.problems,
+                n_folds=n_folds,
+                encoder=folds.FoldEncoder(encoder, block_folds),
+                first=theta,
+                metric=grid.metric,
+                tol=grid.tol,
+                max_iter=self._max_iter,
             )
             solvers.append(solver)
+
+        # These can be created only during the search, once the best penalties are known.
         refits: list[Solver[Any]] = []
 
-        def refit(states: Sequence[GridState]) -> Solver[Any]:
-            """Refit each target in turn on all rows, using its best penalty."""
+        def start_refits(states: Sequence[GridState]) -> Solver[Any]:
             refits[:] = map(self._refit, solvers, self._pool_scores(states))
-            return _chain_solvers(refits[:-1], lambda _: refits[-1])
+            return _chain_solvers(refits[:-1], follow=lambda _: refits[-1])
 
-        search = _chain_solvers(solvers, refit)
-        states, passes = self._search(run, "joint-newton", middle, search, summary, passes)
-        chosen = self._pool_scores(states[: len(solvers)])
-        self._set_scores(run.source, solvers, chosen)
-        outcomes = []
-        for solver, grid, refitted, last in zip(
-            solvers, chosen, refits, states[len(solvers) :], strict=True
-        ):
-            hessian = getattr(refitted, "last_hessian", ())
-            outcome = Solution(solver.problems[grid.best], last.optimizer, passes, *hessian)
-            if not outcome.state.gap <= self.tol and isinstance(refitted, Minimization):
+        search = _chain_solvers(solvers, follow=start_refits)
+        states, passes = self._search(
+            run, "joint-newton", middle, search, summary=summary, passes=passes
+        )
+        grid_states = self._pool_scores(states[: len(solvers)])
+        refit_states = states[len(solvers) :]
+        self._set_scores(run.source, solvers, grid_states)
+        return [
+            self._make_solution(
+                run,
+                solver,
+                grid_state=grid_states[target],
+                refit=refits[target],
+                refit_state=refit_states[target].optimizer,
+                passes=passes,
+            )
+            for target, solver in enumerate(solvers)
+        ]
+
+    def _make_solution(
+        self,
+        run: Run,
+        solver: JointNewton,
+        *,
+        grid_state: GridState,
+        refit: Solver[Any],
+        refit_state: OptimizerState,
+        passes: float,
+    ) -> Solution:
+        """Return a target's refitted model, which has converged only if the folds' models have."""
+        problem = solver.problems[grid_state.best]
+        if isinstance(refit, Minimization):
+            solution = Solution(problem, refit_state, passes, *refit.last_hessian)
+            is_certified = refit_state.gap <= self.tol  # False for NaN
+            if not is_certified:
                 run.executor.derive(solver.encoder)
-                outcome = recheck_certificate(run.executor, outcome, self.tol)
-            if grid.reason != CONVERGED:
-                state = replace(outcome.state, reason=MAX_ITER)
-                outcome = Solution(outcome.problem, state, outcome.passes)
-            outcomes.append(outcome)
-        return outcomes
+                solution = recheck_certificate(run.executor, solution, self.tol)
+        else:
+            solution = Solution(problem, refit_state, passes)
+        if grid_state.reason == CONVERGED:
+            return solution
+        return Solution(solution.problem, replace(solution.state, reason=MAX_ITER), solution.passes)
 
     def _pool_scores(self, states: Sequence[GridState]) -> Sequence[GridState]:
         """Average the scores over the targets, so that all targets select the same penalty.
@@ -152,7 +185,7 @@ class JointlySolved(CrossValidated):
         scores = np.mean([state.scores for state in states], axis=0)
         return [replace(state, scores=scores) for state in states]
 
-    def _middle(self, problems: Sequence[Problem]) -> Problem:
+    def _make_middle_problem(self, problems: Sequence[Problem]) -> Problem:
         """Return the problem for the middle penalty of the grid.
 
         Its solution is the starting point for all the models. Any L1 penalty is replaced with an L2
@@ -189,21 +222,42 @@ class JointlySolved(CrossValidated):
         return Minimization(problem, method, solver.best_point(state), steps=(solver.encoder,))
 
 
-def _chain_solvers(
-    solvers: Sequence[Solver[Any]], follow: Callable[[Sequence[Any]], Solver[Any]], *states: Any
-) -> Solver[Any]:
-    """Return a solver that runs `solvers` in order, and then ``follow(final_states)``.
+def compute_grid_start(
+    middle: Problem,
+    encoder: EncodeTarget,
+    summary: RoundResult[LinearDataSummary],
+    sample_fraction: float,
+) -> tuple[Array, float]:
+    """Return the parameters that all models of a grid start from, and the passes made so far.
 
-    `states` is only used in the recursion, for the final states of the solvers that have finished.
+    ``middle`` is a smooth problem with a typical penalty. It is solved on the data summary's
+    subsample, if that is worthwhile.
     """
-    if len(states) == len(solvers):
-        return follow(states)
-    return SequentialSolver(
-        solvers[len(states)], lambda state: _chain_solvers(solvers, follow, *states, state)
-    )
+    if sample_fraction and is_worth_solving(middle, sample_fraction):
+        start, passes = solve_sample(middle, encoder, summary)
+    else:
+        start = middle.start()
+        passes = 1.0
+    return middle.request(EvaluationSpec(start, order=1)).theta, passes
 
 
-def look_up_scoring(name: str, scoring: Any, metrics: Mapping[str, T]) -> T:
+def _chain_solvers(
+    solvers: Sequence[Solver[Any]], follow: Callable[[Sequence[Any]], Solver[Any]]
+) -> Solver[Any]:
+    """Return a solver that runs `solvers` in order, and then ``follow(final_states)``."""
+
+    def continue_after(final_states: Sequence[object]) -> Solver[Any]:
+        n_finished = len(final_states)
+        if n_finished == len(solvers):
+            return follow(final_states)
+        return SequentialSolver(
+            solvers[n_finished], lambda state: continue_after([*final_states, state])
+        )
+
+    return continue_after([])
+
+
+def look_up_scoring(name: str, scoring: object, metrics: Mapping[str, T]) -> T:
     """Look up the metric named by the `scoring` parameter."""
     if isinstance(scoring, str) and scoring in metrics:
         return metrics[scoring]
@@ -213,7 +267,7 @@ def look_up_scoring(name: str, scoring: Any, metrics: Mapping[str, T]) -> T:
     )
 
 
-def read_penalties(name: str, parameter: str, values: Any, allow_zero: bool) -> int | Array:
+def read_penalties(name: str, parameter: str, values: object, allow_zero: bool) -> int | Array:
     """Validate a parameter that is either a list of penalties or the number of them to try."""
     if not isinstance(values, Integral) or isinstance(values, bool):
         return penalty_values(name, parameter, values, allow_zero)
@@ -225,7 +279,7 @@ def read_penalties(name: str, parameter: str, values: Any, allow_zero: bool) -> 
     return int(values)
 
 
-def penalty_values(name: str, parameter: str, values: Any, allow_zero: bool) -> Array:
+def penalty_values(name: str, parameter: str, values: object, allow_zero: bool) -> Array:
     """Validate a list of penalties and return it as an array."""
     numbers = np.asarray(values)
     if numbers.ndim != 1 or not len(numbers) or numbers.dtype.kind not in "iuf":
@@ -233,7 +287,8 @@ def penalty_values(name: str, parameter: str, values: Any, allow_zero: bool) -> 
     # Only alphas must be finite, because C=inf is valid and means no penalty.
     if parameter == "alphas" and np.isinf(numbers).any():
         raise ValueError(f"{name}(alphas=...) must be finite numbers, got {values!r}")
-    bad = numbers[~((numbers >= 0.0) if allow_zero else (numbers > 0.0))]
+    is_valid = numbers >= 0.0 if allow_zero else numbers > 0.0
+    bad = numbers[~is_valid]
     if len(bad):
         expected = "at least 0" if allow_zero else "positive"
         raise ValueError(f"{name}({parameter}=...): every value must be {expected}, found {bad[0]}")

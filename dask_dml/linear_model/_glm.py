@@ -8,6 +8,8 @@ from typing import Any, ClassVar, Literal, Self
 
 import dask.array as da
 import numpy as np
+from numpy.typing import DTypeLike
+from sklearn.utils import Tags
 
 from dask_dml._data.compute import compute_number
 from dask_dml._engine.data_summary import DataSummary
@@ -32,6 +34,7 @@ from dask_dml.linear_model._base import (
     LinearClassifier,
     LinearEstimator,
     LinearRegressor,
+    NewtonRequirement,
     SolverParameters,
 )
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
@@ -46,6 +49,9 @@ from dask_dml.linear_model._solvers.quantile import SmoothingNewton
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
 _UNBOUNDED_FACTOR = 1e-3
 _CONVEX_SOLVERS = ("newton", "block-newton", "gd")
+# A constant target has no variance, so its scale is this fraction of its absolute value.
+_MIN_RELATIVE_STD = 1e-6
+_MIN_INTERCEPT_SCALING = 1e-150  # keeps ``intercept_scaling ** -2`` from overflowing
 
 
 @with_parameters
@@ -86,7 +92,8 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         power = float(self.power)
         if power == 0.0 and not self._is_log:
             return losses.SquaredLoss()
-        if not (self._is_log and 1.0 <= power <= 2.0):
+        is_convex = self._is_log and 1.0 <= power <= 2.0
+        if not is_convex:
             return losses.GeneralTweedieLoss(power, self._is_log)
         if power == 1.0:
             return losses.PoissonLoss()
@@ -99,18 +106,25 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         return float(self.alpha)
 
     @property
-    def _needs_newton(self) -> tuple[str, str] | None:
-        requirement = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
-        return requirement if self.l1_ratio else None
+    def _newton_requirement(self) -> NewtonRequirement | None:
+        if not self.l1_ratio:
+            return None
+        return NewtonRequirement("l1_ratio", "lacks the proximal step that an L1 penalty needs")
 
     def _formulate(self, summary: DataSummary) -> Problem:
         loss = self._deviance()
         strength = self._strength(summary)
         ratio = float(self.l1_ratio)
-        penalty = ElasticNetPenalty(strength * (1.0 - ratio), strength * ratio)
+        penalty = ElasticNetPenalty(strength=strength * (1.0 - ratio), absolute=strength * ratio)
         if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
-        return Problem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
+        return Problem(
+            loss,
+            penalty,
+            multiplier=1.0 / summary.weight,
+            summary=summary,
+            fit_intercept=self.fit_intercept,
+        )
 
     def _required_solver(self, problem: Problem) -> Optimizer[Any] | None:
         if self._has_gap_bound():
@@ -119,12 +133,12 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         # The objective may be non-convex, so its optimality gap cannot be bounded.
         return LBFGS(replace(goal, convexity=np.zeros_like(goal.convexity)))
 
-    def __sklearn_tags__(self) -> Any:
+    def __sklearn_tags__(self) -> Tags:
         tags = super().__sklearn_tags__()
         tags.target_tags.positive_only = self.power > 0.0
         return tags
 
-    def _prediction(self) -> tuple[Finish, Any]:
+    def _prediction(self) -> tuple[Finish, DTypeLike]:
         return self._deviance().inverse_link, np.float64
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
@@ -138,9 +152,10 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         X : see `fit`
         y : array-like, dask array or Series of shape (n_samples,)
         """
-        X, y, _ = self._rows_to_score(X, y, None)
+        X, y, _ = self._rows_to_score(X, y, sample_weight=None)
         half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
-        mean = self._choose_mean(X)(half_deviances, None)
+        weighted_mean = self._choose_mean(X)
+        mean = weighted_mean(half_deviances, None)
         return 2.0 * len(half_deviances) * compute_number(mean)
 
 
@@ -315,13 +330,13 @@ class HuberRegressor(SolverParameters, LinearRegressor):
 
     _fitted = ("coef", "intercept", "scale")
     _needs_whole_rows = True
-    _needs_newton = "epsilon", "cannot estimate the scale of the errors"
+    _newton_requirement = NewtonRequirement("epsilon", "cannot estimate the scale of the errors")
     _advice: ClassVar[dict[str, str]] = {NO_SCALE: "use a larger epsilon, or QuantileRegressor"}
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Fit the model; see `LinearRegression.fit`."""
         super().fit(X, y, sample_weight)
-        X, y, _ = self._rows_to_score(X, y, None)
+        X, y, _ = self._rows_to_score(X, y, sample_weight=None)
         outliers = abs(y - self.predict(X)) > self.epsilon * self.scale_
         self.outliers_ = self._pin_to_parties(outliers, X)
         return self
@@ -333,16 +348,21 @@ class HuberRegressor(SolverParameters, LinearRegressor):
         loss = losses.HuberLoss(-epsilon, epsilon, width)
         penalty = L2Penalty(2.0 * float(self.alpha))
         return WidthProblem(
-            loss, penalty, 2.0, summary, self.fit_intercept, width_penalty=summary.weight
+            loss,
+            penalty,
+            multiplier=2.0,
+            summary=summary,
+            fit_intercept=self.fit_intercept,
+            width_penalty=summary.weight,
         )
 
     def _required_solver(self, problem: Problem) -> Optimizer[Any]:
         goal = build_goal(problem, self.tol, self._max_iter)
         return PerspectiveNewton(goal, float(self.epsilon))
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
-        super()._set_solutions(outcomes)
-        self.scale_ = outcomes[0].state.point[-1]
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        super()._set_solutions(solutions)
+        self.scale_ = solutions[0].state.point[-1]  # `WidthProblem` has it after the intercept.
 
 
 @with_parameters
@@ -382,30 +402,42 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
     solver_options: Any = no_effect(None)
 
     _needs_whole_rows = True
-    _needs_newton = "quantile", "needs a gradient, which the pinball loss does not have at its kink"
+    _newton_requirement = NewtonRequirement(
+        "quantile", "needs a gradient, which the pinball loss does not have at its kink"
+    )
 
     def _formulate(self, summary: DataSummary) -> WidthProblem:
         quantile = float(self.quantile)
         loss = losses.HuberLoss(-quantile, 1.0 - quantile, _target_std(summary))
-        penalty = ElasticNetPenalty(0.0, float(self.alpha))
-        return WidthProblem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
+        penalty = ElasticNetPenalty(strength=0.0, absolute=float(self.alpha))
+        return WidthProblem(
+            loss,
+            penalty,
+            multiplier=1.0 / summary.weight,
+            summary=summary,
+            fit_intercept=self.fit_intercept,
+        )
 
     def _required_solver(self, problem: Problem) -> Optimizer[Any]:
         problem.check_hessian_fits(problem.n_terms)  # The first state holds a matrix of that size.
         goal = build_goal(problem, self.tol, self._max_iter)
-        weights = problem.absolute_weights
-        n_rows = problem.summary.n_rows
-        mean = problem.summary.mean - problem.center
-        mean = (np.append(mean, 1.0) if self.fit_intercept else mean) / problem.scale
-        # The objective is the mean loss, so the total sample weight is passed as 1.0.
-        return SmoothingNewton(goal, weights, float(self.quantile), 1.0, n_rows, mean)
+        mean_row = problem.summary.mean - problem.center
+        if self.fit_intercept:
+            mean_row = np.append(mean_row, 1.0)
+        return SmoothingNewton(
+            goal,
+            l1_weights=problem.absolute_weights,
+            quantile=float(self.quantile),
+            weight=1.0,  # The objective is the mean loss.
+            n_rows=problem.summary.n_rows,
+            mean_row=mean_row / problem.scale,
+        )
 
 
 def _target_std(summary: DataSummary) -> float:
     """Return the standard deviation of the target, or 1 if all targets are zero."""
     target = summary.target_moments
-    # A constant target has no variance, so its scale is set to 1e-6 times its absolute value.
-    spread = float(max(np.sqrt(target.variance), 1e-6 * abs(target.mean)))
+    spread = float(max(np.sqrt(target.variance), _MIN_RELATIVE_STD * abs(target.mean)))
     return spread if spread > 0.0 else 1.0
 
 
@@ -428,14 +460,13 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     verbose: Any = no_effect(0)
 
     def _problem(self, loss: losses.Loss, summary: DataSummary) -> Problem:
-        # Clipping at 1e-150 keeps ``intercept_scaling ** -2`` from overflowing.
-        strength = max(float(self.intercept_scaling), 1e-150) ** -2.0
+        strength = max(float(self.intercept_scaling), _MIN_INTERCEPT_SCALING) ** -2.0
         return Problem(
             loss,
             L2Penalty(1.0),
-            float(self.C),
-            summary,
-            self.fit_intercept,
+            multiplier=float(self.C),
+            summary=summary,
+            fit_intercept=self.fit_intercept,
             intercept_strength=strength if self.fit_intercept else 0.0,
         )
 
@@ -467,7 +498,8 @@ class LinearSVC(_SupportVectors, LinearClassifier):
 
     def _formulate(self, summary: DataSummary) -> Problem:
         n_classes = len(summary.classes)
-        return self._problem(losses.SquaredHingeLoss(1 if n_classes == 2 else n_classes), summary)
+        n_outputs = 1 if n_classes == 2 else n_classes
+        return self._problem(losses.SquaredHingeLoss(n_outputs), summary)
 
 
 @with_parameters

@@ -31,10 +31,11 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import DataError, FitError, IncompatibleError
-from dask_dml.linear_model._base import LinearRegressor, SolverParameters
+from dask_dml.linear_model._base import LinearRegressor, NewtonRequirement, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     CrossValidated,
     JointlySolved,
+    PenaltyGrid,
     look_up_scoring,
     penalty_values,
     read_penalties,
@@ -79,8 +80,8 @@ class _LeastSquares(SolverParameters, LinearRegressor):
             # Do not solve from precomputed second moments: their rounding errors would exceed the
             # remaining improvement, because a warm start is already close to the optimum.
             return 0
-        if self._needs_newton:
-            return NARROW_TERMS - int(self.fit_intercept)
+        if self._newton_requirement:
+            return NARROW_TERMS - 1 if self.fit_intercept else NARROW_TERMS
         return _MAX_MOMENT_FEATURES if self._method in ("auto", "newton") else 0
 
     def _strength(self, summary: DataSummary) -> float:
@@ -88,14 +89,21 @@ class _LeastSquares(SolverParameters, LinearRegressor):
         return 0.0
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        penalty = ElasticNetPenalty(self._strength(summary), 0.0, self.positive)
+        penalty = ElasticNetPenalty(
+            strength=self._strength(summary), absolute=0.0, is_positive=self.positive
+        )
         # Without a penalty, the solution may not be unique. Solvers work on rescaled features and
         # return the minimum-norm solution for those. With `isotropic`, all features are rescaled by
         # the same factor, so the original coefficients have minimum norm too.
         is_unpenalized = penalty.strength == 0.0 and penalty.is_smooth
         is_isotropic = is_unpenalized and self._method in ("auto", "newton")
         return Problem(
-            SquaredLoss(), penalty, 2.0, summary, self.fit_intercept, isotropic=is_isotropic
+            SquaredLoss(),
+            penalty,
+            multiplier=2.0,
+            summary=summary,
+            fit_intercept=self.fit_intercept,
+            isotropic=is_isotropic,
         )
 
 
@@ -163,7 +171,8 @@ class Ridge(_LeastSquares):
                 f"Ridge(alpha=...): Number of targets and number of penalties do not correspond: "
                 f"{len(alphas)} != {n_targets}; give one alpha, or one for each column of y"
             )
-        return 2.0 * float(alphas[summary.target if len(alphas) > 1 else 0])
+        alpha = alphas[summary.target] if len(alphas) > 1 else alphas[0]
+        return 2.0 * float(alpha)  # The penalty is strength / 2 * |coef|^2.
 
 
 @with_parameters
@@ -200,21 +209,29 @@ class Lasso(_LeastSquares):
     selection: str = no_effect("cyclic")
 
     l1_ratio = 1.0  # `ElasticNet` exposes this as a parameter
-    _needs_newton = "alpha", "lacks the proximal step that an L1 penalty needs"
+    _newton_requirement = NewtonRequirement(
+        "alpha", "lacks the proximal step that an L1 penalty needs"
+    )
 
     @property
     def sparse_coef_(self) -> scipy.sparse.csr_matrix:
         """The coefficients as a sparse matrix, with one row per target."""
         return scipy.sparse.csr_matrix(self.coef_)
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
-        super()._set_solutions(outcomes)
-        gaps = [float(outcome.state.gap * outcome.state.value) for outcome in outcomes]
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        super()._set_solutions(solutions)
+        gaps = [float(solution.state.gap * solution.state.value) for solution in solutions]
         self.dual_gap_ = gaps[0] if len(gaps) == 1 else np.array(gaps)
 
     def _formulate(self, summary: DataSummary) -> Problem:
         penalty = _elastic_net(float(self.alpha), float(self.l1_ratio), self.positive)
-        return Problem(SquaredLoss(), penalty, 1.0 / summary.weight, summary, self.fit_intercept)
+        return Problem(
+            SquaredLoss(),
+            penalty,
+            multiplier=1.0 / summary.weight,
+            summary=summary,
+            fit_intercept=self.fit_intercept,
+        )
 
 
 @with_parameters
@@ -241,7 +258,9 @@ class ElasticNet(Lasso):
 
 
 def _elastic_net(alpha: float, l1_ratio: float, is_positive: bool) -> ElasticNetPenalty:
-    return ElasticNetPenalty(alpha * (1.0 - l1_ratio), alpha * l1_ratio, is_positive)
+    return ElasticNetPenalty(
+        strength=alpha * (1.0 - l1_ratio), absolute=alpha * l1_ratio, is_positive=is_positive
+    )
 
 
 @with_parameters
@@ -298,7 +317,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        self._values()
+        self._read_alphas()
         if self.scoring is not None:
             look_up_scoring(
                 "RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error"))
@@ -310,30 +329,35 @@ class RidgeCV(JointlySolved, LinearRegressor):
                     "leave-one-out cross-validation"
                 )
 
-    def _values(self) -> Array:
+    def _read_alphas(self) -> Array:
         alphas = np.atleast_1d(np.asarray(self.alphas))
         return penalty_values("RidgeCV", "alphas", alphas, allow_zero=self.cv is not None)
 
-    def _formulate_grid(
-        self, summary: DataSummary
-    ) -> tuple[list[Problem], folds.FoldMetric, float]:
-        metric: folds.FoldMetric = folds.NegativeSquaredError()
-        if self.scoring is None and self.cv is None:
-            metric = folds.NegativeSquaredError(summary.n_rows)
-        elif self.scoring != "neg_mean_squared_error":
-            metric = folds.R2Score(summary.target_moments.mean)
-        alphas = self._values()
+    def _formulate_grid(self, summary: DataSummary) -> PenaltyGrid:
+        alphas = self._read_alphas()
         # With alpha = 0, finding the minimum-norm solution requires that all features are rescaled
         # by the same factor (`Problem.isotropic`). All alphas must share one scaling, so this is
         # switched on for all of them if any alpha is 0.
         is_isotropic = bool(np.any(alphas == 0.0))
-        penalties = [ElasticNetPenalty(2.0 * alpha, 0.0) for alpha in alphas]
-        shared_arguments = 2.0, summary, self.fit_intercept, is_isotropic
-        return (
-            [Problem(SquaredLoss(), each, *shared_arguments) for each in penalties],
-            metric,
-            self.tol,
-        )
+        problems = [
+            Problem(
+                SquaredLoss(),
+                ElasticNetPenalty(strength=2.0 * alpha, absolute=0.0),
+                multiplier=2.0,
+                summary=summary,
+                fit_intercept=self.fit_intercept,
+                isotropic=is_isotropic,
+            )
+            for alpha in alphas
+        ]
+        return PenaltyGrid(problems, self._choose_metric(summary), self.tol)
+
+    def _choose_metric(self, summary: DataSummary) -> folds.FoldMetric:
+        if self.scoring == "neg_mean_squared_error":
+            return folds.NegativeSquaredError()
+        if self.scoring is None and self.cv is None:
+            return folds.NegativeSquaredError(summary.n_rows)
+        return folds.R2Score(summary.target_moments.mean)
 
     def _make_folds(
         self, source: Source, summary: DataSummary
@@ -343,7 +367,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
                 "RidgeCV(store_cv_results=True) keeps a value for each row, and these rows must "
                 "stay with their parties: use store_cv_results=False"
             )
-        if self.cv is None:
+        if self.cv is None:  # Leave-one-out scores come from a single fold of all rows.
             return 1, folds.consecutive_folds(source.row_chunks, 1)
         return super()._make_folds(source, summary)
 
@@ -352,14 +376,14 @@ class RidgeCV(JointlySolved, LinearRegressor):
         # rows. A refit is needed only if that solution's optimality gap is above `tol`, or cannot
         # be bounded because the residuals are as small as rounding errors.
         joint = state.joint
-        number = solver.whole[state.best]
-        before = float(joint.value[number])
-        gap = float(joint.left[number])
-        value = before - float(joint.decrease[number])
+        model = solver.whole[state.best]
+        value_before_step = float(joint.value[model])
+        gap = float(joint.left[model])
+        value = value_before_step - float(joint.decrease[model])
         reason = check_convergence(gap, self.tol)
-        if not reason or is_unresolved(value, before):
+        if not reason or is_unresolved(value, value_before_step):
             return super()._refit(solver, state)
-        n_iter = int(joint.n_iter[number])
+        n_iter = int(joint.n_iter[model])
         return KnownMinimum(
             OptimizerState(
                 solver.best_point(state), value=value, gap=gap, n_iter=n_iter, reason=reason
@@ -369,16 +393,16 @@ class RidgeCV(JointlySolved, LinearRegressor):
     def _set_scores(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> None:
-        alphas = np.array([self._values()[state.best] for state in states])
+        alphas = np.array([self._read_alphas()[state.best] for state in states])
         scores = np.array([state.scores.mean(axis=0)[state.best] for state in states])
-        is_common = len(states) == 1 or not self.alpha_per_target
-        self.alpha_ = float(alphas[0]) if is_common else alphas
-        self.best_score_ = float(scores[0]) if is_common else scores
+        has_one_alpha = len(states) == 1 or not self.alpha_per_target
+        self.alpha_ = float(alphas[0]) if has_one_alpha else alphas
+        self.best_score_ = float(scores[0]) if has_one_alpha else scores
         self.__dict__.pop("cv_results_", None)
         if self.store_cv_results:
             results = self._compute_cv_results(source, solvers, states)
-            has_columns = bool(solvers[0].problems[0].summary.targets)
-            self.cv_results_ = results if has_columns else results[:, 0]
+            is_y_2d = bool(solvers[0].problems[0].summary.targets)
+            self.cv_results_ = results if is_y_2d else results[:, 0]
 
     def _compute_cv_results(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
@@ -391,7 +415,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
                 queries.append(solver.leave_one_out(state.joint))
         for loader in source.loaders():
             X, y, sample_weight = loader()
-            values = np.empty((X.shape[0], len(queries), len(self._values())))
+            values = np.empty((X.shape[0], len(queries), len(self._read_alphas())))
             for column, query in enumerate(queries):
                 encoded = EncodeTarget(column=column).encode(y, sample_weight)
                 target = encoded.target.astype(np.float64, copy=False)
@@ -465,9 +489,36 @@ class LassoCV(CrossValidated, LinearRegressor):
     def _minimize(self, run: Run) -> list[Solution]:
         summary = self._summarize_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
+        self._check_gram_size(len(run.source.feature_names), n_folds)
+        no_penalty = ElasticNetPenalty(strength=0.0, absolute=0.0, is_positive=self.positive)
+        problem = Problem(
+            SquaredLoss(),
+            no_penalty,
+            multiplier=1.0 / summary.total.weight,
+            summary=summary.total,
+            fit_intercept=self.fit_intercept,
+        )
+        path_solver = PathSolver(
+            problem=problem,
+            encoder=folds.FoldEncoder(EncodeTarget(), block_folds),
+            n_folds=n_folds,
+            ratios=np.atleast_1d(np.asarray(self.l1_ratio, dtype=np.float64)),
+            alphas=self.alphas,
+            eps=float(self.eps),
+            tol=self.tol,
+            max_iter=self._max_iter,
+        )
+        search = SequentialSolver(path_solver, path_solver.follow)
+        (path, refit), passes = self._search(run, "path", problem, search, summary=summary)
+
+        self._set_path(path)
+        self.dual_gap_ = float(refit.optimizer.gap * refit.optimizer.value)
+        best_problem, _ = path_solver.make_best_problem(path)
+        return [Solution(best_problem, refit.optimizer, passes)]
+
+    def _check_gram_size(self, n_columns: int, n_folds: int) -> None:
         name = type(self).__name__
-        n_columns = len(run.source.feature_names)
-        nbytes = 8 * n_folds * (n_columns + 1) ** 2
+        nbytes = np.dtype(np.float64).itemsize * n_folds * (n_columns + 1) ** 2
         if nbytes > _MAX_GRAM_BYTES:
             raise IncompatibleError(
                 f"{name} stores a Gram matrix per fold, and {n_columns} columns and {n_folds} "
@@ -475,31 +526,14 @@ class LassoCV(CrossValidated, LinearRegressor):
                 f"scikit-learn's GridSearchCV on {name.removesuffix('CV')}, which forms the Gram "
                 "matrix for only a few columns"
             )
-        no_penalty = ElasticNetPenalty(0.0, 0.0, self.positive)
-        factor = 1.0 / summary.total.weight
-        problem = Problem(SquaredLoss(), no_penalty, factor, summary.total, self.fit_intercept)
-        first = PathSolver(
-            problem,
-            folds.FoldEncoder(EncodeTarget(), block_folds),
-            n_folds,
-            np.atleast_1d(np.asarray(self.l1_ratio, dtype=np.float64)),
-            self.alphas,
-            float(self.eps),
-            self.tol,
-            self._max_iter,
-        )
-        search = SequentialSolver(first, first.follow)
-        (path, last), passes = self._search(run, "path", problem, search, summary)
-        is_single = len(path.alphas) == 1
-        is_same = is_single or not isinstance(self.alphas, Integral)
-        self.alphas_: Any = path.alphas[0] if is_same else path.alphas
-        self.mse_path_: Any = path.errors[0] if is_single else path.errors
+
+    def _set_path(self, path: PathState) -> None:
+        has_one_ratio = len(path.alphas) == 1
+        has_one_grid = has_one_ratio or not isinstance(self.alphas, Integral)
+        self.alphas_: Any = path.alphas[0] if has_one_grid else path.alphas
+        self.mse_path_: Any = path.errors[0] if has_one_ratio else path.errors
         self.alpha_ = path.alpha
         self.l1_ratio_ = path.l1_ratio
-        final = last.optimizer
-        self.dual_gap_ = float(final.gap * final.value)
-        best, _ = first.make_best_problem(path)
-        return [Solution(best, final, passes)]
 
 
 @with_parameters
@@ -540,7 +574,7 @@ class ElasticNetCV(LassoCV):
     def _check_arguments(self) -> None:
         super()._check_arguments()
         ratios = np.atleast_1d(np.asarray(self.l1_ratio))
-        is_list = ratios.ndim == 1 and len(ratios) and ratios.dtype.kind in "iuf"
+        is_list = ratios.ndim == 1 and len(ratios) > 0 and ratios.dtype.kind in "iuf"
         if not (is_list and np.all((ratios >= 0.0) & (ratios <= 1.0))):
             raise wrong_argument(self, "l1_ratio", "one or more numbers from 0 to 1")
         if isinstance(self.alphas, Integral) and not np.all(ratios > 0.0):
@@ -581,14 +615,14 @@ class PathSolver(Solver[PathState]):
     def start(self) -> PathState:
         empty = np.empty((0, 0))
         first = self.problem.start()
-        method = build_proximal_newton(self.problem, 0.0, 1)
+        method = build_proximal_newton(self.problem, tol=0.0, max_iter=1)
         return PathState(alphas=empty, errors=empty, told=method.start(first))
 
     def steps(self, state: PathState) -> Sequence[Step]:
         return (self.encoder,)
 
     def ask(self, state: PathState) -> Query[Any]:
-        request = self.problem.request(EvaluationSpec(self.problem.start(), 2))
+        request = self.problem.request(EvaluationSpec(self.problem.start(), order=2))
         return folds.FoldRequest((request,), self.n_folds)
 
     def tell(self, state: PathState, query: Query[Any], answer: Any) -> PathState:
@@ -598,13 +632,16 @@ class PathSolver(Solver[PathState]):
                 "the sums are not finite because of overflow: rescale X, y or sample_weight"
             )
         alphas, errors = self._solve_all(sums)
-        ratio, best = divmod(int(np.argmin(errors.mean(axis=2))), alphas.shape[1])
-        alpha = float(alphas[ratio, best])
-        l1_ratio = float(self.ratios[ratio])
+        mean_errors = errors.mean(axis=2)
+        ratio_index, alpha_index = np.unravel_index(mean_errors.argmin(), mean_errors.shape)
+        alpha = float(alphas[ratio_index, alpha_index])
+        l1_ratio = float(self.ratios[ratio_index])
         state = replace(state, alphas=alphas, errors=errors, alpha=alpha, l1_ratio=l1_ratio)
+
+        # The sums over all folds are also the first evaluation that the refit needs.
         problem, method = self.make_best_problem(state)
-        first = problem.start()
-        told = method.tell(method.start(first), problem.evaluation(first, sums.total))
+        start = problem.start()
+        told = method.tell(method.start(start), problem.evaluation(start, sums.total))
         reason = check_convergence(is_exact=True)  # a single pass provides all the sums
         return replace(
             state, value=told.value, gap=told.gap, n_iter=told.n_iter, reason=reason, told=told
@@ -612,7 +649,7 @@ class PathSolver(Solver[PathState]):
 
     def _solve_all(self, sums: folds.FoldStatistics) -> tuple[Array, Array]:
         """Return the penalty grid and the validation error of every penalty on every fold."""
-        theta = self.problem.request(EvaluationSpec(self.problem.start(), 1)).theta[0]
+        theta = self.problem.request(EvaluationSpec(self.problem.start(), order=1)).theta[0]
         intercept = float(theta[-1]) if self.problem.fit_intercept else None
         weight = sums.weight
         positive = self.problem.penalty.is_positive
@@ -621,13 +658,8 @@ class PathSolver(Solver[PathState]):
                 f"sample_weight is zero in every row of fold {int(np.argmin(weight))}: use fewer "
                 "folds, or different ones"
             )
-        if isinstance(self.alphas, Integral):
-            whole = MeanProducts.from_sums(sums.total, intercept, float(weight.sum()))
-            grids = [whole.grid(int(self.alphas), self.eps, r, positive) for r in self.ratios]
-            alphas = np.stack(grids)
-        else:
-            given = np.sort(np.asarray(self.alphas, dtype=np.float64))[::-1]
-            alphas = np.tile(given, (len(self.ratios), 1))
+
+        alphas = self._make_alphas(sums, intercept)
         errors = np.empty((*alphas.shape, len(weight)))
         for k, validation in enumerate(sums.folds):
             if validation is None:
@@ -636,11 +668,23 @@ class PathSolver(Solver[PathState]):
             for r, ratio in enumerate(self.ratios):
                 path = products.coefficients(alphas[r], float(ratio), positive)
                 for a, coef in enumerate(path):
-                    fitted_theta = np.append(coef, products.intercept(coef))[: len(theta)]
-                    errors[r, a, k] = (
-                        2.0 * squared_loss_after(validation, fitted_theta - theta) / weight[k]
+                    fitted = (
+                        coef if intercept is None else np.append(coef, products.intercept(coef))
                     )
+                    loss = squared_loss_after(validation, fitted - theta)
+                    errors[r, a, k] = 2.0 * loss / weight[k]  # The loss is half the squared error.
         return alphas, errors
+
+    def _make_alphas(self, sums: folds.FoldStatistics, intercept: float | None) -> Array:
+        """Return the alphas to try in decreasing order, with one row for each `l1_ratio`."""
+        if not isinstance(self.alphas, Integral):
+            given = np.sort(np.asarray(self.alphas, dtype=np.float64))[::-1]
+            return np.tile(given, (len(self.ratios), 1))
+        n_alphas = int(self.alphas)
+        positive = self.problem.penalty.is_positive
+        products = MeanProducts.from_sums(sums.total, intercept, float(sums.weight.sum()))
+        grids = [products.grid(n_alphas, self.eps, ratio, positive) for ratio in self.ratios]
+        return np.stack(grids)
 
     def make_best_problem(self, state: PathState) -> tuple[Problem, ProximalNewton]:
         """Return the problem for the best alpha and l1_ratio, and a solver for it."""
@@ -659,4 +703,5 @@ class PathSolver(Solver[PathState]):
         """
         if state.told.reason:
             return KnownMinimum(state.told)
-        return Minimization(*self.make_best_problem(state), state.told.trial)
+        problem, method = self.make_best_problem(state)
+        return Minimization(problem, method, state.told.trial)

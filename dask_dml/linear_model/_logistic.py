@@ -9,6 +9,7 @@ from numbers import Integral
 from typing import Any, ClassVar, Literal
 
 import numpy as np
+from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import Source
@@ -27,9 +28,10 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._base import LinearClassifier, SolverParameters
+from dask_dml.linear_model._base import LinearClassifier, NewtonRequirement, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     JointlySolved,
+    PenaltyGrid,
     look_up_scoring,
     penalty_values,
     read_penalties,
@@ -42,9 +44,10 @@ from dask_dml.linear_model._solvers.minimize import KnownMinimum, Solution
 
 # The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
+_DEFAULT_GRID_SIZE = 10
 
 
-def _reciprocal(values: Any) -> Any:
+def _reciprocal(values: ArrayLike) -> Any:
     """Convert alpha to C or C to alpha; ``alpha=0`` and ``C=inf`` both mean no penalty."""
     with np.errstate(divide="ignore", over="ignore"):
         return 1.0 / np.abs(np.asarray(values, np.float64))  # `abs` turns -0.0 into 0.0.
@@ -53,17 +56,20 @@ def _reciprocal(values: Any) -> Any:
 class LogisticClassifier(LinearClassifier):
     """Base class for `LogisticRegression` and `LogisticRegressionCV`."""
 
+    _has_log_odds = True
+
     def _problem(self, C: float, l1_ratio: float, summary: DataSummary) -> Problem:
         """Build the objective for one penalty. `summary` must already include the class weights."""
+        if float(C) == np.inf:
+            multiplier = 1.0
+            penalty = ElasticNetPenalty(strength=0.0, absolute=0.0)
+        else:
+            multiplier = float(C)
+            penalty = ElasticNetPenalty(strength=1.0 - l1_ratio, absolute=l1_ratio)
         loss = make_log_loss(len(summary.classes))
-        factor = float(C)
-        penalty = ElasticNetPenalty(1.0 - l1_ratio, l1_ratio)
-        if factor == np.inf:
-            factor = 1.0
-            penalty = ElasticNetPenalty(0.0, 0.0)
-        return Problem(loss, penalty, factor, summary, self.fit_intercept)
-
-    _has_log_odds = True
+        return Problem(
+            loss, penalty, multiplier=multiplier, summary=summary, fit_intercept=self.fit_intercept
+        )
 
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n_samples, n_classes), ordered as in `classes_`."""
@@ -165,23 +171,25 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         return _RATIOS.get(self.penalty, float(self.l1_ratio or 0.0))
 
     @property
-    def _needs_newton(self) -> tuple[str, str] | None:
-        requirement = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
-        return requirement if self._ratio else None
+    def _newton_requirement(self) -> NewtonRequirement | None:
+        if not self._ratio:
+            return None
+        return NewtonRequirement("l1_ratio", "lacks the proximal step that an L1 penalty needs")
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
-        super()._set_solutions(outcomes)
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        super()._set_solutions(solutions)
         self.n_iter_ = np.array([self.n_iter_], dtype=np.int32)
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        return self._problem(
-            np.inf if self.penalty is None else self._given_C, self._ratio, summary
-        )
+        C = np.inf if self.penalty is None else self._given_C
+        return self._problem(C, self._ratio, summary)
 
 
-def _is_default_grid(penalties: Any) -> bool:
+def _is_default_grid(penalties: object) -> bool:
     """Whether `Cs` or `alphas` has its default value, in this package or in scikit-learn 1.10."""
-    return is_unset(penalties) or (isinstance(penalties, Integral) and int(penalties) == 10)
+    return is_unset(penalties) or (
+        isinstance(penalties, Integral) and int(penalties) == _DEFAULT_GRID_SIZE
+    )
 
 
 # The objective has a relative sampling error of about n_coefficients / n_samples. By default, the
@@ -274,8 +282,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     1.0
     """
 
-    alphas: Any = 10
-    Cs: Any = 10
+    alphas: Any = _DEFAULT_GRID_SIZE
+    Cs: Any = _DEFAULT_GRID_SIZE
     l1_ratios: Sequence[float] = (0.0,)
     cv: Any = None
     scoring: str | None = None
@@ -298,11 +306,11 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
                 f"LogisticRegressionCV(Cs={self.Cs!r}, alphas={self.alphas!r}): both list the "
                 "penalties to try, as alpha = 1 / C; give only one of them"
             )
-        self._strengths()
-        self._ratios()
-        self._scorer()
+        self._read_strengths()
+        self._read_ratios()
+        self._read_metric()
 
-    def _strengths(self) -> tuple[Array, Array]:
+    def _read_strengths(self) -> tuple[Array, Array]:
         """Return the values of alpha to try, and the corresponding values of C."""
         if self.penalty is None:
             return np.array([0.0]), np.array([np.inf])
@@ -312,9 +320,11 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         values = read_penalties("LogisticRegressionCV", parameter, given, allow_zero=by_alpha)
         if isinstance(values, int):
             return np.logspace(4, -4, values), np.logspace(-4, 4, values)
-        return (values, _reciprocal(values)) if by_alpha else (_reciprocal(values), values)
+        if by_alpha:
+            return values, _reciprocal(values)
+        return _reciprocal(values), values
 
-    def _ratios(self) -> Array:
+    def _read_ratios(self) -> Array:
         name = "LogisticRegressionCV"
         is_default = isinstance(self.l1_ratios, str | None) and self.l1_ratios in (None, "warn")
         given = (0.0,) if is_default else self.l1_ratios
@@ -327,25 +337,23 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
             )
         return ratios
 
-    def _scorer(self) -> folds.FoldMetric:
+    def _read_metric(self) -> folds.FoldMetric:
         is_accuracy = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
         scoring = "accuracy" if is_accuracy else self.scoring
         return look_up_scoring("LogisticRegressionCV", scoring, _METRICS)
 
-    def _formulate_grid(
-        self, summary: DataSummary
-    ) -> tuple[list[Problem], folds.FoldMetric, float]:
+    def _formulate_grid(self, summary: DataSummary) -> PenaltyGrid:
         if self.scoring in _BINARY_METRICS and len(summary.classes) > 2:
             raise IncompatibleError(
                 f"LogisticRegressionCV(scoring={self.scoring!r}) is for two classes, and y has "
                 f"{len(summary.classes)}: use 'accuracy' or 'neg_log_loss'"
             )
-        _, Cs = self._strengths()
-        ratios = self._ratios().tolist()
+        _, Cs = self._read_strengths()
+        ratios = self._read_ratios().tolist()
         problems = [self._problem(C, ratio, summary) for C in Cs for ratio in ratios]
-        statistical = problems[0].n_coordinates / summary.n_rows
-        tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * statistical)
-        return problems, self._scorer(), tol
+        sampling_error = problems[0].n_coordinates / summary.n_rows
+        tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * sampling_error)
+        return PenaltyGrid(problems, self._read_metric(), tol)
 
     def _set_scores(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
@@ -357,29 +365,40 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
             coef = paths[..., :-1]
             intercept = paths[..., -1]
             intercept = intercept - coef @ solver.problems[0].center
-            paths = np.concatenate([coef, intercept[..., None]], -1)
-        (self.alphas_, self.Cs_), self.l1_ratios_ = self._strengths(), self._ratios()
+            paths = np.concatenate([coef, intercept[..., None]], axis=-1)
+        self.alphas_, self.Cs_ = self._read_strengths()
+        self.l1_ratios_ = self._read_ratios()
+        self.scores_: Any = self._unflatten_grid(state.scores)
+        self.coefs_paths_: Any = self._unflatten_grid(paths)
+        self._set_best_penalty(state)
+        self.n_iter_: Any = self._unflatten_grid(state.joint.n_iter[solver.scored])
+
+    def _unflatten_grid(self, values: NDArray[np.generic]) -> NDArray[np.generic]:
+        """Reshape from (n_folds, n_models, ...) to (n_folds, n_l1_ratios, n_cs, ...)."""
         # `_formulate_grid` orders the models by C first, then by l1_ratio.
-        shape = (len(paths), len(self.Cs_), len(self.l1_ratios_))
-        self.scores_: Any = state.scores.reshape(shape).swapaxes(1, 2)
-        self.coefs_paths_: Any = paths.reshape(*shape, *paths.shape[2:]).swapaxes(1, 2)
+        shape = (len(values), len(self.Cs_), len(self.l1_ratios_), *values.shape[2:])
+        return values.reshape(shape).swapaxes(1, 2)
+
+    def _set_best_penalty(self, state: GridState) -> None:
         best = state.best if self.refit else state.scores.argmax(axis=1)
-        C_index, ratio_index = np.divmod(best, shape[2])
+        C_index, ratio_index = np.divmod(best, len(self.l1_ratios_))
         alpha = np.mean(self.alphas_[C_index])
         C = np.mean(self.Cs_[C_index])
         # With refit=False, the best values of the folds are averaged. As in scikit-learn, C is
         # averaged if `Cs` was given, and alpha otherwise. The other is set to the reciprocal.
         if not self.refit:
             by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
-            alpha, C = (alpha, _reciprocal(alpha)) if by_alpha else (_reciprocal(C), C)
+            if by_alpha:
+                C = _reciprocal(alpha)
+            else:
+                alpha = _reciprocal(C)
         self.alpha_: Any = float(alpha)
         self.C_: Any = float(C)
         self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
-        self.n_iter_: Any = state.joint.n_iter[solver.scored].reshape(shape).swapaxes(1, 2)
 
-    def _set_solutions(self, outcomes: Sequence[Solution]) -> None:
+    def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         fold_n_iter = self.n_iter_
-        super()._set_solutions(outcomes)
+        super()._set_solutions(solutions)
         self.n_iter_ = fold_n_iter
         if self.use_legacy_attributes and not is_unset(self.use_legacy_attributes):
             self._use_legacy_attributes()
@@ -389,7 +408,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         n_outputs = len(self.coef_)
         labels = self.classes_[-n_outputs:].tolist()
         scores = self.scores_.swapaxes(1, 2)
-        paths = np.moveaxis(self.coefs_paths_, (3, 0, 2, 1), (0, 1, 2, 3))
+        paths = self.coefs_paths_.transpose(3, 0, 2, 1, 4)  # class, fold, C, l1_ratio, coefficient
         n_iter = self.n_iter_.swapaxes(1, 2)[None]
         if self.l1_ratios is None:
             # scikit-learn omits the l1_ratio axis when l1_ratios is None.
@@ -398,13 +417,15 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
             n_iter = n_iter[..., 0]
         self.scores_ = dict.fromkeys(labels, scores)
         self.coefs_paths_ = dict(zip(labels, paths, strict=True))
-        self.C_, self.l1_ratio_ = np.full(n_outputs, self.C_), np.full(n_outputs, self.l1_ratio_)
+        self.C_ = np.full(n_outputs, self.C_)
+        self.l1_ratio_ = np.full(n_outputs, self.l1_ratio_)
         self.alpha_ = np.full(n_outputs, self.alpha_)
         self.n_iter_ = n_iter
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
         if self.refit:
             return super()._refit(solver, state)
+        # Instead of a refit, average the parameters of each fold's best model.
         best = solver.scored[np.arange(solver.n_folds), state.scores.argmax(axis=1)]
         theta = state.joint.trial[best].mean(axis=0)
         point = (theta * solver.problems[state.best].scale).ravel()
@@ -427,10 +448,14 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         if self.scoring in _ACCURACY:
             return super().score(X, y, sample_weight)
         self._check_whole("predict alone")
-        coef = np.column_stack([self.coef_, self.intercept_])
-        metric = self._scorer()
-        single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
+        metric = self._read_metric()
+        # Score the rows like a cross-validation that has one fold and one model.
+        single_fold = folds.RunningFolds(
+            edges=np.array([[0.0, np.inf]]), before=np.zeros(1, dtype=np.intp)
+        )
         encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
-        request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
-        result = self._run_query(request, X, y, sample_weight, (encoder,))
+        theta = np.column_stack([self.coef_, self.intercept_])
+        n_features = theta.shape[1] - 1
+        request = folds.ValidationRequest(metric, theta[None, None], center=np.zeros(n_features))
+        result = self._run_query(request, X, y, sample_weight, steps=(encoder,))
         return float(metric.value(result)[0, 0])

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,21 +18,21 @@ from sklearn.base import clone
 
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
-from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
+from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery, EncodeTarget
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._linear_sums.block_sums import take_encoded_rows
 from dask_dml._matrix.statistics import compute_moments
-from dask_dml._optimize.protocol import EvaluationSpec
 from dask_dml._utils.typing import Array
+from dask_dml.core._run import Run
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
-from dask_dml.linear_model._fit import is_worth_solving, solve_sample
+from dask_dml.linear_model._cross_validation import compute_grid_start
 from dask_dml.linear_model._least_squares import ElasticNet, Lasso, Ridge
 from dask_dml.linear_model._logistic import LogisticRegression
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.cv_newton import JointNewton, TrainingSet
+from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton, TrainingSet
 
 # Candidate models can be fitted together, sharing each pass over the data, if they differ only in
 # these parameters.
@@ -64,6 +64,8 @@ SUMMED_SCORES: dict[str, Callable[[DataSummary], folds.FoldMetric]] = {
 }
 
 Split = tuple[NDArray[np.intp], NDArray[np.intp]]  # row indices of the training and test sets
+# Takes a model, its input, the true targets and the sample weights; see `search_penalties`.
+RawScorer = Callable[[Any, Array, Any, Array], Any]
 
 
 def get_penalty_parameters(model: Any) -> tuple[str, ...]:
@@ -83,30 +85,45 @@ def get_penalty_parameters(model: Any) -> tuple[str, ...]:
     return names if model._runtime().plan.is_synchronous else ()
 
 
-def _make_folds(
-    splits: Sequence[Split], n_rows: int
-) -> tuple[NDArray[np.intp], list[tuple[int, ...]]]:
-    """Return each row's fold and, for each split, the folds that make up its training set.
+class _FoldLayout(NamedTuple):
+    """The splits of a search, expressed as folds.
 
     A row belongs to fold k if it is in the test set of split k. Two extra folds come last: one for
     rows that are only used for training, and one for rows that are never used.
     """
-    n_splits = len(splits)
-    trained = []
-    fold_of_row = np.full(n_rows, n_splits + 1)
+
+    n_folds: int
+    fold_of_row: NDArray[np.intp]
+    # The folds of each split's training set, followed by the union of all these sets.
+    training_folds: list[tuple[int, ...]]
+
+
+def _make_folds(splits: Sequence[Split], n_rows: int) -> _FoldLayout:
+    """Divide the rows into folds, or raise IncompatibleError if the splits do not allow it."""
+    training_only_fold = len(splits)
+    unused_fold = training_only_fold + 1
+    n_folds = unused_fold + 1
+    fold_of_row = np.full(n_rows, unused_fold)
     for train, _ in splits:
-        fold_of_row[train] = n_splits
-    for k, (_, test) in enumerate(splits):
-        if np.any(fold_of_row[test] < n_splits) or len(np.unique(test)) < len(test):
+        fold_of_row[train] = training_only_fold
+    for fold, (_, test) in enumerate(splits):
+        overlaps_earlier_test = np.any(fold_of_row[test] < training_only_fold)
+        if overlaps_earlier_test or len(np.unique(test)) < len(test):
             raise IncompatibleError("some rows are tested twice")
-        fold_of_row[test] = k
-    sizes = np.bincount(fold_of_row, minlength=n_splits + 2)
+        fold_of_row[test] = fold
+
+    fold_sizes = np.bincount(fold_of_row, minlength=n_folds)
+    training_folds = []
     for train, _ in splits:
-        counts = np.bincount(fold_of_row[np.unique(train)], minlength=n_splits + 2)
-        if counts.sum() != len(train) or np.any((counts > 0) & (counts != sizes)):
+        counts = np.bincount(fold_of_row[np.unique(train)], minlength=n_folds)
+        has_duplicates = counts.sum() != len(train)
+        has_partial_fold = np.any((counts > 0) & (counts != fold_sizes))
+        if has_duplicates or has_partial_fold:
             raise IncompatibleError("a training set contains only part of a fold")
-        trained.append(tuple(np.flatnonzero(counts).tolist()))
-    return fold_of_row, trained
+        training_folds.append(tuple(np.flatnonzero(counts).tolist()))
+    union = {fold for numbers in training_folds for fold in numbers}
+    training_folds.append(tuple(sorted(union)))
+    return _FoldLayout(n_folds, fold_of_row, training_folds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +139,8 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
         n_rows = np.zeros(self.n_folds)
         for k, rows in folds.fold_rows(block.get_held_out().fold):
             part = take_encoded_rows(block, rows)
-            moments[k], n_rows[k] = compute_moments(part.X, None), len(part.target)
+            moments[k] = compute_moments(part.X, weight=None)
+            n_rows[k] = len(part.target)
         return folds.FoldStatistics(tuple(moments), n_rows)
 
 
@@ -131,7 +149,7 @@ def search_penalties(
     rows: tuple[Any, Any, Any],
     splits: Sequence[Split],
     metric: str | None,
-    score: Callable[[Any, Array, Any, Array], Any],
+    score: RawScorer,
     scale: Array | None,
 ) -> list[list[Any]]:
     """Fit the models on each split's training set and score them on its test set.
@@ -155,76 +173,142 @@ def search_penalties(
     target, weight = given.target_and_weight(first)
     columns = compute_known_columns(y=target, sample_weight=weight)
     y = columns["y"]
-    n_rows = len(columns["y"])
-    weight = columns.get("sample_weight", np.ones(n_rows))
-    fold_of_row, trained = _make_folds(splits, n_rows)
+    weight = columns.get("sample_weight", np.ones(len(y)))
+    layout = _make_folds(splits, len(y))
+
     with first._open_run(given) as run:
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
-        fraction = first._choose_sample_fraction(run.source)
-        summary = first._summarize_data(run, fraction)
-        passes = 1.0
-        total = summary.total
-        n_folds = len(splits) + 2
-        sets = [*trained, tuple(sorted({k for each in trained for k in each}))]
-        set_summaries = [
-            _summarize_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
-        ]
-        if any((each.class_rows == 0).any() for each in set_summaries):
-            raise IncompatibleError("a class is missing from one of the training sets")
-        if not all(_is_summable(metric, total, y[test]) for _, test in splits):
+        search = _JointSearch(run, models, layout, scale)
+        summary = search.summary.total
+        set_summaries = _summarize_training_sets(summary, y, weight, layout)
+        if not all(_is_summable(metric, summary, y[test]) for _, test in splits):
             metric = None
-        encoded = [first._encode_target(each) for each in set_summaries]
-        factors: list[Any] = [encoder.class_weight for _, encoder in encoded]
-        if not all(np.array_equal(each, factors[0]) for each in factors[1:-1]):
-            raise IncompatibleError("the training sets have different class weights")
-        weighted, encoder = encoded[0]
-        problems = [model._formulate(weighted) for model in models]
-        is_isotropic = any(problem.isotropic for problem in problems)
-        problems = [replace(problem, isotropic=is_isotropic) for problem in problems]
-        if problems[0].n_coordinates > _MAX_COORDINATES:
-            raise IncompatibleError("there are too many coefficients")
-        chunks = np.cumsum(run.source.row_chunks)[:-1]
-        fold_encoder = folds.FoldEncoder(encoder, np.split(fold_of_row, chunks))
-        scales: Sequence[Array | None] = [None] * len(sets)
-        if scale is not None:
-            run.executor.derive(fold_encoder)
-            moments = run.executor.run_round(_FoldMoments(n_folds)).total
-            scales = _compute_scales(moments, sets, scale, problems[0])
-        training_sets = []
-        for each, (weighted, _), factor in zip(sets, encoded, scales, strict=True):
-            pairs = zip(problems, [model._formulate(weighted) for model in models], strict=True)
-            # All training sets must center and scale the features alike. So copy the common
-            # problems, and replace only the loss multiplier and penalty with this training set's.
-            adapted = [replace(a, multiplier=b.multiplier, penalty=b.penalty) for a, b in pairs]
-            training_sets.append(TrainingSet(each, adapted, factor))
-        middle = problems[len(problems) // 2]
-        smooth = L2Penalty(middle.penalty.strength + middle.penalty.absolute)
-        middle = replace(middle, penalty=smooth)
-        start = middle.start()
-        if fraction and is_worth_solving(middle, fraction):
-            start, passes = solve_sample(middle, encoder, summary)
-        theta = middle.request(EvaluationSpec(start, 1)).theta
-        summed = SUMMED_SCORES[metric or "score"](total)
-        options = summed, first.tol, first._max_iter, training_sets
-        solver = JointNewton(problems, n_folds, fold_encoder, theta, *options)
-        spec = run.describe("joint-newton", type(middle.loss).__name__)
-        state, _ = run.train(solver, spec, summary, passes)
-        if state.reason != CONVERGED:
-            raise FitError(f"the search stopped: {state.reason}")
+        make_metric = SUMMED_SCORES[metric or "score"]  # The solver needs one in any case.
+        solver, state = search.fit(set_summaries, make_metric(summary))
         if metric:
             return [list(scores) for scores in state.scores]
+
         theta = state.joint.trial[solver.scored]
-        query = folds.ValidationRequest(None, theta, problems[0].center)
-        scored = run.executor.run_round(query).total.table
-    identity_model = _make_identity_model(first, total.classes, theta.shape[2])
-    split_scores = []
-    for k in range(len(theta)):
-        table = scored[scored[:, 0] == k]
-        labels = total.classes[table[:, 1].astype(int)] if len(total.classes) else table[:, 1]
-        outputs = map(np.ascontiguousarray, np.split(table[:, 3:], len(models), axis=1))
-        split_scores.append([score(identity_model, each, labels, table[:, 2]) for each in outputs])
-    return split_scores
+        query = folds.ValidationRequest(metric=None, theta=theta, center=solver.problems[0].center)
+        table = run.executor.run_round(query).total.table
+
+    identity_model = _make_identity_model(first, summary.classes, n_outputs=theta.shape[2])
+    return [_score_fold(table, fold, score, identity_model) for fold in range(len(theta))]
+
+
+class _JointSearch:
+    """Fits all models on all training sets together. Creating it makes the data summary's pass."""
+
+    def __init__(
+        self, run: Run, models: Sequence[LinearEstimator], layout: _FoldLayout, scale: Array | None
+    ) -> None:
+        self._run = run
+        self._models = models
+        self._first = models[0]  # stands for all of them, except for the penalty
+        self._layout = layout
+        self._scale = scale
+        self._sample_fraction = self._first._choose_sample_fraction(run.source)
+        self.summary = self._first._summarize_data(run, self._sample_fraction)
+
+    def fit(
+        self, set_summaries: Sequence[DataSummary], metric: folds.FoldMetric
+    ) -> tuple[JointNewton, GridState]:
+        """Train, given the summary of each training set. Return the solver and its final state."""
+        weighted_summaries, encoder = self._apply_class_weights(set_summaries)
+        problems = self._formulate_common(weighted_summaries[0])
+        block_starts = np.cumsum(self._run.source.row_chunks)[:-1]
+        fold_encoder = folds.FoldEncoder(encoder, np.split(self._layout.fold_of_row, block_starts))
+        scales = self._measure_scales(fold_encoder, problems[0])
+        training_sets = [
+            TrainingSet(numbers, self._adapt(problems, weighted), scale)
+            for numbers, weighted, scale in zip(
+                self._layout.training_folds, weighted_summaries, scales, strict=True
+            )
+        ]
+
+        middle = problems[len(problems) // 2]
+        smooth_penalty = L2Penalty(middle.penalty.strength + middle.penalty.absolute)
+        middle = replace(middle, penalty=smooth_penalty)
+        theta, passes = compute_grid_start(middle, encoder, self.summary, self._sample_fraction)
+
+        solver = JointNewton(
+            problems=problems,
+            n_folds=self._layout.n_folds,
+            encoder=fold_encoder,
+            first=theta,
+            metric=metric,
+            tol=self._first.tol,
+            max_iter=self._first._max_iter,
+            own_sets=training_sets,
+        )
+        spec = self._run.describe("joint-newton", type(middle.loss).__name__)
+        state, _ = self._run.train(solver, spec, self.summary, passes)
+        if state.reason != CONVERGED:
+            raise FitError(f"the search stopped: {state.reason}")
+        return solver, state
+
+    def _apply_class_weights(
+        self, set_summaries: Sequence[DataSummary]
+    ) -> tuple[list[DataSummary], EncodeTarget]:
+        """Return the summaries with class weights, and the target encoder that all sets share."""
+        encoded = [self._first._encode_target(summary) for summary in set_summaries]
+        # The last set is the union of the others, and is not scored.
+        class_weights: list[Any] = [encoder.class_weight for _, encoder in encoded[:-1]]
+        if not all(np.array_equal(weights, class_weights[0]) for weights in class_weights[1:]):
+            raise IncompatibleError("the training sets have different class weights")
+        _, shared_encoder = encoded[0]
+        return [weighted for weighted, _ in encoded], shared_encoder
+
+    def _formulate_common(self, summary: DataSummary) -> list[Problem]:
+        """Return a problem for each model, all of which scale the features alike."""
+        problems = [model._formulate(summary) for model in self._models]
+        if problems[0].n_coordinates > _MAX_COORDINATES:
+            raise IncompatibleError("there are too many coefficients")
+        is_isotropic = any(problem.isotropic for problem in problems)
+        return [replace(problem, isotropic=is_isotropic) for problem in problems]
+
+    def _adapt(self, problems: Sequence[Problem], set_summary: DataSummary) -> list[Problem]:
+        """Give the common problems the loss multiplier and penalty of one training set.
+
+        The rest stays, because all training sets must center and scale the features alike.
+        """
+        adapted = []
+        for model, common in zip(self._models, problems, strict=True):
+            alone = model._formulate(set_summary)
+            adapted.append(replace(common, multiplier=alone.multiplier, penalty=alone.penalty))
+        return adapted
+
+    def _measure_scales(
+        self, fold_encoder: folds.FoldEncoder, problem: Problem
+    ) -> Sequence[Array | None]:
+        """Return the `TrainingSet.scale` of each set. If X was scaled, this takes a pass."""
+        training_folds = self._layout.training_folds
+        if self._scale is None:
+            return [None] * len(training_folds)
+        self._run.executor.derive(fold_encoder)
+        moments = self._run.executor.run_round(_FoldMoments(self._layout.n_folds)).total
+        return _compute_scales(moments, training_folds, self._scale, problem)
+
+
+def _score_fold(
+    table: Array, fold: int, score: RawScorer, identity_model: LinearEstimator
+) -> list[Any]:
+    """Return each model's score on the rows of one fold.
+
+    A row of ``table`` holds a fold, an encoded target, a weight, and all models' raw predictions.
+    """
+    rows = table[table[:, 0] == fold]
+    y = rows[:, 1]
+    weight = rows[:, 2]
+    raw_predictions = rows[:, 3:]
+    if hasattr(identity_model, "classes_"):
+        y = identity_model.classes_[y.astype(int)]
+    n_models = raw_predictions.shape[1] // identity_model.n_features_in_
+    return [
+        score(identity_model, np.ascontiguousarray(of_model), y, weight)
+        for of_model in np.split(raw_predictions, n_models, axis=1)
+    ]
 
 
 def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> bool:
@@ -241,30 +325,42 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
     return True
 
 
+def _summarize_training_sets(
+    summary: DataSummary, y: NDArray[Any], weight: Array, layout: _FoldLayout
+) -> list[DataSummary]:
+    summaries = []
+    for numbers in layout.training_folds:
+        subset = _summarize_subset(summary, y, weight, np.isin(layout.fold_of_row, numbers))
+        if (subset.class_rows == 0).any():
+            raise IncompatibleError("a class is missing from one of the training sets")
+        summaries.append(subset)
+    return summaries
+
+
 def _summarize_subset(
     summary: DataSummary, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
 ) -> DataSummary:
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""
-    used = weight[is_used]
+    used_weight = weight[is_used]
     if len(summary.classes):
         codes = np.searchsorted(summary.classes, y[is_used])
         n_classes = len(summary.classes)
         class_rows = np.bincount(codes, minlength=n_classes).astype(np.float64)
-        class_weight = np.bincount(codes, used, n_classes).astype(np.float64)
+        class_weight = np.bincount(codes, used_weight, minlength=n_classes).astype(np.float64)
         summary = replace(summary, class_rows=class_rows, class_weight=class_weight)
-    return summary.with_weight(float(used.sum()))
+    return summary.with_weight(float(used_weight.sum()))
 
 
 def _compute_scales(
     fold_moments: folds.FoldStatistics,
-    sets: Sequence[tuple[int, ...]],
+    training_folds: Sequence[tuple[int, ...]],
     scale: Array,
     problem: Problem,
 ) -> list[Array]:
     """Return each training set's feature standard deviations, relative to those of all rows."""
     scales = []
-    for each in sets:
-        moments: Any = fold_moments.add_folds(each)
+    for numbers in training_folds:
+        moments: Any = fold_moments.add_folds(numbers)
         varies = moments.maximum > moments.minimum
         varies_enough = moments.scatter > _MIN_VARIATION**2 * moments.sum_of_squares()
         is_exact = np.where(varies, varies_enough, scale < _MAX_SCALE)
@@ -279,7 +375,8 @@ def _compute_scales(
 def _make_identity_model(model: LinearEstimator, classes: NDArray[Any], n_outputs: int) -> Any:
     """Return a fitted clone of `model` whose raw predictions equal its input features."""
     identity: Any = clone(model)
-    identity.coef_, identity.intercept_ = np.eye(n_outputs), np.zeros(n_outputs)
+    identity.coef_ = np.eye(n_outputs)
+    identity.intercept_ = np.zeros(n_outputs)
     if len(classes):
         identity.classes_ = classes
     else:

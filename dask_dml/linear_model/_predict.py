@@ -14,11 +14,12 @@ from typing import Any, ClassVar
 import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
+from dask_dml._data.base_dataset import Parties
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.compute import compute_number
 from dask_dml._data.conversion import check_finite
@@ -67,18 +68,22 @@ class FittedLinearModel(Estimator):
             is a dask Series aligned with X.
         """
         self._check_whole("predict alone")
-        return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
+        finish, dtype = self._prediction()
+        return as_predictions(self._map_raw_predictions(X, finish, dtype), self)
 
-    def _prediction(self) -> tuple[Finish, Any]:
+    def _prediction(self) -> tuple[Finish, DTypeLike]:
         """Return a function that converts raw predictions to predictions, and its output dtype."""
-        return (squeeze_outputs if np.ndim(self.coef_) == 1 else np.asarray), np.float64
+        if np.ndim(self.coef_) == 1:
+            return squeeze_outputs, np.float64
+        return np.asarray, np.float64
 
-    def _map_raw_predictions(self, X: Any, finish: Finish, dtype: Any) -> Any:
+    def _map_raw_predictions(self, X: Any, finish: Finish, dtype: DTypeLike) -> Any:
         """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")
         coef = np.atleast_2d(self.coef_)
         intercept = np.atleast_1d(self.intercept_)
-        _, *across = finish(np.zeros((1, len(coef)))).shape
+        output_shape = finish(np.zeros((1, len(coef)))).shape[1:]  # for one sample
+        width = output_shape[0] if output_shape else 0
         rows = self._open_rows(X)
         predictor = ColumnSum(
             contribution=_multiply,
@@ -88,34 +93,46 @@ class FittedLinearModel(Estimator):
             finish=partial(_add_intercept, intercept=intercept, finish=finish),
         )
         if has_partitions(rows.X):
-            return self._map_partitions(predictor, rows.X, dtype, *across)
-
-        def multiply(parts: Sequence[da.Array]) -> list[da.Array]:
-            """Multiply each column block in `parts` by its own slice of the coefficients."""
-            slices = predictor.split([part.shape[1] for part in parts])
-            return [
-                map_row_blocks(contribute, part, np.float64, len(coef))
-                for contribute, part in zip(slices, parts, strict=True)
-            ]
+            return self._map_partitions(predictor, rows.X, dtype, width)
+        if isinstance(rows.dataset, OwnedDataset):
+            return self._sum_over_parties(
+                predictor, rows.dataset.parts, rows.parties, dtype=dtype, output_shape=output_shape
+            )
 
         def predict(features: Any) -> Any:
             if has_column_chunks(features):
-                return predictor.map_chunks(features, dtype, across)
-            return map_row_blocks(predictor, features, dtype, *across)
+                return predictor.map_chunks(features, dtype, output_shape)
+            return map_row_blocks(predictor, features, dtype, width)
 
-        if not isinstance(rows.dataset, OwnedDataset):
-            return self._apply(predict, rows)
-        # Each party computes the partial raw predictions for its columns on its own workers. They
-        # are then summed on the workers of the party that holds the target.
-        contributions = multiply(rows.dataset.parts)
-        if rows.parties is None:
-            return predictor.add(contributions, dtype, across)
-        placement = self._runtime().place(rows.parties)
+        return self._apply(predict, rows)
+
+    def _sum_over_parties(
+        self,
+        predictor: ColumnSum,
+        parts: Sequence[da.Array],
+        parties: Parties | None,
+        *,
+        dtype: DTypeLike,
+        output_shape: Sequence[int],
+    ) -> da.Array:
+        """Predict from ``parts``, which hold the columns of one party each.
+
+        Each party computes the partial raw predictions for its columns on its own workers. They are
+        then summed on the workers of the party that holds the target.
+        """
+        partial_predictors = predictor.split([part.shape[1] for part in parts])
         contributions = [
-            placement.reader.pin(part, [party] * part.numblocks[0])
-            for party, part in zip(rows.parties.names, contributions, strict=True)
+            map_row_blocks(contribute, part, np.float64, predictor.n_sums)
+            for contribute, part in zip(partial_predictors, parts, strict=True)
         ]
-        return placement.pin(predictor.add(contributions, dtype, across))
+        if parties is None:
+            return predictor.add(contributions, dtype, output_shape)
+        placement = self._runtime().place(parties)
+        pinned = [
+            placement.reader.pin(contribution, [party] * contribution.numblocks[0])
+            for party, contribution in zip(parties.names, contributions, strict=True)
+        ]
+        return placement.pin(predictor.add(pinned, dtype, output_shape))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -135,7 +152,8 @@ class FittedLinearModel(Estimator):
             explained, averaged over the targets. Generalized linear models return D2, the fraction
             of deviance explained.
         """
-        return self._score(*self._rows_to_score(X, y, sample_weight))
+        X, y, weight = self._rows_to_score(X, y, sample_weight)
+        return self._score(X, y, weight)
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
@@ -149,8 +167,8 @@ class FittedLinearModel(Estimator):
         unless the predictions are 2-D. A dataset provides its own target and weights.
         """
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        is_wide = self._is_multi_output and np.ndim(self.coef_) == 2
-        if y.ndim == 2 and y.shape[1] == 1 and not is_wide:
+        predicts_2d = self._is_multi_output and np.ndim(self.coef_) == 2
+        if y.ndim == 2 and y.shape[1] == 1 and not predicts_2d:
             y = y[:, 0]
         if self._target_kind is TargetKind.NUMBERS:
             y = y.astype(np.float64)  # the target may have an object or string dtype
@@ -165,12 +183,17 @@ class FittedLinearModel(Estimator):
         otherwise.
         """
         predicted = self.predict(X)
-        y = y[:, None] if y.ndim < predicted.ndim else y
+        if y.ndim < predicted.ndim:
+            y = y[:, None]
         mean = self._choose_mean(X)
-        constant = mean(y, weight) + 0.0 * predicted
-        residual, null = (mean(deviance(y, each), weight) for each in (predicted, constant))
-        exact = da.where(residual > 0.0, 0.0, 1.0)
-        explained = da.where(null > 0.0, 1.0 - residual / da.where(null > 0.0, null, 1.0), exact)
+        baseline = mean(y, weight) + 0.0 * predicted  # has the shape and chunks of `predicted`
+        model_deviance = mean(deviance(y, predicted), weight)
+        null_deviance = mean(deviance(y, baseline), weight)
+
+        target_varies = null_deviance > 0.0
+        safe_divisor = da.where(target_varies, null_deviance, 1.0)
+        score_if_constant = da.where(model_deviance > 0.0, 0.0, 1.0)
+        explained = da.where(target_varies, 1.0 - model_deviance / safe_divisor, score_if_constant)
         return compute_number(explained.mean())
 
     def summary(self, level: float = 0.95) -> Summary:
@@ -213,9 +236,13 @@ class FittedLinearModel(Estimator):
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do"
             )
-        columns = self._feature_schema.display_names
-        classes = getattr(self, "classes_", None)
-        return compute_inference_summary(name, likelihood, columns, classes, level)
+        return compute_inference_summary(
+            name,
+            likelihood,
+            columns=self._feature_schema.display_names,
+            classes=getattr(self, "classes_", None),
+            level=level,
+        )
 
 
 def _multiply(X: Any, coef: Array) -> Array:

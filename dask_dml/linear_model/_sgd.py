@@ -11,13 +11,16 @@ from numbers import Integral, Real
 from typing import Any, ClassVar, Self
 
 import numpy as np
+from numpy.typing import ArrayLike
 from scipy.special import expit
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
+from dask_dml._data.block_source import Source
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
@@ -40,6 +43,7 @@ _OUR_CONSTRAINTS = {
     "momentum": [Interval(Real, 0, 1, closed="left")],
     "local_steps": [Interval(Integral, 1, None, closed="left"), None],
 }
+_PASSIVE_AGGRESSIVE = ("pa1", "pa2")
 
 
 @with_parameters
@@ -160,15 +164,19 @@ class _StochasticDescent(LinearEstimator):
             intercept_init = self.intercept_ if intercept_init is None else intercept_init
         rows = open_rows(X, y, sample_weight)
         seed = draw_seed(self.random_state)
-        with self._open_run(
-            rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if self.shuffle else None
-        ) as run:
+
+        def plan_shuffle_if_wanted(source: Source) -> ShufflePlan | None:
+            return plan_shuffle(source, seed) if self.shuffle else None
+
+        with self._open_run(rows, plan_shuffle=plan_shuffle_if_wanted) as run:
             summary = self._summarize_data(run)
-            descent = self._make_solver(run, summary.total, seed, coef_init, intercept_init)
+            descent = self._make_solver(
+                run, summary.total, seed, coef=coef_init, intercept=intercept_init
+            )
             last, progress = self._descend(run, descent, summary)
             outcome = self._measure_outcome(run, summary.total, descent.query, last)
         self._set_result(descent, last, progress)
-        if outcome is not None:
+        if outcome is not None:  # Measuring it has taken passes too.
             self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
         if problem := self._describe_problem(outcome, progress.reason):
             warnings.warn(problem, ConvergenceWarning, stacklevel=3)
@@ -177,14 +185,22 @@ class _StochasticDescent(LinearEstimator):
     def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
         """Run one epoch on new data, continuing from the current state."""
         is_new = not hasattr(self, "coef_")
-        rows = (open_rows if is_new else self._open_rows)(X, y, sample_weight)
-        coef, intercept = (None, None) if is_new else (self.coef_, self.intercept_)
+        if is_new:
+            rows = open_rows(X, y, sample_weight)
+            coef = None
+            intercept = None
+        else:
+            rows = self._open_rows(X, y, sample_weight)  # also checks the features
+            coef = self.coef_
+            intercept = self.intercept_
         seed = draw_seed(self.random_state)
         with self._open_run(rows) as run:
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
             summary = self._summarize_data(run)
-            descent = self._make_solver(run, summary.total, seed, coef, intercept, is_partial=True)
+            descent = self._make_solver(
+                run, summary.total, seed, coef=coef, intercept=intercept, is_partial=True
+            )
             last, progress = self._descend(run, descent, summary)
         self._set_result(descent, last, progress)
         return self
@@ -194,8 +210,8 @@ class _StochasticDescent(LinearEstimator):
         run: Run,
         summary: DataSummary,
         seed: int,
-        coef: Any,
-        intercept: Any,
+        coef: ArrayLike | None,
+        intercept: ArrayLike | None,
         is_partial: bool = False,
     ) -> LocalSGD[LinearSteps]:
         class_weight, encoder = self._encode(summary, is_partial)
@@ -205,9 +221,8 @@ class _StochasticDescent(LinearEstimator):
         rule = self._step_rule(summary, schedule)
         step = self.t_ if is_partial and hasattr(self, "t_") else 1.0
         state = rule.initial_state(theta, step)
-        last: LinearSteps | None = getattr(self, "_last", None) if is_partial else None
-        if last is not None and last.rule.average_from == rule.average_from:
-            state = last.state if last.state.shape == state.shape else state
+        if is_partial:
+            state = self._resume_state(rule, default=state)
         query = LinearSteps(
             schedule=schedule, state=state, stop=step, rule=rule, class_weight=class_weight
         )
@@ -219,6 +234,13 @@ class _StochasticDescent(LinearEstimator):
             eta=float(self.eta0),
         )
         return LocalSGD(query=query, progress=progress, block_steps=(encoder,))
+
+    def _resume_state(self, rule: StepRule, default: Array) -> Array:
+        """Return the last call's state, with its momentum and averages, if ``rule`` can use it."""
+        last: LinearSteps | None = getattr(self, "_last", None)
+        if last is None or last.rule.average_from != rule.average_from:
+            return default
+        return last.state if last.state.shape == default.shape else default
 
     def _make_schedule(self, run: Run, summary: DataSummary, seed: int) -> BlockSchedule:
         validation_fraction = self.validation_fraction if self.early_stopping else 0.0
@@ -237,9 +259,9 @@ class _StochasticDescent(LinearEstimator):
         return adapt_to_blocks(run, summary, schedule, self.local_steps)
 
     def _descend(
-        self, run: Run, descent: LocalSGD[LinearSteps], summary: RoundResult[Any]
+        self, run: Run, descent: LocalSGD[LinearSteps], summary: RoundResult[DataSummary]
     ) -> tuple[LinearSteps, DescentProgress]:
-        """Run the epochs, and return the query that would continue them and their record."""
+        """Run the epochs. Return a query that holds the final state, and the progress made."""
         why = explain_schedule(run, descent.schedule)
         spec = run.describe("stochastic gradient descent", self.loss, why)
         try:
@@ -267,7 +289,8 @@ class _StochasticDescent(LinearEstimator):
 
     @property
     def _seeks_minimum(self) -> bool:
-        is_passive = self.learning_rate in ("pa1", "pa2")
+        """Whether the fit is meant to end near the minimum of its objective."""
+        is_passive = self.learning_rate in _PASSIVE_AGGRESSIVE
         return self.tol is not None and not self.early_stopping and not is_passive
 
     def _measure_outcome(
@@ -279,12 +302,20 @@ class _StochasticDescent(LinearEstimator):
         objective = LinearObjective(run.run_query, summary, last.rule, last.class_weight)
         tol = self.tol or 0.0
         if self._seeks_minimum:
-            outcome = measure_outcome(objective, first.theta, last.theta, summary.n_rows, tol)
+            outcome = measure_outcome(
+                objective, first.theta, last.theta, n_rows=summary.n_rows, tol=tol
+            )
         else:
             outcome = measure_change(objective, first.theta, last.theta, tol)
         if outcome.is_worse_than_start:
-            evidence = outcome.compare_with_start()
-            event = FaultEvent(time.time(), TOO_FAR, "", evidence, "none", run=run.run_id)
+            event = FaultEvent(
+                time_s=time.time(),
+                kind=TOO_FAR,
+                worker="",
+                evidence=outcome.compare_with_start(),
+                action="none",
+                run=run.run_id,
+            )
             run.executor.publish(event)
             run.history.add_faults((event,), len(run.history.rows) - 1)
         return outcome
@@ -313,13 +344,19 @@ class _StochasticDescent(LinearEstimator):
             )
         return ""
 
+    @property
+    def _effective_l1_ratio(self) -> float:
+        if self.penalty == "elasticnet":
+            return self.l1_ratio or 0.0
+        return 1.0 if self.penalty == "l1" else 0.0
+
     def _step_rule(self, summary: DataSummary, schedule: BlockSchedule) -> StepRule:
-        ratio = {"l1": 1.0, "elasticnet": self.l1_ratio}.get(str(self.penalty)) or 0.0
+        ratio = self._effective_l1_ratio
         strength = 0.0 if self.penalty is None else float(self.alpha)
         loss, width = LOSSES[self.loss]
         mean = summary.mean
         variance = summary.feature_moments.variance
-        square = variance + mean**2
+        mean_squared_norm = float((variance + mean**2).sum())  # of a sample
         return StepRule(
             loss=loss,
             width=float(self.epsilon) if width is None else width,
@@ -331,7 +368,7 @@ class _StochasticDescent(LinearEstimator):
             eta=float(self.eta0),
             # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
             # That would make blocks that differ drift apart.
-            safe_eta=1.0 / (1.0 + float(square.sum())) if schedule.are_blocks_alike else 0.0,
+            safe_eta=1.0 / (1.0 + mean_squared_norm) if schedule.are_blocks_alike else 0.0,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
             curvature=strength + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
@@ -342,20 +379,25 @@ class _StochasticDescent(LinearEstimator):
             batch_size=schedule.batch_size,
         )
 
-    def _initial_parameters(self, shape: tuple[int, int], coef: Any, intercept: Any) -> Array:
+    def _initial_parameters(
+        self, shape: tuple[int, int], coef: ArrayLike | None, intercept: ArrayLike | None
+    ) -> Array:
         """Stack the initial coefficients and intercepts into one array; both default to 0."""
-        theta = np.zeros((shape[0], shape[1] + 1))
-        parts = {"coef_init": (coef, theta[:, :-1]), "intercept_init": (intercept, theta[:, -1])}
-        for name, (given, part) in parts.items():
-            if given is None:
-                continue
-            if np.size(given) != part.size:
-                raise DataError(
-                    f"Provided {name} does not match dataset: it has shape {np.shape(given)}, and "
-                    f"{type(self).__name__} needs {part.shape}"
-                )
-            part[...] = np.reshape(given, part.shape)
+        n_outputs, n_features = shape
+        theta = np.zeros((n_outputs, n_features + 1))
+        if coef is not None:
+            theta[:, :-1] = self._reshape_initial("coef_init", coef, shape)
+        if intercept is not None:
+            theta[:, -1] = self._reshape_initial("intercept_init", intercept, (n_outputs,))
         return theta
+
+    def _reshape_initial(self, name: str, given: ArrayLike, shape: tuple[int, ...]) -> Array:
+        if np.size(given) != np.prod(shape):
+            raise DataError(
+                f"Provided {name} does not match dataset: it has shape {np.shape(given)}, and "
+                f"{type(self).__name__} needs {shape}"
+            )
+        return np.reshape(given, shape)
 
     def _check_arguments(self, is_partial: bool = False) -> None:
         name = type(self).__name__
@@ -369,7 +411,7 @@ class _StochasticDescent(LinearEstimator):
             message = "early_stopping should be False with partial_fit, which runs one epoch"
         elif rate == "optimal" and self.alpha == 0:
             message = "alpha must be > 0 since learning_rate is 'optimal'"
-        elif rate in ("pa1", "pa2") and self.loss != self._margin_loss:
+        elif rate in _PASSIVE_AGGRESSIVE and self.loss != self._margin_loss:
             message = f"Learning rate {rate!r} only works with loss {self._margin_loss!r}"
         elif self.penalty == "elasticnet" and self.l1_ratio is None:
             message = "l1_ratio must be set when penalty is 'elasticnet'"
@@ -377,14 +419,14 @@ class _StochasticDescent(LinearEstimator):
             raise IncompatibleError(f"{name}: {message}")
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
-        plan.check_sgd(type(self).__name__, self.checkpoint is not None)
+        plan.check_sgd(type(self).__name__, has_checkpoint=self.checkpoint is not None)
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         """Return the class weights (see `LinearSteps.class_weight`) and the target encoder."""
         return np.ones((1, 2)), EncodeTarget()
 
 
-def _has_probabilities(model: Any) -> bool:
+def _has_probabilities(model: SGDClassifier) -> bool:
     if model.loss not in ("log_loss", "modified_huber"):
         raise AttributeError(f"probability estimates are not available for loss={model.loss!r}")
     return True
@@ -456,19 +498,20 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         # As in scikit-learn, "balanced" uses the class counts and ignores the sample weights.
         classes = summary.classes
-        rows = summary.class_rows
+        class_counts = summary.class_rows
         if is_partial:
             classes = self.classes_
-            rows = np.ones(len(self.classes_))
+            class_counts = np.ones(len(self.classes_))
             unknown = [label for label in summary.classes.tolist() if label not in classes]
             if unknown:
                 raise DataError(
                     f"y has the labels {unknown[:10]}, which are not among the `classes` passed in "
                     f"the first call to partial_fit: {classes.tolist()[:10]}"
                 )
-        counted = replace(summary, classes=classes, class_weight=rows)
+        counted = replace(summary, classes=classes, class_weight=class_counts)
         _, encoder = self._encode_target(counted)
         factors = np.ones(len(classes)) if encoder.class_weight is None else encoder.class_weight
+        # Each output has a weight for its negative samples, and one for its positive samples.
         if len(classes) == 2:
             return factors[None], EncodeTarget(classes)
         return np.column_stack([np.ones(len(classes)), factors]), EncodeTarget(classes)
@@ -489,14 +532,13 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
 
 def _probabilities(loss: str, raw_prediction: Array) -> Array:
     """Convert raw predictions to normalized one-vs-rest probabilities, as scikit-learn does."""
-    proba = (
-        expit(raw_prediction)
-        if loss == "log_loss"
-        else 0.5 * (np.clip(raw_prediction, -1.0, 1.0) + 1.0)
-    )
+    if loss == "log_loss":
+        proba = expit(raw_prediction)
+    else:
+        proba = 0.5 * (np.clip(raw_prediction, -1.0, 1.0) + 1.0)
     if proba.shape[1] == 1:
         return np.column_stack([1.0 - proba[:, 0], proba[:, 0]])
-    proba[proba.sum(axis=1) == 0.0] = 1.0
+    proba[proba.sum(axis=1) == 0.0] = 1.0  # If every class is ruled out, all are equally likely.
     return np.asarray(proba / proba.sum(axis=1, keepdims=True))
 
 

@@ -137,7 +137,7 @@ class AsynchronousFit:
 
         Its Hessian is estimated on the same subsample of rows as ``self.hessian``.
         """
-        ask = EvaluationSpec(self.point, 2, self.sample_fraction)
+        ask = EvaluationSpec(self.point, order=2, fraction=self.sample_fraction)
         evaluation = yield OnBlock(block, BlockEvaluation(self.problem, ask))
         n_blocks, d = self.gradients.shape
         hessian = evaluation.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)

@@ -73,30 +73,41 @@ def minimize_asynchronously(
     emit = combine_callbacks(listeners)
     emit(FitStarted(run, summary))
     rounds = Rounds(run, emit, passes)
-    shared = executor, run, summary, (rounds.forward,)
 
-    def run_synchronously(solver: Optimizer[Any], first: Array) -> Solution:
-        return minimize(problem, solver, first, *shared, rounds.passes)
+    def run_synchronously(optimizer: Optimizer[Any], first: Array) -> Solution:
+        return minimize(
+            problem,
+            optimizer,
+            first,
+            executor,
+            spec=run,
+            summary=summary,
+            listeners=(rounds.forward,),
+            passes=rounds.passes,
+        )
 
-    before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
+    initial_optimizer, final_optimizer = choose_around_async(
+        problem, run.tol, run.max_iter, local_fraction
+    )
     # Start from a fit to a subsample. Skip this if the caller has supplied a warm start, which is
     # a better starting point.
-    if before is not None and np.array_equal(start, problem.start()):
-        start = run_synchronously(before, start).state.point
+    if initial_optimizer is not None and np.array_equal(start, problem.start()):
+        start = run_synchronously(initial_optimizer, start).state.point
     trainer = _make_trainer(plan, problem, start, executor, rounds)
     if trainer is not None:
         result = fit_asynchronously(trainer, executor, plan.transport, rounds)
         start = result.point
     if plan.rule == "tracking":
-        outcome = run_synchronously(after, start)
+        solution = run_synchronously(final_optimizer, start)
     else:
         # The rule "plain" stops short of the optimum. Keep its result as it is, and run zero
         # Newton iterations just to bound its optimality gap.
-        outcome = run_synchronously(Newton(build_goal(problem, 0.0, 0)), start)
-        reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)
-        outcome = replace(outcome, state=replace(outcome.state, reason=reason))
-    emit(FitEnded(run, outcome.state.reason, outcome.state.gap))
-    return outcome
+        gap_only = Newton(build_goal(problem, tol=0.0, max_iter=0))
+        solution = run_synchronously(gap_only, start)
+        reason = check_convergence(solution.state.gap, run.tol, obstacle=BIASED)
+        solution = replace(solution, state=replace(solution.state, reason=reason))
+    emit(FitEnded(run, solution.state.reason, solution.state.gap))
+    return solution
 
 
 def _make_trainer(
@@ -111,29 +122,48 @@ def _make_trainer(
     Returns None if only the Hessian at `point` is not finite, which leaves the fit to the
     synchronous solver that runs next.
     """
-    # Estimate the initial Hessian on as many rows as the time budget `_HESSIAN_PASSES` allows. The
-    # minimum is the first subsample size that `growing_fractions` returns.
-    cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
-    fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
-    sums = rounds.run_query(executor, problem.request(EvaluationSpec(point, 2, fraction)))
+    fraction = _choose_hessian_fraction(problem)
+    sums = rounds.run_query(
+        executor, problem.request(EvaluationSpec(point, order=2, fraction=fraction))
+    )
     with single_threaded_blas():
         evaluation = problem.evaluation(point, sums)
     hessian = cast("Array", evaluation.hessian)
-    tol = rounds.run.tol
-    gradients_query = StartingGradientsQuery(problem.request(EvaluationSpec(point, 1)))
+    gradients_query = StartingGradientsQuery(problem.request(EvaluationSpec(point, order=1)))
     if not np.isfinite(hessian).all():
         # Unlike the sum, this query can name the worker whose values are not finite.
         rounds.run_query(executor, gradients_query)
         return None
+
     if not plan.has_server:
-        hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
-        tol = _PEER_TOL_FACTOR * tol * abs(evaluation.value)
-        n_blocks = len(executor.source.row_chunks)
         return PeerFit(
-            problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
+            problem=problem,
+            point=point,
+            hessian=hessian + choose_ridge(hessian) * np.eye(len(point)),
+            n_blocks=len(executor.source.row_chunks),
+            tol=_PEER_TOL_FACTOR * rounds.run.tol * abs(evaluation.value),
+            rule=plan.rule,
+            mixing=plan.mixing,
+            groups=plan.grouping,
         )
+
     per_block = rounds.run_query(executor, gradients_query)
     losses = [problem.losses(block) for block in per_block.blocks]
-    value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
-    gradients = np.stack([loss.gradient for loss in losses])
-    return AsynchronousFit(problem, point, value, gradients, hessian, fraction, tol, plan.staleness)
+    penalty = 0.5 * float(problem.convexity @ point**2)
+    return AsynchronousFit(
+        problem=problem,
+        point=point,
+        value=sum(loss.value for loss in losses) + penalty,
+        gradients=np.stack([loss.gradient for loss in losses]),
+        hessian=hessian,
+        sample_fraction=fraction,
+        tol=rounds.run.tol,
+        staleness=plan.staleness,
+    )
+
+
+def _choose_hessian_fraction(problem: Problem) -> float:
+    """Return the fraction of the rows on which to estimate the initial Hessian."""
+    affordable = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
+    smallest_useful = growing_fractions(problem.summary.n_rows, problem.n_terms)[0]
+    return min(max(affordable, smallest_useful), 1.0)
