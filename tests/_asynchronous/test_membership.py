@@ -28,7 +28,7 @@ class Members:
         return self.directory.handle(Message("view", {"member": number}))
 
 
-def test_members_that_cannot_connect_to_each_other_end_the_fit_within_half_a_minute():
+def test_peers_that_cannot_connect_to_each_other_end_the_fit_within_half_a_minute():
     members = Members(3)
     while members.accuse(0, 1, CLOSED).kind == "view":
         members.now_s += 0.9
@@ -41,7 +41,7 @@ def test_members_that_cannot_connect_to_each_other_end_the_fit_within_half_a_min
 
 
 @pytest.mark.parametrize("obstacle", [CLOSED, ""])
-def test_a_fit_goes_on_if_members_reach_each_other_most_of_the_time(obstacle):
+def test_a_fit_goes_on_if_peers_reach_each_other_most_of_the_time(obstacle):
     members = Members(2)
     for _ in range(100):
         members.accuse(0, 1, obstacle)
@@ -49,14 +49,14 @@ def test_a_fit_goes_on_if_members_reach_each_other_most_of_the_time(obstacle):
         assert members.ask(1).kind == "view"
 
 
-def test_members_whose_machines_are_gone_do_not_end_the_fit():
+def test_peers_whose_machines_are_gone_do_not_end_the_fit():
     members = Members(40)
     for number in range(1, 40):
         assert members.accuse(0, number, CLOSED).kind == "view"
         members.now_s += 0.9
 
 
-def test_all_wait_longer_for_a_slow_member_but_not_for_one_out_of_reach():
+def test_all_wait_longer_for_a_slow_peer_but_not_for_one_out_of_reach():
     members = Members(2)
     usual_s = members.ask(0).values["reply_s"]
     members.accuse(0, 1, CLOSED)

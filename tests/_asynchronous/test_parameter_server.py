@@ -54,7 +54,7 @@ def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
     assert play(host.handle(update), directory).kind == "moved"
 
 
-def test_a_member_that_waits_hears_of_a_result_only_when_the_directory_has_it():
+def test_a_peer_that_waits_hears_of_a_result_only_when_the_rendezvous_has_it():
     directory = Rendezvous()
     state = Silent()
     member = Registration("worker", "address", (0,))

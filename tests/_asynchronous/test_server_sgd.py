@@ -102,7 +102,7 @@ def rows():
     return Rows()
 
 
-def test_nobody_waits_for_a_slow_member_whose_rows_count_as_much(rows):
+def test_nobody_waits_for_a_slow_peer_but_its_rows_keep_their_weight(rows):
     gap, even_s = rows.play()
     late_gap, late_s = rows.play(block_s=[0.02, 0.02, 0.02, 0.2])
     assert max(gap, late_gap) < 1e-3
@@ -113,7 +113,7 @@ def test_nobody_waits_for_a_slow_member_whose_rows_count_as_much(rows):
 
 
 @pytest.mark.slow
-def test_late_changes_of_a_very_slow_member_do_no_harm(rows):
+def test_stale_updates_of_a_very_slow_peer_do_no_harm(rows):
     assert rows.play(5, block_s=[0.02, 0.02, 0.02, 2.0])[0] < 1e-3
 
 
@@ -128,7 +128,7 @@ def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_datagrams", [False, True])
-def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
+def test_peers_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
     for seed in range(20):
         faults = {"seed": seed, "strikes": 1 + seed % 5, "loss": 0.05}
         assert rows.play(**faults, has_datagrams=has_datagrams)[0] < 1e-3, seed
@@ -142,7 +142,7 @@ def test_key_ranges_have_hosts_of_their_own_that_may_be_lost(rows):
 
 
 @pytest.mark.slow
-def test_rounded_changes_end_as_near_the_optimum(rows):
+def test_quantized_updates_end_as_near_the_optimum(rows):
     for options in ({}, {"has_datagrams": True, "loss": 0.05}):
         gaps = [rows.play(seed=seed, is_quantized=True, **options)[0] for seed in range(4)]
         assert np.mean(gaps) < 1e-3

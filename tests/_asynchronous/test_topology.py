@@ -61,7 +61,7 @@ def test_staleness_is_a_positive_integer(staleness):
     ],
     ids=repr,
 )
-def test_fits_that_need_rounds_in_step_are_refused_before_data_is_read(model):
+def test_fits_that_need_synchronous_rounds_are_refused_before_data_is_read(model):
     model.set_params(runtime=dml.Runtime(client="local", consistency="async"))
     with pytest.raises(IncompatibleError, match=r"synchronous sums.*async master-worker"):
         model.fit("no such dataset")

@@ -237,7 +237,7 @@ def test_nearly_separable_classes_give_no_such_warning(n_wrong, max_iter):
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("model", [PoissonRegressor(), TweedieRegressor(power=1.5)])
-def test_counts_that_are_zero_wherever_a_column_is_not_are_said(model):
+def test_counts_that_are_zero_wherever_a_column_is_not_give_a_warning(model):
     X, y, _ = make_data("counts")
     rare = np.random.default_rng(7).random(len(y)) < 0.1
     y[rare] = 0.0
@@ -273,7 +273,7 @@ def test_targets_whose_squares_overflow_are_refused(name):
 
 @pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", [name for name in FREE if "logistic" not in name])
-def test_numbers_in_text_are_targets_as_others(name):
+def test_numeric_strings_are_accepted_as_targets(name):
     X, y, _ = make_data(MODELS[name].target)
     model = without_penalty(name).fit(X, y.astype(str))
     expected = without_penalty(name).fit(X, y)

@@ -47,7 +47,7 @@ def make_data(n=N, m=2, dtype="f8", seed=0):
     weighted=st.booleans(),
     seed=st.integers(0, 2**16),
 )
-def test_sums_are_those_of_the_indicators(n, m, order, loss, dtype, centered, weighted, seed):
+def test_sums_are_those_of_the_one_hot_columns(n, m, order, loss, dtype, centered, weighted, seed):
     block, y, weight = make_data(n, m, dtype, seed)
     target = y if loss.n_outputs > 1 else np.minimum(y, 1)
     w = weight if weighted else None
@@ -62,7 +62,7 @@ def test_sums_are_those_of_the_indicators(n, m, order, loss, dtype, centered, we
         np.testing.assert_allclose(mine.gram, theirs.gram, rtol=1e-11, atol=1e-10)
 
 
-def test_the_bits_do_not_depend_on_how_a_block_lies_in_memory():
+def test_results_do_not_depend_on_the_memory_layout_of_a_block():
     block, y, weight = make_data()
     y = np.minimum(y, 1)
 
@@ -73,7 +73,7 @@ def test_the_bits_do_not_depend_on_how_a_block_lies_in_memory():
     assert same_bits(moved, plain)
 
 
-def test_the_survey_is_that_of_the_indicators():
+def test_the_data_summary_is_that_of_the_one_hot_columns():
     block, y, weight = make_data()
     names = tuple(map(str, range(10)))
     mine, theirs = (
@@ -138,7 +138,7 @@ def ingested(source, store, target, frame, **options):
     ],
     ids=repr,
 )
-def test_coefficients_equal_those_of_indicators(frame, tmp_path, model, target):
+def test_coefficients_equal_those_of_one_hot_columns(frame, tmp_path, model, target):
     if target == "delay":
         frame = frame.rename(columns={"delay": "late", "late": "delay"}).copy()
         target = "late"
@@ -156,7 +156,7 @@ def test_coefficients_equal_those_of_indicators(frame, tmp_path, model, target):
 
 
 @pytest.mark.slow
-def test_fits_and_predictions_never_expand_the_indicators(frame, tmp_path, monkeypatch):
+def test_fits_and_predictions_never_expand_the_one_hot_columns(frame, tmp_path, monkeypatch):
     dataset = ingested(pl.from_pandas(frame), tmp_path / "d.zarr", "late", frame)
     np.testing.assert_array_equal(dataset.X.compute(), indicators(frame))
     np.testing.assert_array_equal(
@@ -231,6 +231,6 @@ def test_dask_frames_have_the_same_codes(frame, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 5])
-def test_l1_penalties_are_certified_with_all_levels_of_categories(seed):
+def test_l1_penalties_are_certified_with_no_category_dropped(seed):
     X, y = encoded_orders(30_000, seed=seed, n_merchants=200, chunk_rows=15_000)
     assert LogisticRegression(C=10.0, l1_ratio=1.0).fit(X, y).gap_ <= 1e-8

@@ -135,7 +135,7 @@ L1_CS = [0.1, 1.0, 10.0]
     [((1.0,), "accuracy", True), ((0.0, 0.4, 1.0), "neg_log_loss", False)],
 )
 @pytest.mark.parametrize("n_classes", [2, 3])
-def test_shares_of_the_l1_norm_are_tried_too(n_classes, l1_ratios, scoring, weighted):
+def test_l1_ratios_are_tried_too(n_classes, l1_ratios, scoring, weighted):
     X, y, weight = classification(n_classes)
     weight = weight if weighted else None
     settings = {"Cs": L1_CS, "cv": 5, "scoring": scoring, "l1_ratios": l1_ratios}
@@ -216,7 +216,7 @@ def test_dask_input_in_any_blocks_gives_the_folds_of_all_rows():
 
 
 @pytest.mark.slow
-def test_passes_and_rounds_are_counted_and_told():
+def test_passes_and_rounds_are_counted_and_reported():
     X, y, _ = classification(n=2000)
     events = []
     model = ours(X, y, Cs=20, path_tol=1e-6, callbacks=[events.append])
@@ -321,7 +321,7 @@ def test_ridge_takes_dask_input_and_more_columns_than_rows():
     np.testing.assert_allclose(mine.coef_, other.coef_, rtol=1e-6, atol=1e-6)
 
 
-def test_ridge_without_penalty_takes_part_in_folds_and_not_where_each_row_is_left_out():
+def test_ridge_without_penalty_is_allowed_with_folds_but_not_with_leave_one_out():
     X, y, _ = regression()
     settings = {"alphas": [0.0, 1.0], "cv": KFold(5)}
     other = sk.RidgeCV(**settings).fit(X, y)

@@ -118,7 +118,7 @@ def test_the_model_of_a_chosen_penalty_is_that_of_a_single_fit(model, single, fi
 
 
 @pytest.mark.slow
-def test_penalties_of_squares_and_of_absolute_values_are_compared_on_wide_data():
+def test_l2_and_l1_penalties_are_compared_on_wide_data():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(60, 80)) + 0.3
     y = (X[:, 0] - X[:, 1] + 0.5 * rng.normal(size=60) > 0.0).astype(int)
@@ -170,7 +170,9 @@ def all_levels(rng, n):
     ],
     ids=["poisson", "gamma", "tweedie", "log", "lbfgs", "multinomial", "cv", "least-squares"],
 )
-def test_indicators_of_all_levels_are_certified_without_a_penalty(model, draw, fit_intercept):
+def test_one_hot_columns_of_all_categories_are_certified_without_a_penalty(
+    model, draw, fit_intercept
+):
     rng = np.random.default_rng(0)
     X, scores = all_levels(rng, 600)
     y = draw(scores, rng)
@@ -186,7 +188,7 @@ def test_indicators_of_all_levels_are_certified_without_a_penalty(model, draw, f
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("C", [10.0, 1000.0])
 @pytest.mark.parametrize("n_classes", [2, 3])
-def test_rare_levels_with_a_weak_penalty_take_few_passes(n_classes, C):
+def test_rare_categories_with_a_weak_penalty_take_few_passes(n_classes, C):
     rng = np.random.default_rng(0)
     shop = np.minimum(rng.pareto(1.0, 12_000) * 3, 199).astype(int)
     codes = np.column_stack([shop, shop // 8, rng.integers(0, 7, 12_000)])
@@ -216,7 +218,7 @@ NO_PENALTY = {
 )
 @pytest.mark.parametrize("name", NO_PENALTY)
 @pytest.mark.parametrize("kind", ["twins", "two pairs", "thrice", "sum", "nearly equal"])
-def test_columns_that_say_the_same_do_not_spoil_a_fit(kind, name, container):
+def test_redundant_columns_do_not_spoil_a_fit(kind, name, container):
     rng = np.random.default_rng(3)
     celsius = rng.normal(14.0, 7.0, 1000)
     miles = rng.normal(100.0, 20.0, 1000)
@@ -344,7 +346,7 @@ def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
 @pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", NO_PENALTY)
-def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
+def test_fits_with_three_nearly_collinear_features_stop_early_and_name_them(name, seed):
     rng = np.random.default_rng(seed)
     celsius = rng.normal(14.0, 7.0, 2000)
     wind = rng.normal(size=2000)

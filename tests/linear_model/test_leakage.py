@@ -14,7 +14,7 @@ from dask_dml.preprocessing import TableVectorizer
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_partitions", [0, 3])
-def test_a_column_that_tells_the_classes_apart_is_named(n_partitions):
+def test_a_feature_that_leaks_the_target_is_named(n_partitions):
     rng = np.random.default_rng(0)
     returned = rng.random(3_000) < 0.3
     table = pd.DataFrame(

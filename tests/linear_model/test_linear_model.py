@@ -332,7 +332,7 @@ def test_an_objective_that_need_not_be_convex_has_scikit_learns_optimum_and_no_g
 
 
 @pytest.mark.parametrize("power", [0.0, 1.0, 1.1])
-def test_powers_of_the_variance_have_scikit_learns_optimum(power):
+def test_tweedie_powers_have_scikit_learns_optimum(power):
     X, y, weight = make_data("counts")
     model = TweedieRegressor(power=power, alpha=0.0, tol=1e-12).fit(X, y, weight)
     given = {"power": power, "alpha": 0.0, "solver": "newton-cholesky", "tol": 1e-12}

@@ -81,7 +81,7 @@ def test_columns_in_chunks_are_predicted_as_whole_rows(fitted, name, chunks, sto
         np.testing.assert_allclose(found, model.score(X, y, weight), rtol=1e-12)
 
 
-def test_a_single_chunk_across_has_the_bits_of_its_blocks(fitted):
+def test_a_single_column_chunk_predicts_exactly_as_its_blocks_do(fitted):
     model, _ = fitted["three classes"]
     found = model.predict_proba(as_dense(X, (50, P))).compute()
     blocks = [model.predict_proba(X[start : start + 50]) for start in range(0, N, 50)]
@@ -157,7 +157,7 @@ def owned(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_owners_rows_of_all_storages_are_predicted(owned):
+def test_federated_rows_of_all_storages_are_predicted(owned):
     assert [owner.dataset.storage for owner in owned.owners] == ["dense", "sparse", "categorical"]
     joined = np.hstack([_dense(part) for part in owned.parts])
     y = owned.y.compute()
@@ -193,7 +193,7 @@ def test_other_columns_than_those_of_the_fit_are_refused(owned, fitted, tmp_path
         model.predict(named)
 
 
-def test_owners_in_another_order_than_that_of_the_fit_are_refused(tmp_path):
+def test_parties_in_another_order_than_that_of_the_fit_are_refused(tmp_path):
     for owner, start in (("bank", 0), ("shop", 3)):
         y = TWO if owner == "bank" else None
         dml.write_dataset(tmp_path / f"{owner}.zarr", X[:, start : start + 3], y, ids=IDS)

@@ -70,7 +70,7 @@ def evaluated(problem, point, X, y):
         (1_000_000, 5_000, 0),  # and of so many columns too many bytes
     ],
 )
-def test_the_sample_has_a_share_of_the_rows_that_pays_off(n_rows, n_columns, drawn):
+def test_the_sample_has_a_fraction_of_the_rows_that_pays_off(n_rows, n_columns, drawn):
     assert choose_sample_fraction(n_rows, n_columns, 4.0 * n_columns) * n_rows == pytest.approx(
         drawn
     )
@@ -81,7 +81,7 @@ def test_no_sample_is_drawn_of_short_rows_with_too_many_features_to_solve_it():
 
 
 @pytest.mark.slow
-def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
+def test_the_sample_has_its_fraction_of_every_block_and_is_the_same_again(higgs):
     X, y = higgs
     survey = surveyed(X, y, SHARE)
     again = surveyed(X, y, SHARE)

@@ -155,7 +155,7 @@ def test_every_kind_of_input_gives_the_same_model(tmp_path):
     assert model.score(dataset) == pytest.approx(model.score(X, y, weight))
 
 
-def test_early_stopping_watches_rows_that_take_no_steps():
+def test_early_stopping_uses_a_validation_set():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(300, 200))
     y = rng.normal(size=300)
@@ -202,12 +202,12 @@ def test_bad_arguments_are_named(call, match):
         ),
     ],
 )
-def test_ways_to_train_that_do_not_suit_an_estimator_are_refused(model, plan, match):
+def test_runtimes_that_do_not_suit_an_estimator_are_refused(model, plan, match):
     with pytest.raises(IncompatibleError, match=match):
         model.set_params(runtime=dml.Runtime(client="local", **plan)).fit("no such dataset")
 
 
-def test_a_short_last_block_does_not_make_blocks_unlike():
+def test_a_short_last_block_does_not_make_blocks_heterogeneous():
     X = np.random.default_rng(0).normal(size=(1_001, 2))
     y = np.arange(1_001) % 2
     model = SGDClassifier(max_iter=1, tol=None, shuffle=False, runtime=LOCAL)

@@ -121,7 +121,7 @@ def test_wide_rows_are_fitted_in_the_memory_of_their_values():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["two", "three"])
-def test_a_store_of_sparse_rows_gives_the_bits_of_the_rows(tmp_path, target):
+def test_a_store_of_sparse_rows_gives_the_same_model_as_the_rows(tmp_path, target):
     _, sparse, y, weight = make_rows(target)
     store = tmp_path / "rows.zarr"
     dataset = dml.write_dataset(store, sparse, y, chunks=(170, -1), sample_weight=weight)
@@ -135,7 +135,7 @@ def test_a_store_of_sparse_rows_gives_the_bits_of_the_rows(tmp_path, target):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [scipy.sparse.csc_array, scipy.sparse.coo_array])
-def test_blocks_of_other_sparse_formats_are_brought_to_rows(form):
+def test_blocks_of_other_sparse_formats_are_converted_to_csr(form):
     _, sparse, y, _ = make_rows("two")
     source = da.from_array(sparse, chunks=(170, P), asarray=False)
     odd = source.map_blocks(form, meta=form((0, P)))

@@ -61,7 +61,7 @@ def test_coefficients_predictions_and_scores_are_scikit_learns(rows, name, given
     assert model.gap_ <= 1e-8
 
 
-def test_one_pass_is_enough_where_second_moments_are(rows):
+def test_one_pass_is_enough_for_a_fit_from_second_moments(rows):
     X, y, _ = rows
     for model in (LinearRegression(), Ridge(), Lasso(alpha=0.1), LinearRegression(positive=True)):
         assert model.set_params(runtime=LOCAL).fit(X, y).n_passes_ == 1.0
@@ -100,7 +100,7 @@ def test_a_warm_start_begins_at_the_coefficients_of_each_target(rows):
 
 
 @pytest.mark.parametrize("scoring", [None, "neg_mean_squared_error"])
-def test_results_of_each_row_left_out_are_scikit_learns(rows, scoring):
+def test_leave_one_out_results_are_scikit_learns(rows, scoring):
     X, y, weight = rows
     given = {"alphas": [0.1, 10.0], "store_cv_results": True, "scoring": scoring}
     for target in (y, y[:, 0]):

@@ -213,7 +213,7 @@ def test_bytes_that_are_no_message_end_the_connection_and_are_counted():
 
 
 @pytest.mark.slow
-def test_members_reach_each_other_while_strangers_hold_connections_open():
+def test_peers_reach_each_other_while_strangers_hold_connections_open():
     with ExitStack() as stack:
         here, there = (
             stack.enter_context(closing(open_transport("tcp", HOST, echo, key=KEY)))
@@ -226,7 +226,7 @@ def test_members_reach_each_other_while_strangers_hold_connections_open():
 
 
 @pytest.mark.parametrize("name", ["tcp", "udp", "mq"])
-def test_a_process_with_another_key_is_not_heard(name, request):
+def test_a_process_with_another_key_is_rejected(name, request):
     url = request.getfixturevalue("broker").url if name == "mq" else ""
     heard = []
     with ExitStack() as stack:
@@ -240,7 +240,7 @@ def test_a_process_with_another_key_is_not_heard(name, request):
     assert heard == []
 
 
-def test_what_a_member_has_sent_is_not_heard_again_from_a_stranger():
+def test_a_message_that_a_stranger_replays_is_rejected():
     sent = []
     heard = []
 
@@ -268,7 +268,7 @@ def test_what_a_member_has_sent_is_not_heard_again_from_a_stranger():
 
 
 @pytest.mark.slow
-def test_a_broker_that_stands_still_is_named_and_can_be_ended(broker):
+def test_a_frozen_broker_is_named_and_can_be_ended(broker):
     own = LocalBroker(HOST)
     own.start()
     children = psutil.Process(own._process.pid).children(recursive=True)

@@ -68,7 +68,7 @@ def play_with_a_straggler(rows, fit):
 
 
 @pytest.mark.slow
-def test_nobody_waits_for_a_slow_member(rows):
+def test_nobody_waits_for_a_slow_peer(rows):
     _, result = rows.play()
     slow, late, arrivals = play_with_a_straggler(rows, rows.fit)
     assert max(rows.gap(result), rows.gap(late)) < 1e-9
@@ -92,7 +92,7 @@ def check_schedules(rows, seeds):
 
 
 @pytest.mark.slow
-def test_members_that_are_killed_or_stopped_change_no_optimum(rows):
+def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(rows):
     check_schedules(rows, range(40))
 
 
@@ -104,7 +104,7 @@ def test_fits_end_under_ten_thousand_schedules(rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [LogisticLoss(), PoissonLoss()])
-def test_steps_that_go_too_far_are_taken_back(loss):
+def test_steps_that_overshoot_are_rolled_back(loss):
     """Where the curvature is almost 0, steps are so long that the next losses overflow."""
     rows = Rows(loss)
     far = rows.optimum.copy()
@@ -115,7 +115,7 @@ def test_steps_that_go_too_far_are_taken_back(loss):
 
 
 @pytest.mark.slow
-def test_a_member_goes_on_if_its_duplicate_dies(rows):
+def test_a_peer_goes_on_if_its_duplicate_dies(rows):
     assigned = [[*range(6)], [*range(6, N_BLOCKS)]]
     for seed in range(40):
         run = SimulatedTraining(rows.fit, rows.blocks, assigned, seed=seed, latency_s=0.01)

@@ -37,7 +37,7 @@ def many():
 
 
 @pytest.mark.slow
-def test_sixteen_peers_with_unlike_rows_agree_on_the_optimum_within_40_rounds(many):
+def test_sixteen_peers_with_heterogeneous_data_agree_on_the_optimum_within_40_rounds(many):
     counts = Rows(PoissonLoss(), 16, 3_200)
     for rows in (many, counts):
         result = rows.begin(rows.fit()).play()
@@ -69,7 +69,7 @@ def test_steps_become_shorter_if_the_curvature_was_underestimated(loss):
 
 
 @pytest.mark.parametrize("groups", ["hosts", [["host-0:0", "host-1:1"], ["host-0:2"]]])
-def test_groups_in_step_are_peers_of_one_another(few, groups):
+def test_synchronous_groups_are_peers_of_one_another(few, groups):
     assert few.gap(few.begin(few.fit(groups=groups)).play()) < 1e-8
 
 
@@ -105,7 +105,7 @@ def check_schedules(rows, seeds):
 
 
 @pytest.mark.slow
-def test_peers_that_are_killed_or_stopped_change_no_optimum(few):
+def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(few):
     check_schedules(few, range(200))
 
 
