@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from typing import Generic, Self, TypeVar
 
 import numpy as np
 
@@ -22,6 +22,17 @@ class OptimizerChainState(OptimizerState, Generic[A, B]):
     first: A
     second: B
     is_second: bool = False  # whether the second optimizer has taken over
+
+    def with_progress_of(self, latest: OptimizerState, reason: str) -> Self:
+        """Report the point, value and gap of `latest`, and the iterations of both optimizers."""
+        return replace(
+            self,
+            point=latest.point,
+            value=latest.value,
+            gap=latest.gap,
+            n_iter=self.first.n_iter + self.second.n_iter,
+            reason=reason,
+        )
 
 
 @dataclass(frozen=True)
@@ -63,30 +74,25 @@ class OptimizerChain(Generic[A, B]):
         self, state: OptimizerChainState[A, B], evaluation: Evaluation
     ) -> OptimizerChainState[A, B]:
         """Pass the evaluation to the active optimizer, and switch to the second when it is due."""
-        first = state.first
-        second = state.second
-        is_second = state.is_second
-        current: OptimizerState
-        if is_second:
-            current = second = self.second.tell(second, evaluation)
-            is_cut_short = first.reason == MAX_ITER and not second.gap <= self.tol
-            reason = MAX_ITER if second.reason and is_cut_short else second.reason
-        else:
-            current = first = self.first.tell(first, evaluation)
-            is_second = first.reason in self.after and not first.gap <= self.tol
-            reason = "" if is_second else first.reason
-            if is_second:
-                second = self.second.start(first.point)
-                if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
-                    switched = replace(state, first=first, second=second, is_second=True)
-                    return self.tell(switched, evaluation)
-        return OptimizerChainState(
-            current.point,
-            value=current.value,
-            gap=current.gap,
-            n_iter=first.n_iter + second.n_iter,
-            reason=reason,
-            first=first,
-            second=second,
-            is_second=is_second,
+        if state.is_second:
+            return self._tell_second(state, evaluation)
+        first = self.first.tell(state.first, evaluation)
+        if first.reason not in self.after or first.gap <= self.tol:
+            return replace(state, first=first).with_progress_of(first, reason=first.reason)
+
+        switched = replace(
+            state, first=first, second=self.second.start(first.point), is_second=True
         )
+        if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
+            return self._tell_second(switched, evaluation)
+        return switched.with_progress_of(first, reason="")
+
+    def _tell_second(
+        self, state: OptimizerChainState[A, B], evaluation: Evaluation
+    ) -> OptimizerChainState[A, B]:
+        second = self.second.tell(state.second, evaluation)
+        is_certified = second.gap <= self.tol
+        reason = second.reason
+        if reason and not is_certified and state.first.reason == MAX_ITER:
+            reason = MAX_ITER
+        return replace(state, second=second).with_progress_of(second, reason=reason)

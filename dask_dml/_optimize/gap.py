@@ -24,6 +24,7 @@ import scipy.linalg
 import scipy.optimize
 from numpy.typing import NDArray
 
+from dask_dml._optimize.l1_quadratic import GRADIENT_RTOL, soft_threshold
 from dask_dml._optimize.protocol import ROUNDING, Evaluation, Goal
 from dask_dml._utils.typing import Array
 
@@ -36,6 +37,8 @@ _COLLINEAR = 1e-10
 # Collinear features create directions without curvature. Along such a direction, the squared slope
 # of the objective is at most this fraction of its value. A steeper slope must have another cause.
 _MAX_COLLINEAR_SLOPE2 = 1e-10
+_MIN_RECIPROCAL_CONDITION = 1e-13  # below this, a Cholesky factor is too inaccurate to use
+_MIN_CURVATURE = 1e-15  # assumed along the directions of almost collinear features
 
 
 class NewtonStep(NamedTuple):
@@ -46,6 +49,11 @@ class NewtonStep(NamedTuple):
     gap: float  # upper bound on (value - optimum) before the step; inf if none is known
     gap_after: float  # the same bound after the full step
 
+    @property
+    def decrease(self) -> float:
+        """How much the step lowers the quadratic approximation of the objective."""
+        return 0.5 * self.decrement2
+
 
 def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) -> NewtonStep:
     """Compute the Newton step, and bound the optimality gap before and after it.
@@ -53,45 +61,58 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
     `evaluation` must include the Hessian. See `newton_direction` for `point`.
     """
     assert evaluation.hessian is not None
-    hessian = evaluation.hessian
-    concordance = goal.self_concordance
-    direction, rounding = newton_direction(evaluation, concordance == 0.0, point, goal.norm_weights)
+    direction, rounding = newton_direction(evaluation, goal.is_quadratic, point, goal.norm_weights)
     decrement2 = max(float(-(evaluation.gradient @ direction)), 0.0)
-    if concordance == 0.0:
-        return NewtonStep(direction, decrement2, 0.5 * decrement2 + rounding, rounding)
-    if not np.isfinite(concordance):
+    if goal.is_quadratic:
+        gap = 0.5 * decrement2 + rounding
+        gap_after = rounding
+    elif np.isfinite(goal.self_concordance):
+        gap, gap_after = _bound_by_concordance(evaluation.hessian, direction, decrement2, goal)
+        gap = min(gap + rounding, penalized_gap(evaluation, goal))
+        gap_after += rounding
+    else:
         # The loss has no continuous second derivative, so only the penalty can bound the gap.
-        bound = _strong_gap(evaluation.gradient, goal.convexity)
-        return NewtonStep(direction, decrement2, bound, np.inf)
-    by_penalty = penalized_gap(evaluation, goal)
-    extent = np.tile(goal.row_extent, len(hessian) // len(goal.row_extent))
-    # `extent` bounds the absolute value of each feature, and the Hessian is divided by it below.
-    # Raise its very small entries, so that the scaled Hessian's eigenvalues stay above rounding
-    # error. The raised entries are still valid upper bounds.
+        gap = _strong_gap(evaluation.gradient, goal.convexity)
+        gap_after = np.inf
+    return NewtonStep(direction, decrement2, gap, gap_after)
+
+
+def _bound_by_concordance(
+    hessian: Array, direction: Array, decrement2: float, goal: Goal
+) -> tuple[float, float]:
+    """Bound the gap before and after a Newton step by self-concordance; inf if that fails.
+
+    The objective's self-concordance constant is ``M = c * sqrt(row_square / least_eigenvalue)``,
+    where c is that of the loss. The bounds need ``M * decrement < 1``.
+    """
+    concordance = goal.self_concordance
+    # The Hessian is divided by `extent`. Raising its tiny entries keeps the scaled eigenvalues
+    # above rounding error, and they remain upper bounds on the features.
+    extent = goal.tile_extent(len(hessian))
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
-    square = bound_row_square(goal)
-    needed = concordance**2 * square * decrement2
+    row_square = bound_row_square(goal)
     change = concordance * bound_score_change(
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
-    if square < len(goal.row_extent):
-        # The Hessian's smallest eigenvalue must normally exceed `needed` to give a bound on the
-        # gap. After a short step, `contracted_gap` can work with a smaller eigenvalue, so lower the
-        # threshold. Only sparse rows get this, as steps on dense rows are rarely short enough.
-        needed *= min(change, 1.0) ** 2
-    least = 0.0
-    # The smallest eigenvalue is at most the smallest diagonal entry. If that entry does not exceed
-    # `needed`, the eigenvalue is too small to bound the gap, so computing it would be wasted.
-    if (np.diagonal(hessian) / extent**2).min() > needed or goal.null is not None:
-        least = bound_least_eigenvalue(hessian, extent, goal.null)
-    if least <= 0.0:
-        return NewtonStep(direction, decrement2, by_penalty, np.inf)
-    M = concordance * np.sqrt(square / least)
+
+    needed_eigenvalue = concordance**2 * row_square * decrement2
+    has_sparse_rows = row_square < len(goal.row_extent)
+    if has_sparse_rows:
+        # After a short step, `contracted_gap` can work with a smaller eigenvalue. Steps on dense
+        # rows are rarely short enough.
+        needed_eigenvalue *= min(change, 1.0) ** 2
+    # The smallest eigenvalue is costly to compute, and is at most the smallest diagonal entry.
+    may_suffice = (np.diagonal(hessian) / extent**2).min() > needed_eigenvalue
+    if not may_suffice and goal.null is None:
+        return np.inf, np.inf
+    least_eigenvalue = bound_least_eigenvalue(hessian, extent, goal.null)
+    if least_eigenvalue <= 0.0:
+        return np.inf, np.inf
+
+    M = concordance * np.sqrt(row_square / least_eigenvalue)
     decrement = np.sqrt(decrement2)
     gap, gap_after = self_concordant_gaps(M * decrement)
-    gap_after = min(gap_after / M**2, contracted_gap(M, decrement, change))
-    gap = min(gap / M**2 + rounding, by_penalty)
-    return NewtonStep(direction, decrement2, gap, gap_after + rounding)
+    return gap / M**2, min(gap_after / M**2, contracted_gap(M, decrement, change))
 
 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
@@ -99,17 +120,15 @@ def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> New
 
     Either gap is nan if it cannot be bounded.
     """
-    value = evaluation.value
-    if goal.self_concordance > 0.0:
-        step = newton_step(evaluation, goal)
-        gap, gap_after = (relative_gap(value, step.gap, bound) for bound in step[2:])
-    else:
+    if goal.is_quadratic:
         step = newton_step(evaluation, goal, point)
-        predicted = value - 0.5 * step.decrement2
-        gap, gap_after = (
-            quadratic_gap(point, evaluation, predicted, absolute_gap, goal)
-            for absolute_gap in step[2:]
-        )
+        predicted = evaluation.value - step.decrease
+        gap = quadratic_gap(point, evaluation, value=predicted, gap=step.gap, goal=goal)
+        gap_after = quadratic_gap(point, evaluation, value=predicted, gap=step.gap_after, goal=goal)
+    else:
+        step = newton_step(evaluation, goal)
+        gap = relative_gap(evaluation.value, step.gap, step.gap)
+        gap_after = relative_gap(evaluation.value, step.gap, step.gap_after)
     return step._replace(gap=gap, gap_after=gap_after)
 
 
@@ -132,35 +151,41 @@ def newton_direction(
     norm = float(np.abs(scaled).sum(axis=0).max())
     solved = _solve_by_cholesky(scaled, norm, gradient)
     if solved is not None:
-        solution, least = solved
-        return -solution / root, _rounding_gap(norm, solution, least)
-    values, vectors = scipy.linalg.eigh(scaled)
+        solution, least_eigenvalue = solved
+        return -solution / root, _rounding_gap(norm, solution, least_eigenvalue)
+
+    # The Hessian is singular, so solve only in the directions that have curvature.
+    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
     # Eigenvalues below this fraction of the largest one are rounding errors, or come from features
     # that differ only in their last digits.
-    tolerance = len(values) * _EPS * 16.0
-    steep = values > tolerance * values[-1]
-    flat = vectors[:, ~steep]
-    basis = vectors[:, steep]
-    solution = basis @ ((basis.T @ gradient) / values[steep])
-    slope = flat.T @ gradient
+    tolerance = len(eigenvalues) * _EPS * 16.0
+    is_curved = eigenvalues > tolerance * eigenvalues[-1]
+    flat_basis = eigenvectors[:, ~is_curved]
+    curved_basis = eigenvectors[:, is_curved]
+    solution = curved_basis @ ((curved_basis.T @ gradient) / eigenvalues[is_curved])
+
+    flat_slope = flat_basis.T @ gradient
     noise = 4.0 * _NOISE * norm
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
-    if np.linalg.norm(slope) > noise:
-        if not is_quadratic and slope @ slope > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
+    if np.linalg.norm(flat_slope) > noise:
+        slope2 = float(flat_slope @ flat_slope)
+        if not is_quadratic and slope2 > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
             # The objective slopes along a direction without curvature. This happens far from the
             # optimum, where the loss of a badly misclassified row is almost linear. Take a Polyak
             # step along that direction, with zero as the lower bound on the objective. The test
             # above excludes tiny slopes: they come from nearly collinear features, and the step
             # would give huge coefficients.
-            solution = solution + flat @ slope * (evaluation.value / float(slope @ slope))
+            solution = solution + flat_basis @ flat_slope * (evaluation.value / slope2)
         return -solution / root, np.inf
-    null = np.where(np.abs(flat) > tolerance, flat, 0.0) / root[:, None]
+
+    # The objective is constant in the flat directions, so it has many minimizers.
+    null = np.where(np.abs(flat_basis) > tolerance, flat_basis, 0.0) / root[:, None]
     direction = _minimize_norm(-solution / root, null, point, norm_weights)
-    gap = _rounding_gap(norm, solution, float(values[steep].min(initial=np.inf)))
+    gap = _rounding_gap(norm, solution, float(eigenvalues[is_curved].min(initial=np.inf)))
     if is_quadratic:
         # A slope below the rounding noise may still be real, if features are almost but not exactly
-        # collinear. Add the decrease that it could give, assuming a curvature of at least 1e-15.
-        gap += noise**2 / (2.0 * 1e-15)
+        # collinear. Add the decrease that it could give.
+        gap += noise**2 / (2.0 * _MIN_CURVATURE)
     return direction, gap
 
 
@@ -201,7 +226,7 @@ def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array
     except scipy.linalg.LinAlgError:
         return None
     reciprocal_condition, _ = scipy.linalg.lapack.dpocon(factor, norm, uplo="L")
-    if reciprocal_condition < 1e-13:
+    if reciprocal_condition < _MIN_RECIPROCAL_CONDITION:
         return None
     solution = np.asarray(scipy.linalg.cho_solve((factor, True), vector))
     return solution, float(reciprocal_condition) * norm
@@ -219,9 +244,9 @@ def quadratic_gap(
     Returns nan if `gap` is not finite, or if `value` is below the rounding error of
     `evaluation.value`. In the latter case, another evaluation after the step provides the bound.
     """
-    predictions = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
-    errors = len(point) * (4.0 * _EPS) ** 2 * (goal.target_square + predictions)
-    if evaluation.value <= errors:
+    prediction_square = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
+    rounding_loss = len(point) * (4.0 * _EPS) ** 2 * (goal.target_square + prediction_square)
+    if evaluation.value <= rounding_loss:
         # In a perfect fit all residuals are rounding errors.
         return 2.0 * ROUNDING
     if not np.isfinite(gap) or is_unresolved(value, evaluation.value):
@@ -261,7 +286,8 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
     if not np.isfinite(gap_after):
         return np.nan
     size = max(abs(value) - gap, ROUNDING * abs(value))
-    return min(gap_after / size, 1.0) + 2.0 * ROUNDING if size > 0.0 else 2.0 * ROUNDING
+    relative = min(gap_after / size, 1.0) if size > 0.0 else 0.0
+    return relative + 2.0 * ROUNDING
 
 
 def _strong_gap(gradient: Array, convexity: Array) -> float:
@@ -297,6 +323,9 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     `evaluation` must include the Hessian of all rows, and the self-concordance constant must be
     finite. The bound is inf if other coordinates are unpenalized too, or if the intercepts are far
     from their optimum.
+
+    It adds what the intercepts alone can gain, bounded by self-concordance, and what the other
+    coefficients can gain after that, bounded by strong convexity. `docs/solvers.md` derives it.
     """
     hessian = cast("Array", evaluation.hessian)
     gradient = evaluation.gradient
@@ -306,40 +335,46 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     if not is_free.any():
         return _strong_gap(gradient, convexity)
     n_terms = len(goal.row_extent)
-    if not np.array_equal(np.flatnonzero(is_free), np.arange(n_terms - 1, len(gradient), n_terms)):
+    intercepts = np.arange(n_terms - 1, len(gradient), n_terms)
+    if not np.array_equal(np.flatnonzero(is_free), intercepts):
         return np.inf
-    intercept_hessian = hessian[np.ix_(is_free, is_free)]
-    cross_terms = hessian[np.ix_(is_penalized, is_free)]
-    values, vectors = scipy.linalg.eigh(intercept_hessian)
-    # The intercept of a class with zero weight diverges, which leaves a direction with almost no
-    # curvature. Such directions are handled separately. `beyond` bounds how much the objective can
-    # decrease along them.
-    is_far = values <= 1e-11 * values[-1]
-    slopes = np.abs(vectors[:, is_far].T @ gradient[is_free])
+
+    # 1. The intercept of a class with zero weight diverges, in a direction without curvature.
+    eigenvalues, eigenvectors = scipy.linalg.eigh(hessian[np.ix_(is_free, is_free)])
+    is_flat = eigenvalues <= 1e-11 * eigenvalues[-1]
+    if is_flat.all():
+        return np.inf
     extent = float(goal.row_extent[-1])
-    beyond = float(np.sum(slopes / extent + 2.0 * values[is_far] / extent**2))
-    values = values[~is_far]
-    vectors = vectors[:, ~is_far]
-    if not len(values):
+    flat_slopes = np.abs(eigenvectors[:, is_flat].T @ gradient[is_free])
+    flat_gap = float(np.sum(flat_slopes / extent + 2.0 * eigenvalues[is_flat] / extent**2))
+
+    # 2. In the other directions of the intercepts, the Newton decrement bounds the gain.
+    curvatures = eigenvalues[~is_flat]
+    whitening = eigenvectors[:, ~is_flat] / np.sqrt(curvatures)
+    intercept_slope = whitening.T @ gradient[is_free]
+    M = goal.self_concordance * extent / float(np.sqrt(curvatures[0]))
+    scaled_decrement = M * float(np.linalg.norm(intercept_slope))
+    if not scaled_decrement < 1.0:
         return np.inf
-    root = vectors / np.sqrt(values)
-    slope = root.T @ gradient[is_free]
-    M = goal.self_concordance * extent / float(np.sqrt(values[0]))
-    a = M * float(np.linalg.norm(slope))
-    if not a < 1.0:
-        return np.inf
-    weight = np.sqrt(convexity[is_penalized])
-    whitened = (cross_terms @ root) / weight[:, None]
-    row = float(np.linalg.norm(goal.row_extent[:-1] / weight[: n_terms - 1]))
-    r = -float(np.log1p(-a))
-    # For small r, ``expm1(r) - r`` suffers from cancellation, so use its series. The factor
-    # ``1 + r`` covers the omitted terms.
-    curved = 0.5 * r**2 * (1.0 + r) if r < 1e-2 else float(np.expm1(r)) - r
-    bent = float(np.linalg.norm(whitened)) / M + goal.self_concordance * row / M**2
-    gradient_norm = (
-        float(np.linalg.norm(gradient[is_penalized] / weight - whitened @ slope)) + bent * curved
-    )
-    return self_concordant_gaps(a)[0] / M**2 + 0.5 * gradient_norm**2 + beyond
+    intercept_gap = self_concordant_gaps(scaled_decrement)[0] / M**2
+
+    # 3. The coefficients' gradient at the best intercepts is a linear prediction plus its error.
+    penalty_root = np.sqrt(convexity[is_penalized])
+    coupling = (hessian[np.ix_(is_penalized, is_free)] @ whitening) / penalty_root[:, None]
+    predicted_gradient = gradient[is_penalized] / penalty_root - coupling @ intercept_slope
+    row_norm = float(np.linalg.norm(goal.row_extent[:-1] / penalty_root[: n_terms - 1]))
+    sensitivity = float(np.linalg.norm(coupling)) / M + goal.self_concordance * row_norm / M**2
+    distance = -float(np.log1p(-scaled_decrement))
+    error = sensitivity * _bound_exp_remainder(distance)
+    gradient_norm = float(np.linalg.norm(predicted_gradient)) + error
+    return intercept_gap + 0.5 * gradient_norm**2 + flat_gap
+
+
+def _bound_exp_remainder(r: float) -> float:
+    """Return ``exp(r) - 1 - r``, or a close upper bound where that suffers from cancellation."""
+    if r < 1e-2:
+        return 0.5 * r**2 * (1.0 + r)
+    return float(np.expm1(r)) - r
 
 
 def self_concordant_gaps(a: float) -> tuple[float, float]:
@@ -378,11 +413,13 @@ def bound_score_change(
     The change is measured by the Euclidean norm over the K outputs. See `Goal` for the other
     arguments.
     """
-    size = np.abs(direction).reshape(-1, len(row_extent))
+    moves = np.abs(direction).reshape(-1, len(row_extent))
     if n_stored is None or n_stored >= len(row_extent):
-        return float(np.linalg.norm(size @ row_extent))
-    most = np.sort(size * row_extent, axis=1)[:, -n_stored:].sum(axis=1)
-    return float(np.linalg.norm(most + (size * implied_extent).sum(axis=1)))
+        return float(np.linalg.norm(moves @ row_extent))
+    # At worst, a sparse row stores the features whose coefficients have the largest effect.
+    by_stored = np.sort(moves * row_extent, axis=1)[:, -n_stored:].sum(axis=1)
+    by_zeros = (moves * implied_extent).sum(axis=1)
+    return float(np.linalg.norm(by_stored + by_zeros))
 
 
 def contracted_gap(M: float, decrement: float, change: float) -> float:
@@ -394,13 +431,18 @@ def contracted_gap(M: float, decrement: float, change: float) -> float:
     """
     if not change < 10.0:
         return np.inf
-    half = float(np.exp(0.5 * change))
-    # For a small `change`, ``expm1(change) - change`` suffers from cancellation, so use the series
-    # `short`. Its last term divides by 11 instead of 12, which covers the omitted terms.
-    short = 0.5 * change * (1.0 + change / 3.0 + change**2 / 11.0)
-    factor = short if change < 1e-2 else (float(np.expm1(change)) - change) / change
-    gap, _ = self_concordant_gaps(M * half * half * factor * decrement)
-    return gap / (M * half) ** 2
+    # The step multiplies the gradient's norm by at most `contraction`.
+    if change < 1e-2:
+        # The closed form suffers from cancellation, so use its series. Dividing the last term by 11
+        # instead of 12 covers the omitted terms.
+        contraction = 0.5 * change * (1.0 + change / 3.0 + change**2 / 11.0)
+    else:
+        contraction = (float(np.expm1(change)) - change) / change
+    # Measured with the Hessian after the step, M and that norm each grow by at most this factor.
+    growth = float(np.exp(0.5 * change))
+    M_after = M * growth
+    gap, _ = self_concordant_gaps(M_after * growth * contraction * decrement)
+    return gap / M_after**2
 
 
 def bound_decrease(
@@ -416,44 +458,41 @@ def bound_decrease(
 
     The result is inf if a coordinate has a nonzero gradient but neither an L1 nor an L2 penalty.
     """
-    is_curved = convexity > 0.0
-    is_weighted = l1_weights > 0.0
-    bounds = [
-        _bound_by_convexity(point, gradient, l1_weights, convexity, curved)
-        + _bound_by_scaling(point, gradient, l1_weights, ceiling, ~curved)
-        for curved in (is_curved, is_curved & ~is_weighted)
-    ]
+    has_l2 = convexity > 0.0
+    has_l1 = l1_weights > 0.0
+    bounds = []
+    # Either bound applies to a coordinate that has both penalties, so try both ways.
+    for convex in (has_l2, has_l2 & ~has_l1):
+        rest = ~convex
+        by_convexity = _bound_by_convexity(
+            point[convex], gradient[convex], l1_weights[convex], convexity[convex]
+        )
+        by_scaling = _bound_by_scaling(point[rest], gradient[rest], l1_weights[rest], ceiling)
+        bounds.append(by_convexity + by_scaling)
     return max(min(bounds), 0.0)
 
 
 def _bound_by_convexity(
-    point: Array, gradient: Array, l1_weights: Array, convexity: Array, part: NDArray[np.bool_]
+    point: Array, gradient: Array, l1_weights: Array, convexity: Array
 ) -> float:
-    x = point[part]
-    g = gradient[part]
-    weight = l1_weights[part]
-    P = convexity[part]
-    aim = x - g / P
-    lowest = np.sign(aim) * np.maximum(np.abs(aim) - weight / P, 0.0)
-    step = lowest - x
-    return -float(np.sum(g * step + 0.5 * P * step**2 + weight * (np.abs(lowest) - np.abs(x))))
+    """Return how far the objective could fall if its Hessian were only ``diag(convexity)``."""
+    minimum = soft_threshold(point - gradient / convexity, l1_weights / convexity)
+    step = minimum - point
+    smooth_change = gradient * step + 0.5 * convexity * step**2
+    penalty_change = l1_weights * (np.abs(minimum) - np.abs(point))
+    return -float(np.sum(smooth_change + penalty_change))
 
 
-def _bound_by_scaling(
-    point: Array, gradient: Array, l1_weights: Array, ceiling: float, part: NDArray[np.bool_]
-) -> float:
-    x = point[part]
-    g = gradient[part]
-    weight = l1_weights[part]
-    if not len(x):
+def _bound_by_scaling(point: Array, gradient: Array, l1_weights: Array, ceiling: float) -> float:
+    """Return the duality gap of the gradient, scaled down until it is within the L1 weights."""
+    if not len(point):
         return 0.0
-    is_weighted = weight > 0.0
-    if np.any(g[~is_weighted] != 0.0):
+    has_l1 = l1_weights > 0.0
+    if np.any(gradient[~has_l1] != 0.0):
         return np.inf
-    excess = np.max(np.abs(g[is_weighted]) / weight[is_weighted] - 1.0, initial=0.0)
-    slack = float(np.sum(weight * np.abs(x) + g * x))
-    # The 1e-13 allows for the rounding error of the gradient, relative to the L1 weights.
-    return slack + (float(excess) + 1e-13) * ceiling
+    relative_excess = np.max(np.abs(gradient[has_l1]) / l1_weights[has_l1] - 1.0, initial=0.0)
+    slack = float(np.sum(l1_weights * np.abs(point) + gradient * point))
+    return slack + (float(relative_excess) + GRADIENT_RTOL) * ceiling
 
 
 def null_directions(hessian: Array) -> Array:
@@ -502,6 +541,7 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
     scaled = hessian / extent[:, None] / extent
     rounding = _NOISE * float(np.linalg.norm(scaled))
     if null is not None:
+        # Give the null space a large eigenvalue, so that it cannot have the smallest.
         flat = scipy.linalg.orth(null * extent[:, None])
         scaled += (float(np.diagonal(scaled).max()) or 1.0) * (flat @ flat.T)
     # Estimating the eigenvalue and verifying it with a second Cholesky factorization takes a third

@@ -50,40 +50,40 @@ class GapCertificate(Optimizer[GapCertificateState]):
     name: str = "gap-certificate"
 
     def start(self, point: Array) -> GapCertificateState:
-        d = len(point)
-        f = len(self.free)
+        n_coordinates = len(point)
+        n_free = len(self.free)
         return GapCertificateState(
             point,
             values=np.empty(0),
-            gradients=np.empty((0, d)),
-            offsets=np.empty((0, f)),
-            slopes=np.zeros(f),
-            offset=np.zeros(f),
+            gradients=np.empty((0, n_coordinates)),
+            offsets=np.empty((0, n_free)),
+            slopes=np.zeros(n_free),
+            offset=np.zeros(n_free),
         )
 
     def ask(self, state: GapCertificateState) -> EvaluationSpec:
         """Ask for the gradient at `state.point` first, and then at points with other intercepts."""
-        return EvaluationSpec(state.point + state.offset @ self.free, 1)
+        return EvaluationSpec(state.point + state.offset @ self.free, order=1)
 
     def tell(self, state: GapCertificateState, evaluation: Evaluation) -> GapCertificateState:
         """Bound the gap if the points so far suffice; otherwise choose another point."""
         if not np.isfinite(evaluation.value):
+            # The objective has overflowed, so go most of the way back to the last point.
             nearer = state.offset - 0.7 * (state.offset - state.offsets[-1])
             return replace(state, offset=nearer, radius=0.3 * state.radius)
-        first = not np.isfinite(state.value)
         slopes = self.free @ evaluation.gradient
-        # In solver coordinates the curvature is at most about 1, so the minimum along the free
-        # directions is at least about ``norm(slopes)`` away. Start at twice that distance.
-        radius = 2.0 * float(np.linalg.norm(slopes)) if first else state.radius
-        if float(slopes @ state.slopes) > 0.0:
-            radius *= 2.0
+        if not state.is_evaluated:
+            # In solver coordinates the curvature is at most about 1, so the minimum along the free
+            # directions is at least about ``norm(slopes)`` away. Start at twice that distance.
+            radius = 2.0 * float(np.linalg.norm(slopes))
+            state = replace(state, value=evaluation.value, radius=radius)
+        is_short_of_minimum = float(slopes @ state.slopes) > 0.0
         state = replace(
             state,
-            value=evaluation.value if first else state.value,
             values=np.append(state.values, evaluation.value),
             gradients=np.vstack([state.gradients, evaluation.gradient]),
             offsets=np.vstack([state.offsets, state.offset]),
-            radius=radius,
+            radius=2.0 * state.radius if is_short_of_minimum else state.radius,
         )
         return self._certify(state)
 
@@ -95,21 +95,30 @@ class GapCertificate(Optimizer[GapCertificateState]):
         """
         slopes = state.gradients @ self.free.T
         weights = _minimize_mean(slopes)
-        mean = weights @ slopes
-        size = float(np.linalg.norm(mean))
-        is_flat = size <= 1e-12 * float(np.linalg.norm(slopes, axis=1).max())
+        mean_slope = weights @ slopes
+        norm = float(np.linalg.norm(mean_slope))
+        is_flat = norm <= 1e-12 * float(np.linalg.norm(slopes, axis=1).max())
         if is_flat:
-            value = state.value
-            convexity = self.goal.convexity
-            heights = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
-            gradient = np.where(self.free.any(axis=0), 0.0, weights @ state.gradients)
-            gap = max(value - float(weights @ heights), 0.0)
-            gap += bound_decrease(state.point, gradient, self.l1_weights, convexity, value)
-            state = replace(state, gap=relative_gap(value, gap, gap))
-        if is_flat or len(slopes) >= 20 + 10 * len(self.free):
+            state = replace(state, gap=self._bound_gap(state, slopes, weights))
+        max_points = 20 + 10 * len(self.free)
+        if is_flat or len(slopes) >= max_points:
             return self.goal.check(state, is_exact=True)
-        offset = weights @ state.offsets - state.radius * mean / size
-        return replace(state, slopes=mean, offset=offset)
+        offset = weights @ state.offsets - state.radius * mean_slope / norm
+        return replace(state, slopes=mean_slope, offset=offset)
+
+    def _bound_gap(self, state: GapCertificateState, slopes: Array, weights: Array) -> float:
+        """Bound the relative gap by the weighted mean of the tangents at the evaluated points."""
+        tangents_at_point = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
+        gap = max(state.value - float(weights @ tangents_at_point), 0.0)
+        is_free = self.free.any(axis=0)
+        gap += bound_decrease(
+            state.point,
+            gradient=np.where(is_free, 0.0, weights @ state.gradients),
+            l1_weights=self.l1_weights,
+            convexity=self.goal.convexity,
+            ceiling=state.value,
+        )
+        return relative_gap(state.value, gap, gap)
 
 
 def _minimize_mean(vectors: Array) -> Array:

@@ -18,6 +18,8 @@ from dask_dml._optimize.protocol import (
 )
 from dask_dml._utils.typing import Array
 
+_N_RECENT = 10  # a trial point must improve on the worst of this many accepted points
+
 
 def _check_descent(goal: Goal, state: S, gradient: Array, step: float) -> S:
     """Update the bound on the optimality gap, and stop if another step would gain too little."""
@@ -38,7 +40,7 @@ def _barzilai_borwein_step(moved: Array, change: Array, default: float) -> float
 class GradientDescentState(LineState):
     """State of `GradientDescent`, whose direction is the negative gradient."""
 
-    recent: Array  # objective values at the last ten accepted points
+    recent: Array  # objective values at the last `_N_RECENT` accepted points
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,7 @@ class GradientDescent(Optimizer[GradientDescentState]):
         return GradientDescentState(point, direction=np.zeros_like(point), recent=np.empty(0))
 
     def ask(self, state: GradientDescentState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 1)
+        return EvaluationSpec(state.trial, order=1)
 
     def tell(self, state: GradientDescentState, evaluation: Evaluation) -> GradientDescentState:
         """Accept the trial point and choose the next step size, or backtrack."""
@@ -61,11 +63,11 @@ class GradientDescent(Optimizer[GradientDescentState]):
             return shorter
         gradient = evaluation.gradient
         step = 1.0
-        if np.isfinite(state.value):
+        if state.is_evaluated:
             moved = state.step * state.direction
-            change = gradient + state.direction
-            step = _barzilai_borwein_step(moved, change, 2.0 * state.step)
-        recent = np.append(state.recent, evaluation.value)[-10:]
+            change = gradient + state.direction  # `direction` is minus the previous gradient
+            step = _barzilai_borwein_step(moved, change, default=2.0 * state.step)
+        recent = np.append(state.recent, evaluation.value)[-_N_RECENT:]
         accepted = state.accept(state.trial, evaluation.value, recent=recent)
         accepted = accepted.with_direction(-gradient, -float(gradient @ gradient), step)
         return _check_descent(self.goal, accepted, gradient, step)

@@ -2,12 +2,65 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 import scipy.linalg
+from numpy.typing import NDArray
 
 from dask_dml._utils.typing import Array
 
 GRADIENT_RTOL = 1e-13  # rounding error of a gradient, relative to its largest summand
+_MIN_JOINING = 20  # the working set may always grow by this many coordinates at once
+_MAX_SOLVES = 200  # on one working set
+# Between two linear solves, coordinate descent stops after this many sweeps or at this tolerance.
+_MAX_SWEEPS = 10
+_SWEEP_RTOL = 1e-4
+
+
+def soft_threshold(values: Array, thresholds: Array) -> Array:
+    """Move each value towards zero by its threshold, but not past zero."""
+    return np.asarray(np.sign(values) * np.maximum(np.abs(values) - thresholds, 0.0))
+
+
+def l1_change(l1_weights: Array, start: Array, end: Array) -> float:
+    """Return how much the L1 penalty grows from `start` to `end`."""
+    return float(l1_weights @ (np.abs(end) - np.abs(start)))
+
+
+def select_worst(candidates: NDArray[np.intp], excess: Array, count: int) -> NDArray[np.intp]:
+    """Return the `count` candidate coordinates whose `excess_over_weights` is largest."""
+    return candidates[np.argsort(-excess[candidates], kind="stable")[:count]]
+
+
+class _L1Quadratic(NamedTuple):
+    """The function that `minimize_model` minimizes."""
+
+    hessian: Array
+    linear: Array
+    l1_weights: Array
+    negative_weights: Array
+
+    def restrict(self, coordinates: NDArray[np.intp]) -> _L1Quadratic:
+        """Return the function of some coordinates, with all others at zero."""
+        return _L1Quadratic(
+            self.hessian[np.ix_(coordinates, coordinates)],
+            self.linear[coordinates],
+            self.l1_weights[coordinates],
+            self.negative_weights[coordinates],
+        )
+
+    def gradient(self, point: Array) -> Array:
+        """Return the gradient of the smooth part."""
+        return self.hessian @ point + self.linear
+
+    def gradient_rounding(self, point: Array) -> Array:
+        """Bound the rounding error of a subgradient, using ``|H_ij| <= sqrt(H_ii * H_jj)``."""
+        root = np.sqrt(np.maximum(np.diagonal(self.hessian), 0.0))
+        magnitude: Array = (
+            np.abs(self.linear) + self.l1_weights + root * float(root @ np.abs(point))
+        )
+        return GRADIENT_RTOL * magnitude
 
 
 def excess_over_weights(gradient: Array, l1_weights: Array, negative_weights: Array) -> Array:
@@ -26,10 +79,10 @@ def least_subgradient(
     `gradient` is the gradient of the smooth function. `negative_weights` holds the L1 weights for
     negative values, if they differ from `l1_weights`.
     """
-    inside = gradient - np.clip(
-        gradient, -l1_weights, l1_weights if negative_weights is None else negative_weights
-    )
-    return np.where(point != 0.0, gradient + l1_weights * np.sign(point), inside)
+    if negative_weights is None:
+        negative_weights = l1_weights
+    at_zero = gradient - np.clip(gradient, -l1_weights, negative_weights)
+    return np.where(point != 0.0, gradient + l1_weights * np.sign(point), at_zero)
 
 
 def minimize_model(
@@ -45,108 +98,102 @@ def minimize_model(
     optimality conditions the most. `negative_weights` holds the L1 weights for negative values, if
     they differ from `l1_weights`; an infinite weight constrains its coordinate to be non-negative.
     """
-    negative_weights = l1_weights if negative_weights is None else negative_weights
-    root = np.sqrt(np.maximum(np.diagonal(hessian), 0.0))
-    usable = root > 0.0
-    point = np.where(usable, start, 0.0)
-    working = usable & ((point != 0.0) | (negative_weights == 0.0))
-    gradient = hessian @ point + linear
+    if negative_weights is None:
+        negative_weights = l1_weights
+    model = _L1Quadratic(hessian, linear, l1_weights, negative_weights)
+    has_curvature = np.diagonal(hessian) > 0.0
+    point = np.where(has_curvature, start, 0.0)
+    is_working = has_curvature & ((point != 0.0) | (negative_weights == 0.0))
+    gradient = model.gradient(point)
     while True:
-        active = np.flatnonzero(working)
-        if len(active):
-            part = np.ix_(active, active)
-            weights = l1_weights[active], negative_weights[active]
-            point[active] = _minimize_working_set(
-                hessian[part], linear[active], *weights, point[active]
-            )
-            gradient = point[active] @ hessian[active] + linear
+        working = np.flatnonzero(is_working)
+        if len(working):
+            point[working] = _minimize_working_set(model.restrict(working), point[working])
+            gradient = point[working] @ hessian[working] + linear
+
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
-        excess = np.where(working | ~usable, -np.inf, excess)
-        size = np.abs(linear) + l1_weights + root * float(root @ np.abs(point))
-        joining = np.flatnonzero(excess > GRADIENT_RTOL * size)
-        if not len(joining):
+        is_violated = excess > model.gradient_rounding(point)
+        candidates = np.flatnonzero(is_violated & has_curvature & ~is_working)
+        if not len(candidates):
             return point
-        max_new = max(20, 2 * len(active))
-        working[joining[np.argsort(-excess[joining], kind="stable")[:max_new]]] = True
+        max_joining = max(_MIN_JOINING, 2 * len(working))
+        is_working[select_worst(candidates, excess, max_joining)] = True
 
 
-def _minimize_working_set(
-    hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, start: Array
-) -> Array:
+def _minimize_working_set(model: _L1Quadratic, start: Array) -> Array:
     """Identify the signs by coordinate descent, then get the exact values from a linear solve."""
     point = start.copy()
-    root = np.sqrt(np.diagonal(hessian))
-    size = np.abs(linear) + l1_weights
-    exact = point
-    signs = np.full(len(point), np.nan)
-    for _ in range(200):
-        gradient = hessian @ point + linear
-        for _ in range(10):
-            change = _sweep(hessian, l1_weights, negative_weights, point, gradient)
-            if change <= 1e-4 * float(np.max(root * np.abs(point))):
+    root = np.sqrt(np.diagonal(model.hessian))
+    last_solution = None
+    for _ in range(_MAX_SOLVES):
+        gradient = model.gradient(point)
+        for _ in range(_MAX_SWEEPS):
+            change = _sweep(model, point, gradient)
+            if change <= _SWEEP_RTOL * float(np.max(root * np.abs(point))):
                 break
-        if np.array_equal(signs, np.sign(point)):
-            return exact
-        point = _solve_with_signs(hessian, linear, l1_weights, negative_weights, point)
-        violation = np.abs(
-            least_subgradient(point, hessian @ point + linear, l1_weights, negative_weights)
+        if last_solution is not None and np.array_equal(np.sign(last_solution), np.sign(point)):
+            return last_solution
+
+        point = _solve_with_signs(model, point)
+        subgradient = least_subgradient(
+            point, model.gradient(point), model.l1_weights, model.negative_weights
         )
-        if np.all(violation <= GRADIENT_RTOL * (size + root * float(root @ np.abs(point)))):
+        if np.all(np.abs(subgradient) <= model.gradient_rounding(point)):
             return point
-        exact = point.copy()
-        signs = np.sign(point)
+        last_solution = point.copy()
     return point
 
 
-def _sweep(
-    hessian: Array, l1_weights: Array, negative_weights: Array, point: Array, gradient: Array
-) -> float:
+def _sweep(model: _L1Quadratic, point: Array, gradient: Array) -> float:
     """Do one sweep of coordinate descent, updating `point` and `gradient` in place.
 
     Returns the largest change in a coordinate, measured as ``|change| * sqrt(hessian[j, j])``.
     """
-    largest = 0.0
+    hessian, _, l1_weights, negative_weights = model
+    largest_square = 0.0
     diagonal = np.diagonal(hessian).tolist()
     # Python floats are three times as fast as NumPy scalars in this loop.
     weights = zip(diagonal, l1_weights.tolist(), negative_weights.tolist(), strict=True)
     for j, (curvature, weight, negative_weight) in enumerate(weights):
         old = point.item(j)
-        wanted = curvature * old - gradient.item(j)
-        if wanted > weight:
-            new = (wanted - weight) / curvature
-        elif wanted < -negative_weight:
-            new = (wanted + negative_weight) / curvature
+        pull = curvature * old - gradient.item(j)  # minus the gradient if point[j] were zero
+        if pull > weight:
+            new = (pull - weight) / curvature
+        elif pull < -negative_weight:
+            new = (pull + negative_weight) / curvature
         else:
             new = 0.0
         if new != old:
             gradient += (new - old) * hessian[j]
             point[j] = new
-            largest = max(largest, (new - old) ** 2 * curvature)
-    return float(np.sqrt(largest))
+            largest_square = max(largest_square, (new - old) ** 2 * curvature)
+    return float(np.sqrt(largest_square))
 
 
-def _solve_with_signs(
-    hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, point: Array
-) -> Array:
+def _solve_with_signs(model: _L1Quadratic, point: Array) -> Array:
     """Minimize over the nonzero coordinates while keeping their signs fixed.
 
     A coordinate that would change sign is set to zero, and the solve is repeated without it.
     """
     point = point.copy()
-    while len(support := np.flatnonzero(point)):
-        here = point[support]
-        weight = l1_weights[support]
-        wanted = _solve(hessian[np.ix_(support, support)], linear[support], weight * np.sign(here))
-        crosses = (negative_weights[support] > 0.0) & (np.sign(wanted) != np.sign(here))
+    while point.any():
+        support = np.flatnonzero(point)
+        current = point[support]
+        restricted = model.restrict(support)
+        solution = _solve(
+            restricted.hessian, restricted.linear, restricted.l1_weights * np.sign(current)
+        )
+        crosses = (restricted.negative_weights > 0.0) & (np.sign(solution) != np.sign(current))
         if not crosses.any():
-            point[support] = wanted
+            point[support] = solution
             return point
-        # Move towards `wanted` only until the first coordinate reaches zero. The objective
+        # Move towards `solution` only until the first coordinate reaches zero. The objective
         # decreases along that segment, because no sign changes on it.
-        fraction = here[crosses] / (here[crosses] - wanted[crosses])
-        first = float(fraction.min())
-        point[support] = here + first * (wanted - here)
-        point[support[np.flatnonzero(crosses)[fraction <= first]]] = 0.0
+        steps_to_zero = current[crosses] / (current[crosses] - solution[crosses])
+        step = float(steps_to_zero.min())
+        point[support] = current + step * (solution - current)
+        crossing = support[crosses]
+        point[crossing[steps_to_zero <= step]] = 0.0
     return point
 
 

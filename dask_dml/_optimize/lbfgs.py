@@ -45,11 +45,11 @@ _MIN_PAIRS_FOR_CONDITION = 5
 _CONDITION_SLACK = 3.0
 
 
-def _check(goal: Goal, state: W, obstacle: str = "") -> W:
+def _check_stopping(goal: Goal, state: W, obstacle: str = "") -> W:
     """Update the bound on the optimality gap, and stop if the predicted decrease is small."""
     value = state.value
     gradient = state.gradient
-    expected = -0.5 * state.slope
+    expected = state.predicted_decrease
     is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected, goal)
     state = replace(state, gap=gradient_gap(value, gradient, goal))
     return goal.check(state, expected, state.size, is_exact=is_exact, obstacle=obstacle)
@@ -80,39 +80,46 @@ class LBFGS(Optimizer[WolfeState]):
         return WolfeState.at(point, fraction=self.fractions[0])
 
     def ask(self, state: WolfeState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 1, state.fraction)
+        return EvaluationSpec(state.trial, order=1, fraction=state.fraction)
 
     def tell(self, state: WolfeState, evaluation: Evaluation) -> WolfeState:
         """Accept the trial point and choose the next direction, or continue the line search."""
-        if self.goal.self_concordance == 0.0:
+        if self.goal.is_quadratic:
             state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
-            is_over = retry.reason and state.fraction < 1.0
-            return self._start_next_stage(state) if is_over else retry
+            if retry.reason and state.fraction < 1.0:
+                return self._start_next_stage(state)
+            return retry
         return self._choose_direction(state.accept_pair(evaluation, state.step * state.direction))
 
     def _choose_direction(self, state: WolfeState) -> WolfeState:
         """Choose the next direction at an accepted point, or stop."""
 
-        def scale(alpha: Array, vector: Array) -> Array:
+        def apply_initial(alpha: Array, vector: Array) -> Array:
+            """Apply the preconditioner, scaled to match the curvature along the last step."""
             vector = self._precondition(vector)
             if not len(alpha):
                 return vector
-            last = state.changes[-1]
-            return vector / (float(last @ self._precondition(last)) / float(state.steps[-1] @ last))
+            change = state.changes[-1]
+            curvature = float(change @ self._precondition(change)) / float(state.steps[-1] @ change)
+            return vector / curvature
 
-        state = state.start_line(state.compute_direction(scale))
+        state = state.start_line(state.compute_direction(apply_initial))
         obstacle = ILL_CONDITIONED if self._is_ill_conditioned(state) else ""
         if state.fraction == 1.0:
-            return _check(self.goal, state, obstacle)
-        expected = -0.5 * state.slope
-        size = state.size
-        is_known = len(state.steps) >= _MIN_PAIRS_FOR_CONDITION or np.isinf(self.max_condition)
-        error = subsample_tolerance(len(state.point), state.fraction * self.n_rows)
-        is_solved = is_known and expected <= max(self.goal.tol, error) * size
-        if (is_solved or is_negligible(size, expected)) and not obstacle:
+            return _check_stopping(self.goal, state, obstacle)
+        if not obstacle and self._is_subsample_solved(state):
             return self._start_next_stage(state)
         return self.goal.check(state, obstacle=obstacle)
+
+    def _is_subsample_solved(self, state: WolfeState) -> bool:
+        if is_negligible(state.size, state.predicted_decrease):
+            return True
+        needs_condition_number = np.isfinite(self.max_condition)
+        if needs_condition_number and len(state.steps) < _MIN_PAIRS_FOR_CONDITION:
+            return False
+        tol = subsample_tolerance(len(state.point), state.fraction * self.n_rows)
+        return state.predicted_decrease <= max(self.goal.tol, tol) * state.size
 
     def _precondition(self, gradient: Array) -> Array:
         """Apply `preconditioner`, or else return the step that centered features would give.
@@ -133,7 +140,7 @@ class LBFGS(Optimizer[WolfeState]):
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
         # Keep the L-BFGS history, because a larger sample has about the same Hessian.
-        fraction = min(s for s in self.fractions if s > state.fraction)
+        fraction = state.next_fraction(self.fractions)
         zero = np.zeros_like(state.point)
         return replace(state, fraction=fraction, value=np.inf, direction=zero, n_trials=0)
 
@@ -171,6 +178,11 @@ class BlockNewtonState(WolfeState):
     # after the preconditioner was last recomputed.
     quality: float = 1.0
 
+    @property
+    def renews_preconditioner(self) -> bool:
+        """Whether the preconditioner is recomputed at the trial point."""
+        return not np.isfinite(self.traveled)
+
 
 @dataclass(frozen=True)
 class BlockNewton(Optimizer[BlockNewtonState]):
@@ -186,15 +198,15 @@ class BlockNewton(Optimizer[BlockNewtonState]):
     def ask(self, state: BlockNewtonState) -> EvaluationSpec:
         """Ask for the preconditioned gradient at the next trial point."""
         return EvaluationSpec(
-            state.trial, 1, preconditioner_point=self._preconditioner_point(state)
+            state.trial, order=1, preconditioner_point=self._preconditioner_point(state)
         )
 
     def _preconditioner_point(self, state: BlockNewtonState) -> Array:
-        return state.preconditioner_point if np.isfinite(state.traveled) else state.trial
+        return state.trial if state.renews_preconditioner else state.preconditioner_point
 
     def tell(self, state: BlockNewtonState, evaluation: Evaluation) -> BlockNewtonState:
         """Accept the trial point and choose the next direction, or continue the line search."""
-        if self.goal.self_concordance == 0.0:
+        if self.goal.is_quadratic:
             state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
             return retry
@@ -206,15 +218,16 @@ class BlockNewton(Optimizer[BlockNewtonState]):
             preconditioner_point=self._preconditioner_point(state),
         )
         expected_without_pairs = 0.0
-        if np.isfinite(state.value) and not len(state.steps):
-            expected_without_pairs = -0.5 * state.slope
-            model = expected_without_pairs * state.step * (2.0 - state.step)
-            accepted = replace(accepted, quality=(state.value - accepted.value) / model)
+        if state.is_evaluated and not len(state.steps):
+            expected_without_pairs = state.predicted_decrease
+            # At step size t, a quadratic falls by t (2 - t) times as much as at the full step.
+            expected_at_step = expected_without_pairs * state.step * (2.0 - state.step)
+            accepted = replace(accepted, quality=(state.value - accepted.value) / expected_at_step)
         return self._choose_direction(self._update_pairs(accepted, state), expected_without_pairs)
 
     def _update_pairs(self, state: BlockNewtonState, last: BlockNewtonState) -> BlockNewtonState:
         """Add the last step to the L-BFGS history, or clear it if the preconditioner is new."""
-        if not np.isfinite(last.traveled):
+        if last.renews_preconditioner:
             empty = np.empty((0, len(state.point)))
             return replace(
                 state, steps=empty, changes=empty, preconditioned_changes=empty, traveled=0.0
@@ -242,21 +255,34 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         """
 
         def precondition(alpha: Array, vector: Array) -> Array:
+            # Only the workers can apply the preconditioner. It is linear, so combine their results.
             vector = cast("Array", state.preconditioned) - alpha @ state.preconditioned_changes
             if not len(alpha):
                 return vector
-            last = state.changes[-1]
-            length = float(last @ state.preconditioned_changes[-1])
-            return vector * (float(state.steps[-1] @ last) / length)
+            change = state.changes[-1]
+            squared_norm = float(change @ state.preconditioned_changes[-1])
+            return vector * (float(state.steps[-1] @ change) / squared_norm)
 
         state = state.start_line(state.compute_direction(precondition))
-        expected = -0.5 * state.slope
-        traveled = state.traveled
-        distance = traveled + float(np.sqrt(max(2.0 * expected, 0.0)))
-        is_useful = state.quality >= 0.5 or len(state.steps) >= max_pairs(len(state.point))
-        is_far = is_useful and distance**2 > 0.1 * abs(state.value)
-        is_accurate = expected < 0.1 * expected_without_pairs
-        if self.goal.self_concordance > 0.0 and (is_far or is_accurate):
-            traveled = np.inf
-        step = full_step(state.value, state.slope)
-        return _check(self.goal, replace(state, step=step, traveled=traveled))
+        if self._should_renew_preconditioner(state, expected_without_pairs):
+            state = replace(state, traveled=np.inf)
+        return _check_stopping(self.goal, replace(state, step=full_step(state.value, state.slope)))
+
+    def _should_renew_preconditioner(
+        self, state: BlockNewtonState, expected_without_pairs: float
+    ) -> bool:
+        """Whether a new preconditioner is worth the loss of the L-BFGS history.
+
+        It is if the old one is outdated, or if a single step with it converged as fast as Newton's
+        method does, which shows that the diagonal blocks are nearly the whole Hessian.
+        """
+        if self.goal.is_quadratic:
+            return False
+        expected = state.predicted_decrease
+        next_step_length = float(np.sqrt(max(2.0 * expected, 0.0)))
+        is_outdated = (state.traveled + next_step_length) ** 2 > 0.1 * abs(state.value)
+        has_predicted_well = state.quality >= 0.5
+        is_history_full = len(state.steps) >= max_pairs(len(state.point))
+        if is_outdated and (has_predicted_well or is_history_full):
+            return True
+        return expected < 0.1 * expected_without_pairs

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self, TypeVar
 
@@ -10,6 +11,9 @@ import numpy as np
 from dask_dml._engine.solver import STALLED, check_convergence
 from dask_dml._optimize.protocol import ROUNDING, OptimizerState, is_negligible
 from dask_dml._utils.typing import Array
+
+# The Armijo test demands this fraction of the decrease that the slope predicts.
+_SUFFICIENT_DECREASE = 1e-4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +29,15 @@ class LineState(OptimizerState):
     def trial(self) -> Array:
         """The trial point of the line search, which is evaluated next."""
         return self.point + self.step * self.direction
+
+    @property
+    def predicted_decrease(self) -> float:
+        """The decrease that a full (quasi-)Newton step gives if the objective is quadratic."""
+        return -0.5 * self.slope
+
+    def next_fraction(self, fractions: Sequence[float]) -> float:
+        """Return the fraction of the rows in the next stage, given those of all stages."""
+        return min(fraction for fraction in fractions if fraction > self.fraction)
 
     def with_direction(self, direction: Array, slope: float, step: float = 1.0) -> Self:
         """Set the next search direction, its directional derivative and the initial step size."""
@@ -49,23 +62,27 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
     The starting point of a fit is always accepted. For a non-monotone line search, give a
     `ceiling`: `trial_value` is then compared with it, instead of with the current objective.
     """
-    start = state.value if ceiling is None else ceiling
-    slope = state.slope
-    step = state.step
-    if not np.isfinite(state.value) or is_descent(start, slope, step, trial_value):
+    reference = state.value if ceiling is None else ceiling
+    if not state.is_evaluated or is_descent(reference, state.slope, state.step, trial_value):
         return None
+    step = _shorten_step(reference, state.slope, state.step, trial_value)
+    obstacle = STALLED if is_negligible(state.value, -step * state.slope) else ""
+    return replace(state, step=step, reason=check_convergence(obstacle=obstacle))
+
+
+def _shorten_step(value: float, slope: float, step: float, trial_value: float) -> float:
+    """Return a step size between 0.1 and 0.5 times the rejected `step`.
+
+    It minimizes the parabola that has `value` and `slope` at zero, and `trial_value` at `step`.
+    """
     shortest = 0.1 * step
     longest = 0.5 * step
     if not np.isfinite(trial_value):
-        step = shortest
-    elif (curvature := trial_value - start - step * slope) > 0.0:
-        # Fit a parabola along the search direction and take its minimizer, clipped to between 0.1
-        # and 0.5 times the previous step.
-        step = float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
-    else:
-        step = longest
-    obstacle = STALLED if is_negligible(state.value, -step * slope) else ""
-    return replace(state, step=step, reason=check_convergence(obstacle=obstacle))
+        return shortest
+    curvature = trial_value - value - step * slope
+    if curvature > 0.0:
+        return float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
+    return longest
 
 
 def is_descent(value: float, slope: float, step: float, trial_value: float) -> bool:
@@ -73,5 +90,5 @@ def is_descent(value: float, slope: float, step: float, trial_value: float) -> b
 
     `value` and `slope` are the objective and its directional derivative at step size zero.
     """
-    allowed = value + 1e-4 * step * slope + 8.0 * ROUNDING * abs(value)
+    allowed = value + _SUFFICIENT_DECREASE * step * slope + 8.0 * ROUNDING * abs(value)
     return bool(np.isfinite(trial_value) and trial_value <= allowed)

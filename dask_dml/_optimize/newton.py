@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from dask_dml._engine.solver import VANISHED, check_convergence
-from dask_dml._optimize.gap import certify_newton_step
+from dask_dml._optimize.gap import NewtonStep, certify_newton_step
 from dask_dml._optimize.line_search import LineState, backtrack, full_step
 from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
@@ -35,7 +35,7 @@ class Newton(Optimizer[LineState]):
         return LineState(point, direction=np.zeros_like(point))
 
     def ask(self, state: LineState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 2)
+        return EvaluationSpec(state.trial, order=2)
 
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Accept the trial point and compute the next Newton step, or backtrack."""
@@ -43,44 +43,61 @@ class Newton(Optimizer[LineState]):
             return shorter
         point = state.trial
         value = evaluation.value
-        goal = self.goal
-        newton = certify_newton_step(point, evaluation, goal)
+        newton = certify_newton_step(point, evaluation, self.goal)
         slope = -newton.decrement2
-        decrease = 0.5 * newton.decrement2
         accepted = state.accept(point, value, gap=newton.gap)
         accepted = accepted.with_direction(newton.direction, slope, full_step(value, slope))
-        is_quadratic = goal.self_concordance == 0.0
-        is_rounding = is_negligible(value, decrease)
-        # A negligible predicted decrease normally means that this is the optimum. The exception is
-        # a piecewise quadratic loss (infinite `self_concordance`), which may fall further on
-        # another piece.
-        is_exact = is_rounding and bool(np.isfinite(goal.self_concordance))
-        if newton.gap <= goal.tol or is_exact:
-            is_better = newton.gap_after <= newton.gap
-        else:
-            is_better = (is_quadratic or self.stops_early) and newton.gap_after <= goal.tol
-        if is_better:
-            # The Newton step has already been computed, so take it without another evaluation.
+        if self._is_last_step(newton, value):
             accepted = replace(
                 accepted,
                 point=point + newton.direction,
-                value=value - decrease,
+                value=value - newton.decrease,
                 gap=newton.gap_after,
                 n_iter=accepted.n_iter + 1,
             )
-        # One step solves a quadratic, so later steps only correct rounding errors. They stop
-        # helping once the predicted decrease no longer shrinks by a factor of 4 per step.
-        is_refined = bool(np.isfinite(state.value)) and slope < 0.25 * state.slope
-        # A small predicted decrease may be spurious: with nearly collinear features, rounding
-        # errors in the gradient are enough to produce one.
-        is_noise = is_rounding or (decrease <= goal.tol * value and slope < state.slope)
+
         # An objective near zero means that the fit is perfect, or that no minimizer exists.
-        is_vanishing = value <= goal.vanishing
-        is_exact |= is_refined and (is_quadratic or is_noise)
-        is_exact |= is_vanishing and bool(np.isfinite(newton.gap))
+        is_vanishing = value <= self.goal.vanishing
+        is_perfect_fit = is_vanishing and bool(np.isfinite(newton.gap))
+        is_exact = (
+            is_perfect_fit
+            or self._is_at_optimum(newton, value)
+            or self._follows_rounding_errors(state, newton, value)
+        )
         obstacle = VANISHED if is_vanishing else ""
-        accepted = goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
+        accepted = self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
         return accepted if accepted.reason else self._limit_step(accepted, evaluation)
+
+    def _is_last_step(self, newton: NewtonStep, value: float) -> bool:
+        """Whether to finish by taking this step, without evaluating the point that it leads to."""
+        if newton.gap <= self.goal.tol or self._is_at_optimum(newton, value):
+            return newton.gap_after <= newton.gap
+        may_skip_evaluation = self.goal.is_quadratic or self.stops_early
+        return may_skip_evaluation and newton.gap_after <= self.goal.tol
+
+    def _is_at_optimum(self, newton: NewtonStep, value: float) -> bool:
+        """Whether the predicted decrease is negligible, and can be trusted.
+
+        A piecewise quadratic loss (infinite `self_concordance`) may fall further on another piece.
+        """
+        is_smooth = bool(np.isfinite(self.goal.self_concordance))
+        return is_smooth and is_negligible(value, newton.decrease)
+
+    def _follows_rounding_errors(
+        self, previous: LineState, newton: NewtonStep, value: float
+    ) -> bool:
+        """Whether steps have stopped helping, because rounding errors determine them."""
+        previous_decrement2 = -previous.slope
+        has_slowed_down = previous.is_evaluated and newton.decrement2 > 0.25 * previous_decrement2
+        if not has_slowed_down:
+            return False
+        # One step solves a quadratic, so later steps only correct rounding errors.
+        if self.goal.is_quadratic or is_negligible(value, newton.decrease):
+            return True
+        # With nearly collinear features, rounding errors in the gradient are enough to predict a
+        # small decrease. Unlike a real one, it can grow from one step to the next.
+        is_small = newton.decrease <= self.goal.tol * value
+        return is_small and newton.decrement2 > previous_decrement2
 
     def _limit_step(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Clip each coordinate's step so that it changes no raw prediction by more than `reach`.
@@ -88,15 +105,16 @@ class Newton(Optimizer[LineState]):
         The direction is left unchanged if clipping would lose at least half of the predicted
         decrease, as happens with nearly collinear features.
         """
-        extent = np.tile(self.goal.row_extent, len(state.direction) // len(self.goal.row_extent))
+        extent = self.goal.tile_extent(len(state.direction))
         change = np.abs(state.direction) * extent
         if change.max() <= self.reach or evaluation.hessian is None:
             return state
-        part = state.direction * (self.reach / np.maximum(change, self.reach))
-        slope = float(evaluation.gradient @ part)
-        gain = -slope - 0.5 * float(part @ evaluation.hessian @ part)
-        full_gain = -0.5 * state.slope
-        return replace(state, direction=part, slope=slope) if gain > 0.5 * full_gain else state
+        clipped = state.direction * (self.reach / np.maximum(change, self.reach))
+        slope = float(evaluation.gradient @ clipped)
+        decrease = -slope - 0.5 * float(clipped @ evaluation.hessian @ clipped)
+        if decrease > 0.5 * state.predicted_decrease:
+            return replace(state, direction=clipped, slope=slope)
+        return state
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,24 +131,26 @@ class SampleNewton(Newton):
     penalty: Array  # second derivatives of the problem's own penalty, shape (d,)
 
     def ask(self, state: LineState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 2, self.fraction)
+        return EvaluationSpec(state.trial, order=2, fraction=self.fraction)
 
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Take a Newton step, and stop once the next step's predicted decrease is small."""
-        assert evaluation.hessian is not None
-        point = state.trial
-        fraction = self.fraction
-        added = self.goal.convexity - fraction * self.penalty
-        sampled = Evaluation(
-            fraction * evaluation.value + 0.5 * float(added @ point**2),
-            fraction * evaluation.gradient + added * point,
-            fraction * evaluation.hessian + np.diag(added),
-        )
+        sampled = self._to_subsample_objective(state.trial, evaluation)
         updated = replace(super().tell(state, sampled), gap=np.nan)
         if not updated.reason:
-            updated = self.goal.check(updated, -0.5 * updated.slope, updated.value)
+            updated = self.goal.check(updated, updated.predicted_decrease, updated.value)
             if not updated.reason:
                 return updated
             updated = replace(updated, point=updated.trial)
         # Any result will do as a warm start for the next optimizer, so report convergence.
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
+
+    def _to_subsample_objective(self, point: Array, evaluation: Evaluation) -> Evaluation:
+        """Undo the scaling to all rows, and raise the L2 penalty to `goal.convexity`."""
+        assert evaluation.hessian is not None
+        ridge = self.goal.convexity - self.fraction * self.penalty
+        return Evaluation(
+            value=self.fraction * evaluation.value + 0.5 * float(ridge @ point**2),
+            gradient=self.fraction * evaluation.gradient + ridge * point,
+            hessian=self.fraction * evaluation.hessian + np.diag(ridge),
+        )

@@ -59,8 +59,8 @@ class EvaluationSpec(NamedTuple):
         hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
         if self.gram_fraction == 1.0:
             return f"gradient and {hessian}{rows}"
-        fraction = 100.0 * self.fraction * self.gram_fraction
-        return f"gradient{rows}, and {hessian} of {fraction:.3g} % of the rows"
+        percent = 100.0 * self.fraction * self.gram_fraction
+        return f"gradient{rows}, and {hessian} of {percent:.3g} % of the rows"
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +130,24 @@ class Goal:
         `remaining` is the decrease that further steps could still achieve. The optimizer has
         converged once it is at most ``tol * size``.
         """
-        enough = self.tol * size
-        n_iter = state.n_iter
         reason = check_convergence(
-            remaining, enough, n_iter, self.max_iter, is_exact=is_exact, obstacle=obstacle
+            left=remaining,
+            enough=self.tol * size,
+            n_iter=state.n_iter,
+            max_iter=self.max_iter,
+            is_exact=is_exact,
+            obstacle=obstacle,
         )
         return replace(state, reason=reason)
+
+    @property
+    def is_quadratic(self) -> bool:
+        """Whether the objective, apart from any L1 penalty, has the same Hessian everywhere."""
+        return self.self_concordance == 0.0
+
+    def tile_extent(self, n_coordinates: int) -> Array:
+        """Repeat `row_extent` for each output, so that it has an entry for every coordinate."""
+        return np.tile(self.row_extent, n_coordinates // len(self.row_extent))
 
 
 @dataclass(frozen=True)
@@ -160,15 +172,19 @@ class OptimizerState(State):
         """
         return max(abs(self.value), ROUNDING * abs(self.initial))
 
+    @property
+    def is_evaluated(self) -> bool:
+        """Whether `value` is known. It is not before the first round of a fit or of a stage."""
+        return bool(np.isfinite(self.value))
+
     def accept(self, point: Array, value: float, **changes: Any) -> Self:
         """Move to `point`, whose objective is `value`.
 
         This counts as an iteration, unless `point` is the starting point.
         """
-        is_first = not np.isfinite(self.value)
-        initial = value if is_first else self.initial
-        n_iter = self.n_iter + int(not is_first)
-        return replace(self, point=point, value=value, n_iter=n_iter, initial=initial, **changes)
+        if not self.is_evaluated:
+            return replace(self, point=point, value=value, initial=value, **changes)
+        return replace(self, point=point, value=value, n_iter=self.n_iter + 1, **changes)
 
 
 S = TypeVar("S", bound=OptimizerState)

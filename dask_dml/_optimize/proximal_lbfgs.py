@@ -12,11 +12,17 @@ from dask_dml._optimize.gap import (
     bound_decrease,
     relative_gap,
 )
-from dask_dml._optimize.l1_quadratic import least_subgradient
+from dask_dml._optimize.l1_quadratic import l1_change, least_subgradient, soft_threshold
 from dask_dml._optimize.line_search import backtrack, full_step
 from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._optimize.quasi_newton import PATIENCE, QuasiNewtonState
 from dask_dml._utils.typing import Array
+
+# The limits of `minimize_compact_model`, and of the backtracking along each of its Newton steps.
+_MAX_INNER_ITER = 100
+_INNER_RTOL = 1e-9
+_MAX_TRIALS = 6
+_BACKTRACKING_FACTOR = 0.3
 
 
 @dataclass(frozen=True)
@@ -38,7 +44,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         return QuasiNewtonState.at(point)
 
     def ask(self, state: QuasiNewtonState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 1)
+        return EvaluationSpec(state.trial, order=1)
 
     def tell(self, state: QuasiNewtonState, evaluation: Evaluation) -> QuasiNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""
@@ -58,16 +64,16 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         has_free = bool(self._free.any())
         minimum = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
         direction = minimum - point
-        slope = float(gradient @ direction)
-        slope += float(self.l1_weights @ (np.abs(minimum) - np.abs(point)))
-        state = replace(state, gap=state.gap if has_free else bound)
+        slope = float(gradient @ direction) + l1_change(self.l1_weights, point, minimum)
+        if not has_free:
+            state = replace(state, gap=bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
         # `bound` ignores the unpenalized coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
-        size = 0.5 if has_free else 1.0
+        tol_factor = 0.5 if has_free else 1.0
         is_exact = state.n_idle > PATIENCE or slope >= 0.0
-        return self.goal.check(state, bound, size, is_exact=is_exact)
+        return self.goal.check(state, bound, tol_factor, is_exact=is_exact)
 
     @property
     def _free(self) -> NDArray[np.bool_]:
@@ -80,10 +86,12 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         point = state.point
         gradient = np.where(self._free, 0.0, state.gradient)
         # Optimizing the unpenalized coordinates would change each other entry of the gradient by
-        # up to about `slopes`. To be safe, assume that every such change makes the bound worse.
-        slopes = float(np.abs(state.gradient - gradient).sum())
-        gradient += slopes * np.sign(least_subgradient(point, gradient, self.l1_weights))
-        gap = bound_decrease(point, gradient, self.l1_weights, self.goal.convexity, value)
+        # up to about `free_slope`. To be safe, assume that every such change makes the bound worse.
+        free_slope = float(np.abs(state.gradient - gradient).sum())
+        gradient += free_slope * np.sign(least_subgradient(point, gradient, self.l1_weights))
+        gap = bound_decrease(
+            point, gradient, self.l1_weights, convexity=self.goal.convexity, ceiling=value
+        )
         return relative_gap(value, gap, gap)
 
     def _model(self, state: QuasiNewtonState) -> CompactHessian:
@@ -94,6 +102,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         diagonal = np.ones_like(point)
         products = np.einsum("ij,ij->i", steps, changes)
         if len(steps):
+            # The usual scaling y^T y / s^T y, with a separate y^T y for the active coordinates.
             active = (point != 0.0) | (self.l1_weights == 0.0)
             change = changes[-1]
             curvature = float(steps[-1] @ changes[-1])
@@ -137,8 +146,9 @@ class CompactHessian:
     @property
     def largest_eigenvalue(self) -> float:
         """An upper bound on the eigenvalues."""
-        added = -np.linalg.solve(self.middle, self.columns.T @ self.columns)
-        return float(self.diagonal.max() + np.linalg.eigvals(added).real.max(initial=0.0))
+        # This small matrix has the same nonzero eigenvalues as the low-rank term.
+        low_rank = -np.linalg.solve(self.middle, self.columns.T @ self.columns)
+        return float(self.diagonal.max() + np.linalg.eigvals(low_rank).real.max(initial=0.0))
 
 
 def minimize_compact_model(
@@ -152,43 +162,48 @@ def minimize_compact_model(
     does not decrease the function, a proximal gradient step is taken instead.
     """
     point = start
-    slopes = gradient
     total_decrease = 0.0
-    ceiling = hessian.largest_eigenvalue
-    least = least_subgradient(point, slopes, l1_weights)
-    enough = 1e-9 * float(np.linalg.norm(least))
+    lipschitz = hessian.largest_eigenvalue
+    subgradient = least_subgradient(point, gradient, l1_weights)
+    tol = _INNER_RTOL * float(np.linalg.norm(subgradient))
 
     def propose_points() -> Iterator[Array]:
-        active = np.flatnonzero((point != 0.0) | (least != 0.0) | (l1_weights == 0.0))
-        here = point[active]
-        orthant = np.where(here != 0.0, np.sign(here), -np.sign(least[active]))
-        orthant[l1_weights[active] == 0.0] = 0.0
-        newton = hessian.solve_submatrix(active, least[active])
-        for k in range(6):
-            there = here - 0.3**k * newton
-            whole = np.zeros_like(point)
-            there[orthant * there < 0.0] = 0.0
-            whole[active] = there
-            yield whole
+        yield from _propose_newton_points(hessian, point, subgradient, l1_weights)
         # The last resort is a proximal gradient step, which always gives a decrease up to rounding.
-        aim = point - slopes / ceiling
-        yield np.sign(aim) * np.maximum(np.abs(aim) - l1_weights / ceiling, 0.0)
+        yield soft_threshold(point - gradient / lipschitz, l1_weights / lipschitz)
 
-    for _ in range(100):
-        if float(np.linalg.norm(least)) <= enough:
+    for _ in range(_MAX_INNER_ITER):
+        if float(np.linalg.norm(subgradient)) <= tol:
             break
-        for there in propose_points():
-            step = there - point
-            curved = hessian.multiply(step)
-            change = float(slopes @ step) + 0.5 * float(step @ curved)
-            change += float(l1_weights @ (np.abs(there) - np.abs(point)))
+        for trial in propose_points():
+            step = trial - point
+            gradient_change = hessian.multiply(step)
+            change = float(gradient @ step) + 0.5 * float(step @ gradient_change)
+            change += l1_change(l1_weights, point, trial)
             if change < 0.0:
                 break
-        # A decrease this small, relative to the total decrease so far, is rounding error.
-        if not change < -1e-14 * total_decrease:
+        exceeds_rounding = -change > 1e-14 * total_decrease
+        if not exceeds_rounding:
             break
-        point = there
-        slopes = slopes + curved
-        total_decrease = total_decrease - change
-        least = least_subgradient(point, slopes, l1_weights)
+        point = trial
+        gradient = gradient + gradient_change
+        total_decrease -= change
+        subgradient = least_subgradient(point, gradient, l1_weights)
     return point
+
+
+def _propose_newton_points(
+    hessian: CompactHessian, point: Array, subgradient: Array, l1_weights: Array
+) -> Iterator[Array]:
+    """Yield the ends of ever shorter Newton steps, with zeros where the sign would be wrong."""
+    active = np.flatnonzero((point != 0.0) | (subgradient != 0.0) | (l1_weights == 0.0))
+    current = point[active]
+    signs = np.where(current != 0.0, np.sign(current), -np.sign(subgradient[active]))
+    signs[l1_weights[active] == 0.0] = 0.0  # An unpenalized coordinate may have either sign.
+    newton = hessian.solve_submatrix(active, subgradient[active])
+    for n_rejected in range(_MAX_TRIALS):
+        moved = current - _BACKTRACKING_FACTOR**n_rejected * newton
+        moved[signs * moved < 0.0] = 0.0
+        trial = np.zeros_like(point)
+        trial[active] = moved
+        yield trial

@@ -23,8 +23,10 @@ from dask_dml._optimize.gap import (
 from dask_dml._optimize.l1_quadratic import (
     GRADIENT_RTOL,
     excess_over_weights,
+    l1_change,
     least_subgradient,
     minimize_model,
+    select_worst,
 )
 from dask_dml._optimize.line_search import LineState, backtrack
 from dask_dml._optimize.protocol import (
@@ -40,6 +42,7 @@ from dask_dml._utils.typing import Array
 # A gradient entry that should equal its L1 weight can exceed it by this fraction, because of
 # rounding errors in sums over many rows.
 _TIGHT = 1e-12
+_MIN_JOINING = 100  # the active set may always grow by this many coefficients at once
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +51,7 @@ class ProximalNewtonState(LineState):
 
     # The active set: the sorted indices of the coefficients for which the Hessian is computed.
     terms: NDArray[np.intp]
-    known: Array | None = None  # cached Hessian, if the objective is quadratic
+    cached_hessian: Array | None = None  # kept only if the objective is quadratic
     # Extra L1 weight that is applied while solving a subsample, to offset the sampling noise.
     margin: float = 0.0
 
@@ -88,28 +91,29 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
 
     def ask(self, state: ProximalNewtonState) -> EvaluationSpec:
         """Ask for the gradient at the next trial point, and for the Hessian unless it is cached."""
-        if state.known is not None:
-            return EvaluationSpec(state.trial, 1, state.fraction)
+        if state.cached_hessian is not None:
+            return EvaluationSpec(state.trial, order=1, fraction=state.fraction)
         terms = None if len(state.terms) == self._n_terms else state.terms
-        return EvaluationSpec(state.trial, 2, state.fraction, terms=terms)
+        return EvaluationSpec(state.trial, order=2, fraction=state.fraction, terms=terms)
 
     def tell(self, state: ProximalNewtonState, evaluation: Evaluation) -> ProximalNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""
-        if state.known is not None:
-            evaluation = replace(evaluation, hessian=state.known)
+        if state.cached_hessian is not None:
+            evaluation = replace(evaluation, hessian=state.cached_hessian)
         point = state.trial
-        is_last = state.fraction == 1.0
-        if self.is_screened and not is_last and not np.isfinite(state.value):
+        has_all_rows = state.fraction == 1.0
+        if self.is_screened and not has_all_rows and not state.is_evaluated:
             # Sampling noise gives irrelevant features a gradient of about `margin`. Adding `margin`
             # to the L1 weights keeps most of these features out of the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
-        value = evaluation.value + float((self._weights(state) - self.l1_weights) @ np.abs(point))
+        margins = self._weights(state) - self.l1_weights
+        value = evaluation.value + float(margins @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
             return shorter
         state = state.accept(point, value)
         uncertified = np.zeros(len(point), dtype=bool)
-        if is_last:
+        if has_all_rows:
             gap, uncertified = self._bound_gap(point, evaluation, self._coordinates(state.terms))
             gap = np.nan if uncertified.any() else relative_gap(value, gap, gap)
             state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
@@ -123,57 +127,81 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         `uncertified` marks the coordinates whose optimality conditions `_bound_gap` could not
         verify.
         """
-        point = state.point
-        l1_weights = self._weights(state)
-        is_last = state.fraction == 1.0
-        hessian = cast("Array", evaluation.hessian)
-        gradient = evaluation.gradient
+        has_all_rows = state.fraction == 1.0
         active = self._coordinates(state.terms)
-        negative_weights = self._negative_weights + (l1_weights - self.l1_weights)
-        linear = gradient[active] - hessian @ point[active]
-        minimum = point.copy()
-        minimum[active] = minimize_model(
-            hessian, linear, l1_weights[active], point[active], negative_weights[active]
-        )
-        direction = minimum - point
-        change = float(l1_weights @ (np.abs(minimum) - np.abs(point)))
-        slope = float(gradient @ direction) + change
+        was_stationary = is_negligible(state.value, -state.slope)
+
+        minimum = self._minimize_on_active_set(state, evaluation)
+        direction = minimum - state.point
+        slope = float(evaluation.gradient @ direction)
+        slope += l1_change(self._weights(state), state.point, minimum)
+        state = state.with_direction(direction, slope)
+        if self.goal.is_quadratic and has_all_rows and len(active) == len(minimum):
+            return self._finish(state, evaluation, minimum)
+
+        state, is_growing = self._update_active_set(state, evaluation, minimum, uncertified)
+        if is_growing:
+            return self.goal.check(state)
+        if not has_all_rows:
+            return self._check_subsample(state, minimum)
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
         # close to the optimum. So take one more step even if the objective has stopped changing.
-        needs_step = bool(uncertified[active].any()) and not is_negligible(
-            state.value, -state.slope
-        )
-        state = state.with_direction(direction, slope)
-        is_quadratic = self.goal.self_concordance == 0.0
-        if is_quadratic and is_last and len(active) == len(point):
-            return self._finish(state, evaluation, minimum)
+        needs_step = bool(uncertified[active].any()) and not was_stationary
         is_stationary = is_negligible(state.value, -slope)
-        excess = excess_over_weights(gradient, l1_weights, negative_weights)
+        return self.goal.check(state, is_exact=is_stationary and not needs_step)
+
+    def _minimize_on_active_set(self, state: ProximalNewtonState, evaluation: Evaluation) -> Array:
+        """Return the minimizer of the quadratic approximation plus the L1 penalty, shape (d,)."""
+        hessian = cast("Array", evaluation.hessian)
+        active = self._coordinates(state.terms)
+        minimum = state.point.copy()
+        minimum[active] = minimize_model(
+            hessian,
+            linear=evaluation.gradient[active] - hessian @ state.point[active],
+            l1_weights=self._weights(state)[active],
+            start=state.point[active],
+            negative_weights=self._weights_below_zero(state)[active],
+        )
+        return minimum
+
+    def _update_active_set(
+        self,
+        state: ProximalNewtonState,
+        evaluation: Evaluation,
+        minimum: Array,
+        uncertified: NDArray[np.bool_],
+    ) -> tuple[ProximalNewtonState, bool]:
+        """Return the state with its next active set, and whether the last one was too small."""
+        l1_weights = self._weights(state)
+        excess = excess_over_weights(
+            evaluation.gradient, l1_weights, self._weights_below_zero(state)
+        )
         # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
         # the point is optimal on the active set, coordinates not yet proven optimal qualify too.
-        candidates = (excess > self._rounding(l1_weights, state.value)) | (
-            uncertified & is_stationary
-        )
-        candidates[active] = False
-        is_missing = self.is_screened and bool(candidates.any())
-        if is_quadratic and not is_missing:
-            state = replace(state, known=hessian)
+        is_candidate = excess > self._rounding(l1_weights, state.value)
+        if is_negligible(state.value, -state.slope):
+            is_candidate |= uncertified
+        is_candidate[self._coordinates(state.terms)] = False
+        is_growing = self.is_screened and bool(is_candidate.any())
+
+        if self.goal.is_quadratic and not is_growing:
+            state = replace(state, cached_hessian=evaluation.hessian)
         elif self.is_screened:
-            # Keep coordinates whose gradient is close to their L1 weight, because the next step may
-            # make them nonzero.
-            near = is_last & (excess > -0.25 * l1_weights)
-            terms = self._choose_terms(minimum, excess, near | candidates)
-            state = replace(state, terms=terms, known=None)
-        state = self.goal.check(
-            state, is_exact=is_stationary and is_last and not (is_missing or needs_step)
-        )
-        # A subsample only approximates the full data. Move on to more rows once the predicted
-        # decrease is below a tenth of the error due to sampling.
-        n_support = max(int(np.count_nonzero(minimum)), 1)
-        enough = subsample_tolerance(n_support, self._n_sampled(state)) * abs(state.value)
-        if state.reason or is_last or is_missing or -slope > enough:
+            if state.fraction == 1.0:
+                # The next step may also move coordinates whose gradient is close to their weight.
+                is_candidate |= excess > -0.25 * l1_weights
+            terms = self._choose_terms(minimum, excess, is_candidate)
+            state = replace(state, terms=terms, cached_hessian=None)
+        return state, is_growing
+
+    def _check_subsample(self, state: ProximalNewtonState, minimum: Array) -> ProximalNewtonState:
+        """Start the next stage at `minimum` if the subsample is solved accurately enough."""
+        state = self.goal.check(state)
+        n_nonzero = max(int(np.count_nonzero(minimum)), 1)
+        tol = subsample_tolerance(n_nonzero, self._n_sampled(state))
+        if state.reason or -state.slope > tol * abs(state.value):
             return state
-        fraction = min(s for s in self.fractions if s > state.fraction)
+        fraction = state.next_fraction(self.fractions)
         return replace(self.start(minimum), n_iter=state.n_iter + 1, fraction=fraction)
 
     def _n_sampled(self, state: ProximalNewtonState) -> float:
@@ -195,6 +223,10 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         """Return the L1 weights, with `state.margin` added for the penalized coordinates."""
         return self.l1_weights + np.where(self._negative_weights > 0.0, state.margin, 0.0)
 
+    def _weights_below_zero(self, state: ProximalNewtonState) -> Array:
+        """Return the L1 weights of negative values, with the same margins as `_weights`."""
+        return self._negative_weights + (self._weights(state) - self.l1_weights)
+
     def _coordinates(self, terms: NDArray[np.intp]) -> NDArray[np.intp]:
         """Return where the coefficients `terms` lie in the point, for each output in turn."""
         starts = np.arange(0, len(self.l1_weights), self._n_terms)
@@ -205,15 +237,15 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     ) -> ProximalNewtonState:
         """Stop at the minimizer of a quadratic objective, or refine it once if it is inaccurate."""
         hessian = cast("Array", evaluation.hessian)
-        curved = hessian @ state.direction
-        value = evaluation.value + state.slope + 0.5 * float(state.direction @ curved)
-        there = Evaluation(value, evaluation.gradient + curved, hessian)
-        gap, _ = self._bound_gap(minimum, there, self._coordinates(state.terms))
+        gradient_change = hessian @ state.direction
+        value = evaluation.value + state.slope + 0.5 * float(state.direction @ gradient_change)
+        at_minimum = Evaluation(value, evaluation.gradient + gradient_change, hessian)
+        gap, _ = self._bound_gap(minimum, at_minimum, self._coordinates(state.terms))
         gap = relative_gap(value, gap, gap)
         if not gap <= self.goal.tol and state.n_iter == 0:
             # Evaluate again at the minimizer, where residuals are smaller and so is the rounding
             # error of their sums.
-            return replace(state, known=hessian)
+            return replace(state, cached_hessian=hessian)
         n_iter = state.n_iter + 1
         reason = check_convergence(gap, self.goal.tol, is_exact=True)
         return replace(state, point=minimum, value=value, gap=gap, n_iter=n_iter, reason=reason)
@@ -223,35 +255,37 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     ) -> tuple[float, NDArray[np.bool_]]:
         """Return the duality gap, and a mask of coordinates where dual feasibility is unproven.
 
-        `active` lists the coordinates that the Hessian covers.
+        `active` lists the coordinates that the Hessian covers. The dual point comes from the
+        gradient that is predicted after a Newton step. It is feasible wherever that gradient is
+        within the L1 weights.
         """
         negative_weights = self._negative_weights
-        least = least_subgradient(point, evaluation.gradient, self.l1_weights, negative_weights)
-        is_needed = (
-            (point[active] != 0.0) | (least[active] != 0.0) | (negative_weights[active] == 0.0)
+        subgradient = least_subgradient(
+            point, evaluation.gradient, self.l1_weights, negative_weights
         )
-        part = np.flatnonzero(is_needed)
+        is_moving = (point != 0.0) | (subgradient != 0.0) | (negative_weights == 0.0)
+        moving = np.flatnonzero(is_moving[active])
         gap = 0.0
         decrement2 = 0.0
-        moved = evaluation.gradient.copy()
-        if len(part):
-            rows = cast("Array", evaluation.hessian)[part]
-            subgradient = Evaluation(evaluation.value, least[active[part]], rows[:, part])
-            direction, rounding = newton_direction(subgradient, self.goal.self_concordance == 0.0)
-            decrement2 = max(float(-(subgradient.gradient @ direction)), 0.0)
-            extent = np.tile(self.goal.row_extent, len(least) // self._n_terms)[active[part]]
+        gradient_after = evaluation.gradient.copy()
+        if len(moving):
+            hessian_rows = cast("Array", evaluation.hessian)[moving]
+            restricted = Evaluation(
+                evaluation.value, subgradient[active[moving]], hessian_rows[:, moving]
+            )
+            direction, rounding = newton_direction(restricted, self.goal.is_quadratic)
+            decrement2 = max(float(-(restricted.gradient @ direction)), 0.0)
+            extent = self.goal.tile_extent(len(subgradient))[active[moving]]
             change = self.goal.self_concordance * bound_score_change(direction, extent)
-            if change < 1e-6:  # the closed form suffers from cancellation here
-                factor = 0.5 * (1.0 + change)
-            else:
-                factor = self_concordant_gaps(change)[0] / change**2
-            gap = decrement2 * factor + rounding
-            moved[active] += direction @ rows
+            gap = decrement2 * _gap_per_decrement2(change) + rounding
+            gradient_after[active] += direction @ hessian_rows
         # Rounding errors may make the dual point slightly infeasible. Scaling it back into the
         # feasible set would increase the duality gap, so add an allowance for that.
         gap += GRADIENT_RTOL * abs(evaluation.value)
-        excess = excess_over_weights(moved, self.l1_weights, negative_weights)
+
+        excess = excess_over_weights(gradient_after, self.l1_weights, negative_weights)
         slack = self._rounding(self.l1_weights, evaluation.value) - excess
+        # Outside the active set, only a bound on the step's effect on the gradient is known.
         uncertified = slack < np.sqrt(self.curvature * decrement2)
         uncertified[active] = slack[active] < 0.0
         # The one-hot columns of a categorical feature sum to one, so one column's gradient follows
@@ -261,19 +295,27 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         if is_tight[active].any():
             uncertified[active] &= ~is_tight[active]
             gap += _TIGHT * abs(evaluation.value)
-        uncertified[active[part]] = False
+        uncertified[active[moving]] = False
         return gap, uncertified
 
     def _choose_terms(
-        self, minimum: Array, excess: Array, joining: NDArray[np.bool_]
+        self, minimum: Array, excess: Array, is_candidate: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
         """Return the next active set: the nonzero and unpenalized coefficients, plus new ones.
 
-        `joining` marks the candidates for the set. `excess` is the amount by which each gradient
-        entry exceeds its L1 weight. Candidates with the largest excess are added first.
+        `is_candidate` marks the candidates for the set. `excess` is the amount by which each
+        gradient entry exceeds its L1 weight. Candidates with the largest excess are added first.
         """
-        kept = (minimum != 0.0) | (self._negative_weights == 0.0)
-        new = np.flatnonzero(joining & ~kept)
-        max_new = max(100, 2 * int(np.count_nonzero(kept)))
-        kept[new[np.argsort(-excess[new], kind="stable")[:max_new]]] = True
-        return np.flatnonzero(kept)
+        is_active = (minimum != 0.0) | (self._negative_weights == 0.0)
+        candidates = np.flatnonzero(is_candidate & ~is_active)
+        max_joining = max(_MIN_JOINING, 2 * int(np.count_nonzero(is_active)))
+        is_active[select_worst(candidates, excess, max_joining)] = True
+        return np.flatnonzero(is_active)
+
+
+def _gap_per_decrement2(change: float) -> float:
+    """Bound the gap in units of the squared Newton decrement; see `contracted_gap` for `change`."""
+    if change < 1e-6:  # The closed form suffers from cancellation here.
+        return 0.5 * (1.0 + change)
+    gap, _ = self_concordant_gaps(change)
+    return gap / change**2

@@ -18,8 +18,14 @@ from dask_dml._utils.typing import Array
 # rounds as a fit with 10.
 _MIN_PAIRS = 10
 _MAX_PAIRS = 100
+_HISTORY_BYTES = 16_000_000
 # An optimizer stops after this many consecutive steps without measurable progress.
 PATIENCE = 20
+# A step is too short while the slope at its end keeps this fraction of the slope at its start.
+_WOLFE_CURVATURE = 0.9
+# A line search gives up after this many trials, and sooner if it sees only rounding errors.
+_MAX_TRIALS = 40
+_MAX_NOISY_TRIALS = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +40,7 @@ class QuasiNewtonState(LineState):
     n_trials: int = 0  # number of rejected trial points in the current line search
     n_idle: int = 0  # number of consecutive steps without measurable progress
     # How much further the objective could fall, as estimated at the last step that made progress.
-    left: float = np.inf
+    remaining: float = np.inf
 
     @classmethod
     def at(cls, point: Array, **others: Any) -> Self:
@@ -66,14 +72,14 @@ class QuasiNewtonState(LineState):
         steps = self.steps
         changes = self.changes
         vector = self.gradient.copy()
-        inverse = 1.0 / np.einsum("ij,ij->i", steps, changes)
+        rho = 1.0 / np.einsum("ij,ij->i", steps, changes)
         alpha = np.empty(len(steps))
         for i in reversed(range(len(steps))):
-            alpha[i] = inverse[i] * float(steps[i] @ vector)
+            alpha[i] = rho[i] * float(steps[i] @ vector)
             vector -= alpha[i] * changes[i]
         vector = apply_initial(alpha, vector)
         for i in range(len(steps)):
-            beta = inverse[i] * float(changes[i] @ vector)
+            beta = rho[i] * float(changes[i] @ vector)
             vector += (alpha[i] - beta) * steps[i]
         return -vector
 
@@ -84,9 +90,9 @@ class QuasiNewtonState(LineState):
         step's decrease is below the objective's rounding error, as happens near the optimum. Even
         then, `remaining` can show progress, because it is computed from the gradient.
         """
-        if is_noise and not remaining < 0.5 * self.left:
+        if is_noise and not remaining < 0.5 * self.remaining:
             return replace(self, n_idle=self.n_idle + 1)
-        return replace(self, n_idle=0, left=remaining)
+        return replace(self, n_idle=0, remaining=remaining)
 
 
 def is_curved(moved: Array, change: Array) -> bool:
@@ -97,12 +103,12 @@ def is_curved(moved: Array, change: Array) -> bool:
 
 def max_pairs(n_coordinates: int) -> int:
     """Return the L-BFGS memory size: as many steps as fit in 16 MB, clipped to a fixed range."""
-    return int(np.clip(16_000_000 // (8 * n_coordinates), _MIN_PAIRS, _MAX_PAIRS))
+    return int(np.clip(_HISTORY_BYTES // (8 * n_coordinates), _MIN_PAIRS, _MAX_PAIRS))
 
 
-def append_latest(kept: Array, latest: Array) -> Array:
+def append_latest(history: Array, latest: Array) -> Array:
     """Append a row to an (m, d) history, and drop the oldest row if the memory is full."""
-    return np.vstack([kept, latest])[-max_pairs(len(latest)) :]
+    return np.vstack([history, latest])[-max_pairs(len(latest)) :]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,11 +122,10 @@ class WolfeState(QuasiNewtonState):
 
     def start_line(self, direction: Array) -> Self:
         """Start a line search along a direction."""
-        slope = float(self.gradient @ direction)
-        state = replace(
-            self.with_direction(direction, slope), n_trials=0, shortest=0.0, longest=np.inf
-        )
-        return state.count_idle_steps(-0.5 * slope, is_negligible(self.size, -0.5 * slope))
+        state = self.with_direction(direction, slope=float(self.gradient @ direction))
+        state = replace(state, n_trials=0, shortest=0.0, longest=np.inf)
+        decrease = state.predicted_decrease
+        return state.count_idle_steps(decrease, is_noise=is_negligible(self.size, decrease))
 
 
 W = TypeVar("W", bound=WolfeState)
@@ -133,20 +138,21 @@ def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
     failed. The starting point of a fit is always accepted. The search uses bisection, so it needs
     neither interpolation nor nested evaluations (Lewis & Overton 2013).
     """
-    if not np.isfinite(state.value):
+    if not state.is_evaluated:
         return None
     shortest = state.shortest
     longest = state.longest
     slope = state.slope
     if not is_descent(state.value, slope, state.step, evaluation.value):
         longest = state.step
-    elif float(evaluation.gradient @ state.direction) < 0.9 * slope:
+    elif float(evaluation.gradient @ state.direction) < _WOLFE_CURVATURE * slope:
         shortest = state.step
     else:
         return None
     # If the expected decrease is below rounding error, further trials are uninformative.
     is_noise = is_negligible(state.value, -slope)
-    if state.n_trials >= (5 if is_noise else 40):
+    max_trials = _MAX_NOISY_TRIALS if is_noise else _MAX_TRIALS
+    if state.n_trials >= max_trials:
         return replace(state, reason=check_convergence(is_exact=is_noise, obstacle=STALLED))
     step = 0.5 * (shortest + longest) if np.isfinite(longest) else 2.0 * shortest
     n_trials = state.n_trials + 1
@@ -166,8 +172,9 @@ def minimize_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluati
     """
     slope_change = float(trial.gradient @ state.direction) - state.slope
     is_noise = is_negligible(state.value, -state.slope)
-    if not np.isfinite(state.value) or slope_change <= 0.0 or is_noise:
+    if not state.is_evaluated or slope_change <= 0.0 or is_noise:
         return state, trial
+    # The slope is linear along the line, and is zero at this multiple of the trial step.
     ratio = -state.slope / slope_change
     preconditioned = None
     if state.preconditioned is not None and trial.preconditioned is not None:
@@ -175,5 +182,5 @@ def minimize_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluati
         preconditioned = state.preconditioned + ratio * change
     value = state.value + 0.5 * ratio * state.step * state.slope
     gradient = state.gradient + ratio * (trial.gradient - state.gradient)
-    best = Evaluation(value, gradient, None, preconditioned)
+    best = Evaluation(value, gradient, hessian=None, preconditioned=preconditioned)
     return replace(state, step=ratio * state.step), best

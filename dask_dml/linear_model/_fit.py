@@ -179,7 +179,7 @@ def solve(
     with sample_context as sample:
         wrapped = executor
         if (moments := summary.total.moments) is not None:
-            known = moments.statistics(problem.request(EvaluationSpec(start, 2)))
+            known = moments.statistics(problem.request(EvaluationSpec(start, order=2)))
             wrapped = PrecomputedSums(wrapped, Request, known, summary)
         if sample is not None:
             wrapped = SampledSums(wrapped, sample)

@@ -66,7 +66,9 @@ class LBFGSSolver(Solver[LBFGSState]):
             return vector * float(step @ change) / float(change @ change)
 
         search = search.start_line(search.compute_direction(scale))
-        n_below_tol = state.n_below_tol + 1 if -0.5 * search.slope <= self.tol * search.size else 0
+        n_below_tol = (
+            state.n_below_tol + 1 if search.predicted_decrease <= self.tol * search.size else 0
+        )
         is_done = n_below_tol >= _STEPS_BELOW_TOL or search.n_idle > PATIENCE or not search.slope
         reason = check_convergence(n_iter=search.n_iter, max_iter=self.max_iter, is_exact=is_done)
         return LBFGSState(

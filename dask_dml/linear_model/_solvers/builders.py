@@ -49,7 +49,7 @@ def build_proximal_newton(problem: Problem, tol: float, max_iter: int) -> Proxim
     is_screened &= problem.loss.hessian_bound < np.inf
     fraction = max(0.02, 20_000 / n_rows)
     # One full Hessian determines a quadratic objective, so a subsample would only add a round.
-    is_one_pass = goal.self_concordance == 0.0 and not is_screened
+    is_one_pass = goal.is_quadratic and not is_screened
     fractions = (1.0,) if fraction > 0.3 or is_one_pass else (fraction, 1.0)
     weights = problem.absolute_weights
     bounds = problem.hessian_diagonal_bound

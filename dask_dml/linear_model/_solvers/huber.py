@@ -47,7 +47,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         return PerspectiveNewtonState(point, direction=np.zeros_like(point), least_scale=least)
 
     def ask(self, state: PerspectiveNewtonState) -> EvaluationSpec:
-        return EvaluationSpec(state.trial, 2)
+        return EvaluationSpec(state.trial, order=2)
 
     def tell(self, state: PerspectiveNewtonState, evaluation: Evaluation) -> PerspectiveNewtonState:
         """Accept the trial point and compute the next search direction, or backtrack."""
@@ -64,7 +64,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         # is proportional to its square. A step with a negligible decrease can therefore still
         # tighten the bound. So stop only if both the last and the next decrease are negligible.
         is_noise = is_negligible(value, max(-accepted.slope, -state.slope))
-        is_exact = bool(np.isfinite(state.value)) and is_noise
+        is_exact = state.is_evaluated and is_noise
         obstacle = NO_SCALE if scale <= state.least_scale else ""
         return self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
 

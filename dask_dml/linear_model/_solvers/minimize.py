@@ -97,7 +97,7 @@ class Minimization(Solver[MinimizationState]):
 
     def recall(self, state: MinimizationState) -> Query[Any] | None:
         last = state.last
-        return self.problem.request(EvaluationSpec(last.point, 1, last.fraction))
+        return self.problem.request(EvaluationSpec(last.point, order=1, fraction=last.fraction))
 
     def describe_difference(self, state: MinimizationState, answer: Any) -> str:
         there = state.last

@@ -246,7 +246,7 @@ def with_likelihood(executor: Executor, outcome: Solution) -> Solution:
             pearson = float(here.gradient[0, -1])
             passes = 2.0
             sums = (information, here.loss, first.loss, pearson, constant)
-    theta = problem.request(EvaluationSpec(state.point, 1)).theta
+    theta = problem.request(EvaluationSpec(state.point, order=1)).theta
     likelihood = Likelihood(loss, problem.summary.weight, theta, problem.center, *sums)
     return replace(outcome, passes=outcome.passes + passes, likelihood=likelihood)
 

@@ -88,14 +88,14 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def ask(self, state: SmoothingState) -> EvaluationSpec:
         """Ask for the objective at a candidate solution, or for the Hessian at the trial point."""
         if state.is_at_vertex:
-            return EvaluationSpec(state.vertex, 1)
-        return EvaluationSpec(state.trial, 2, self._row_fraction(state.narrowing))
+            return EvaluationSpec(state.vertex, order=1)
+        return EvaluationSpec(state.trial, order=2, fraction=self._row_fraction(state.narrowing))
 
     def tell(self, state: SmoothingState, evaluation: Evaluation) -> SmoothingState:
         """Check a candidate solution if one was evaluated; otherwise take a step or backtrack."""
         if state.is_at_vertex:
             return self._check_vertex(state, evaluation)
-        first = not np.isfinite(state.value)
+        first = not state.is_evaluated
         fraction = float(np.sqrt(state.point[-1] / state.anchor[-1]))
         if (shorter := backtrack(state, evaluation.value)) is not None:
             if fraction < _MAX_RETRY_RATIO:

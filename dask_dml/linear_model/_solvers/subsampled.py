@@ -132,10 +132,10 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def ask(self, state: SubsampledState) -> EvaluationSpec:
         """Ask for the gradient at the next trial point, and for a Hessian if one is due."""
         if state.look:
-            dtype = np.float64 if np.isfinite(state.value) else self._preconditioner_dtype
+            dtype = np.float64 if state.is_evaluated else self._preconditioner_dtype
             return EvaluationSpec(state.point, 2, self.fractions[0], state.look, gram_dtype=dtype)
         if not state.gram_fraction:
-            return EvaluationSpec(state.trial, 1, state.fraction)
+            return EvaluationSpec(state.trial, order=1, fraction=state.fraction)
         dtype = np.float64 if state.fraction == 1.0 else self._preconditioner_dtype
         return EvaluationSpec(state.trial, 2, state.fraction, state.gram_fraction, gram_dtype=dtype)
 
@@ -181,7 +181,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         factor = _factorize(evaluation.hessian)
         least = np.inf
         if state.fraction == 1.0 and self._is_certifiable:
-            extent = np.tile(self.goal.row_extent, len(factor) // len(self.goal.row_extent))
+            extent = self.goal.tile_extent(len(factor))
             least = estimate_least_eigenvalue(factor, extent)
         return replace(
             state,
@@ -240,7 +240,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             self.fractions[0] * s for s in (state.look, lower_bound_factor(state.look))
         )
         state = replace(state, look=0.0)
-        if not np.isfinite(state.value):
+        if not state.is_evaluated:
             return self._update_preconditioner(state, fraction, evaluation)
         state = replace(state, certified_fraction=max(fraction, state.certified_fraction))
         here = replace(evaluation, value=state.value, gradient=state.gradient)
@@ -288,7 +288,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def _start_next_stage(self, state: SubsampledState) -> SubsampledState:
         return replace(
             state,
-            fraction=min(s for s in self.fractions if s > state.fraction),
+            fraction=state.next_fraction(self.fractions),
             gram_fraction=0.0,
             # The first stage's preconditioner was computed at the starting point, which may be far
             # from here, so recompute it.
