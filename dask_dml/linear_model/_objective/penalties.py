@@ -30,6 +30,11 @@ class ElasticNetPenalty:
         """Whether the penalty is differentiable everywhere."""
         return self.absolute == 0.0 and not self.is_positive
 
+    @property
+    def is_zero(self) -> bool:
+        """Whether there is neither an L1 nor an L2 term. There may still be a constraint."""
+        return self.strength == 0.0 and self.absolute == 0.0
+
     def value(self, coefficients: Array) -> float:
         """Compute the penalty for a coefficient array of any shape."""
         flat = coefficients.ravel()

@@ -35,6 +35,8 @@ SMALL_HESSIAN_COORDINATES = 3000
 _MAX_OPTIONAL_COORDINATES = 11_000
 # Summing, sending, scaling and factorizing a Hessian holds about this many matrices of its size.
 _HESSIAN_COPIES = 8
+# A class without weight has an infinite intercept, so a classifier starts within this limit.
+_MAX_START_LOGIT = 30.0
 
 
 def count_hessian_bytes(n_coordinates: int) -> int:
@@ -69,33 +71,46 @@ class Problem:
     scale: Array = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        n_columns = len(self.summary.mean)
-        is_wide = self.summary.n_rows < n_columns
-        is_isotropic = self.isotropic or (is_wide and self.penalty.is_smooth)
-        center = np.zeros(n_columns)
-        spread = self.summary.feature_moments.sum_of_squares()
+        mean = self.summary.mean
+        object.__setattr__(self, "center", mean if self._needs_centering else np.zeros(len(mean)))
+        object.__setattr__(self, "scale", self._compute_scale())
+
+    @property
+    def _is_wide(self) -> bool:
+        return self.summary.n_rows < len(self.summary.mean)
+
+    @property
+    def _needs_centering(self) -> bool:
+        """Whether accuracy or a minimum-norm solution calls for centering, which costs time.
+
+        The decision must not depend on `penalty`, because cross-validation reuses the same gradient
+        and Hessian of the loss for several penalties.
+        """
+        if not self.fit_intercept or self.intercept_strength != 0.0:
+            return False
+        if self.isotropic or self._is_wide:
+            return True
+        return bool(np.any(self.summary.mean**2 > self.summary.variance))
+
+    def _compute_scale(self) -> Array:
+        """Return the square root of a typical Hessian's diagonal, shape (q,)."""
+        summary = self.summary
         if self.fit_intercept:
-            mean = self.summary.mean
-            variance = self.summary.variance
-            # Centering costs time, so it is done in two cases only:
-            # - some feature's mean exceeds its standard deviation, so centering improves accuracy;
-            # - a minimum-norm solution requires it.
-            # The decision must not depend on `penalty`, because cross-validation reuses the same
-            # gradient and Hessian of the loss for several penalties.
-            needed = self.isotropic or is_wide or bool(np.any(mean**2 > variance))
-            needed = needed and self.intercept_strength == 0.0
-            center = mean if needed else center
-            spread = variance * self.summary.weight
-        if is_isotropic:
-            spread[:] = spread.mean()
-        steepness = self.multiplier * self.typical_hessian
-        diagonal = steepness * spread + self.penalty.strength
+            squares = summary.variance * summary.weight
+        else:
+            squares = summary.feature_moments.sum_of_squares()
+        if self.isotropic or (self._is_wide and self.penalty.is_smooth):
+            squares[:] = squares.mean()
+        curvature = self.multiplier * self.typical_hessian
+        diagonal = curvature * squares + self.penalty.strength
         if self.fit_intercept:
-            diagonal = np.append(
-                diagonal, steepness * self.summary.weight + self.intercept_strength
-            )
-        object.__setattr__(self, "center", center)
-        object.__setattr__(self, "scale", np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0)))
+            diagonal = np.append(diagonal, curvature * summary.weight + self.intercept_strength)
+        return np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0))
+
+    @property
+    def may_lack_optimum(self) -> bool:
+        """Whether the objective can fall forever, as a log loss does on separable classes."""
+        return self.penalty.is_zero and 0.0 < self.loss.self_concordance < np.inf
 
     @property
     def n_terms(self) -> int:
@@ -132,6 +147,7 @@ class Problem:
 
     @property
     def _target_mean(self) -> Array:
+        """The weighted frequency of each class, or the mean of a numeric target."""
         summary = self.summary
         if len(summary.classes):
             return summary.class_weight / summary.weight
@@ -143,9 +159,11 @@ class Problem:
         return self.loss.typical_hessian(self._target_mean)
 
     def _theta(self, point: Array) -> Array:
+        """Convert a point to the coefficients of the centered features, shape (K, q)."""
         return point.reshape(self.loss.n_outputs, self.n_terms) / self.scale
 
     def _penalized(self, theta: Array) -> Array:
+        """Return a view of `theta` without the intercepts."""
         return theta[:, :-1] if self.fit_intercept else theta
 
     def start(self) -> Array:
@@ -154,7 +172,9 @@ class Problem:
         if self.fit_intercept:
             with np.errstate(divide="ignore"):
                 constant = self.loss.best_constant(self._target_mean)
-            theta[:, -1] = np.clip(constant, -30.0, 30.0) if len(self.summary.classes) else constant
+            if len(self.summary.classes):
+                constant = np.clip(constant, -_MAX_START_LOGIT, _MAX_START_LOGIT)
+            theta[:, -1] = constant
         return (theta * self.scale).ravel()
 
     def point(self, coef: Array, intercept: Array) -> Array:
@@ -187,19 +207,31 @@ class Problem:
         return coef, theta[:, -1] - (coef * self.center).sum(axis=1)
 
     def request(self, spec: EvaluationSpec) -> Request:
-        """Build the query that computes the evaluation a solver asked for."""
-        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point = spec
-        if order == 2:
-            n_terms = self.n_terms if terms is None else len(terms)
+        """Build the query that computes the evaluation an optimizer asked for."""
+        if spec.order == 2:
+            n_terms = self.n_terms if spec.terms is None else len(spec.terms)
             self.check_hessian_fits(self.loss.n_outputs * n_terms)
-        columns = None if terms is None else terms[terms < len(self.center)]
+        columns = None
+        if spec.terms is not None:
+            is_feature = spec.terms < len(self.center)
+            columns = spec.terms[is_feature]
         preconditioner = None
-        if preconditioner_point is not None:
+        if spec.preconditioner_point is not None:
             preconditioner = Preconditioner(
-                self._theta(preconditioner_point), self.multiplier, self.strengths
+                self._theta(spec.preconditioner_point), self.multiplier, self.strengths
             )
-        rows = order, share, gram_fraction, columns, gram_dtype, preconditioner
-        return Request(self.loss, self._theta(point), self.center, *rows, spec.description)
+        return Request(
+            loss=self.loss,
+            theta=self._theta(spec.point),
+            center=self.center,
+            order=spec.order,
+            share=spec.fraction,
+            gram_fraction=spec.gram_fraction,
+            columns=columns,
+            gram_dtype=spec.gram_dtype,
+            preconditioner=preconditioner,
+            what=spec.description,
+        )
 
     @property
     def strengths(self) -> Array:
@@ -245,14 +277,15 @@ class Problem:
         return Evaluation(value, gradient.ravel(), hessian, preconditioned)
 
     def _hessian(self, gram: Array, terms: NDArray[np.intp] | None) -> Array:
+        """Add the L2 penalty to the loss's Hessian `gram`, and scale it as points are scaled."""
         scale = self.scale if terms is None else self.scale[terms]
         n_outputs = self.loss.n_outputs
         n_terms = len(scale)
         hessian = (self.multiplier * gram).reshape(n_outputs, n_terms, n_outputs, n_terms)
         diagonal = self.strengths if terms is None else self.strengths[terms]
-        outputs = np.arange(n_outputs)
         indices = np.arange(n_terms)
-        hessian[outputs[:, None], indices, outputs[:, None], indices] += diagonal
+        for output in range(n_outputs):
+            hessian[output, indices, output, indices] += diagonal
         hessian /= scale[:, None, None]
         hessian /= scale
         if self.loss.shift_invariant:
@@ -262,7 +295,7 @@ class Problem:
             # L1 penalty are excluded, because their optimum need not sum to zero over the outputs.
             free = indices[self._n_fixed :]
             hessian[:, free, :, free] += 1.0 / n_outputs
-        return hessian.reshape((n_outputs * n_terms,) * 2)
+        return hessian.reshape(n_outputs * n_terms, n_outputs * n_terms)
 
     @property
     def _n_fixed(self) -> int:
@@ -275,8 +308,8 @@ class Problem:
     @property
     def hessian_diagonal_bound(self) -> Array:
         """Upper bounds on the diagonal of the loss term's Hessian, shape (d,)."""
-        steepness = self.multiplier * self.loss.hessian_bound * self.summary.weight
-        return np.tile(steepness * self.row_extent**2, self.loss.n_outputs)
+        curvature = self.multiplier * self.loss.hessian_bound * self.summary.weight
+        return np.tile(curvature * self.row_extent**2, self.loss.n_outputs)
 
     @property
     def absolute_weights(self) -> Array:
@@ -415,6 +448,7 @@ class WidthProblem(Problem):
 
     def request(self, spec: EvaluationSpec) -> Request:
         request = super().request(spec._replace(point=spec.point[:-1]))
+        # The width travels in the loss. Its column of `theta` is only a placeholder.
         theta = np.column_stack([request.theta, np.zeros(1)])
         return replace(request, theta=theta, loss=replace(self.loss, width=float(spec.point[-1])))
 
@@ -422,23 +456,27 @@ class WidthProblem(Problem):
         self, point: Array, statistics: Statistics, terms: NDArray[np.intp] | None = None
     ) -> Evaluation:
         gram = statistics.gram
-        factor = self.multiplier
+        multiplier = self.multiplier
         width = float(point[-1])
-        rest = replace(
+        without_width = replace(
             statistics,
             gradient=statistics.gradient[:, :-1],
             gram=None if gram is None else gram[:-1, :-1],
         )
-        inner = super().evaluation(point[:-1], rest, terms)
+        at_fixed_width = super().evaluation(point[:-1], without_width, terms)
         # The derivative of width * h(u) with respect to the width is h(u) - u h'(u).
-        slope = factor * (statistics.loss / width + statistics.gradient[0, -1]) + self.width_penalty
-        value = inner.value + self.width_penalty * width
-        gradient = np.append(inner.gradient, slope)
-        if gram is None or inner.hessian is None:
-            return Evaluation(value, gradient, None)
+        slope = (
+            multiplier * (statistics.loss / width + statistics.gradient[0, -1]) + self.width_penalty
+        )
+        value = at_fixed_width.value + self.width_penalty * width
+        gradient = np.append(at_fixed_width.gradient, slope)
+        if gram is None or at_fixed_width.hessian is None:
+            return Evaluation(value, gradient, hessian=None)
         scale = self.scale if terms is None else self.scale[terms]
-        hessian = np.empty((len(scale) + 1,) * 2)
-        hessian[:-1, :-1] = inner.hessian
-        hessian[-1, :-1] = hessian[:-1, -1] = factor * gram[-1, :-1] / scale
-        hessian[-1, -1] = factor * gram[-1, -1]
+        cross_terms = multiplier * gram[-1, :-1] / scale
+        hessian = np.empty((len(gram), len(gram)))
+        hessian[:-1, :-1] = at_fixed_width.hessian
+        hessian[-1, :-1] = cross_terms
+        hessian[:-1, -1] = cross_terms
+        hessian[-1, -1] = multiplier * gram[-1, -1]
         return Evaluation(value, gradient, hessian)

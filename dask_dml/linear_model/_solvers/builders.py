@@ -12,27 +12,31 @@ from dask_dml.linear_model._objective.problem import Problem
 
 # With up to this many coefficients per output, a full Hessian costs little more than a gradient.
 NARROW_TERMS = 150
+# `ProximalNewton` starts on a subsample that meets these limits, if there is one.
+_MIN_SAMPLE_ROWS = 20_000
+_MIN_SAMPLE_FRACTION = 0.02
+_MAX_SAMPLE_FRACTION = 0.3
+_VANISHING_LOSS = 1e-14  # at this loss per row, a model predicts every row with certainty
 
 
 def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
     """Build the goal for a problem, with the given tolerance and iteration limit."""
-    penalty = problem.penalty
-    concordance = problem.loss.self_concordance
-    is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
-    size = problem.multiplier * problem.summary.weight
-    # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
-    size *= min(4.0 * problem.typical_hessian, 1.0)
+    vanishing = 0.0
+    if problem.may_lack_optimum:
+        size = problem.multiplier * problem.summary.weight
+        # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
+        size *= min(4.0 * problem.typical_hessian, 1.0)
+        vanishing = _VANISHING_LOSS * size
     return Goal(
-        tol,
-        max_iter,
-        concordance,
-        problem.row_extent,
-        problem.convexity,
-        problem.smoothness,
-        # At such a small loss per row, the model predicts every row with certainty.
-        1e-14 * size if is_unpenalized and 0.0 < concordance < np.inf else 0.0,
-        problem.norm_weights,
-        0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
+        tol=tol,
+        max_iter=max_iter,
+        self_concordance=problem.loss.self_concordance,
+        row_extent=problem.row_extent,
+        convexity=problem.convexity,
+        smoothness=problem.smoothness,
+        vanishing=vanishing,
+        norm_weights=problem.norm_weights,
+        target_square=0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
         n_stored=problem.max_values_per_row,
         implied_extent=problem.implied_extent,
         offsets=problem.offsets,
@@ -40,18 +44,23 @@ def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
 
 
 def build_proximal_newton(problem: Problem, tol: float, max_iter: int) -> ProximalNewton:
-    """Build the solver. It uses an active set if X is wide, and a subsample if X is tall."""
+    """Build the optimizer. It uses an active set if X is wide, and a subsample if X is tall."""
     goal = build_goal(problem, tol, max_iter)
     n_rows = problem.summary.n_rows
     is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
     # An active set needs a loss with bounded curvature. Otherwise we cannot prove that the
     # coefficients outside the set are zero at the optimum.
     is_screened &= problem.loss.hessian_bound < np.inf
-    fraction = max(0.02, 20_000 / n_rows)
+    fraction = max(_MIN_SAMPLE_FRACTION, _MIN_SAMPLE_ROWS / n_rows)
     # One full Hessian determines a quadratic objective, so a subsample would only add a round.
     is_one_pass = goal.is_quadratic and not is_screened
-    fractions = (1.0,) if fraction > 0.3 or is_one_pass else (fraction, 1.0)
-    weights = problem.absolute_weights
-    bounds = problem.hessian_diagonal_bound
-    negative_weights = problem.weights_below_zero if problem.penalty.is_positive else None
-    return ProximalNewton(goal, weights, bounds, n_rows, fractions, is_screened, negative_weights)
+    uses_subsample = fraction <= _MAX_SAMPLE_FRACTION and not is_one_pass
+    return ProximalNewton(
+        goal,
+        l1_weights=problem.absolute_weights,
+        curvature=problem.hessian_diagonal_bound,
+        n_rows=n_rows,
+        fractions=(fraction, 1.0) if uses_subsample else (1.0,),
+        is_screened=is_screened,
+        negative_weights=problem.weights_below_zero if problem.penalty.is_positive else None,
+    )

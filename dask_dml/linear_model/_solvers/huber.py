@@ -23,7 +23,7 @@ _MAX_SHRINKAGE = 1e4
 class PerspectiveNewtonState(LineState):
     """State of `PerspectiveNewton`."""
 
-    least_scale: float
+    least_scale: float  # the fit stops once the residual scale has fallen to this value
 
 
 @dataclass(frozen=True)
@@ -74,49 +74,59 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         The Newton step is None if the Hessian is singular and the gradient is not in its range.
         """
         hessian = cast("Array", evaluation.hessian)
-        inner = hessian[:-1, :-1]
+        coef_hessian = hessian[:-1, :-1]
         cross_terms = hessian[:-1, -1]
         gradient = evaluation.gradient[:-1]
-        slope = float(evaluation.gradient[-1])
-        # If the scale changes by e, the best coefficient step is
-        # ``at_fixed_scale - e * per_scale``.
-        at_fixed_scale = newton_step(
-            Evaluation(evaluation.value, gradient, inner), self.goal
-        ).direction
-        per_scale = -newton_step(
-            Evaluation(evaluation.value, cross_terms, inner), self.goal
-        ).direction
-        drift = slope + float(cross_terms @ at_fixed_scale)
+
+        def solve(vector: Array) -> Array:
+            system = Evaluation(evaluation.value, vector, coef_hessian)
+            return -newton_step(system, self.goal).direction
+
+        at_fixed_scale = -solve(gradient)
+        per_scale = solve(cross_terms)
+
+        def best_step(scale_change: float) -> Array:
+            return np.append(at_fixed_scale - scale_change * per_scale, scale_change)
+
+        # These are the derivatives with respect to the scale if the coefficients follow it.
+        slope = float(evaluation.gradient[-1]) + float(cross_terms @ at_fixed_scale)
         curvature = max(float(hessian[-1, -1] - cross_terms @ per_scale), 0.0)
+
         newton = None
-        residual = gradient + inner @ at_fixed_scale
+        residual = gradient + coef_hessian @ at_fixed_scale
         # Far from the optimum, the gradient norm is about the square root of the objective.
-        size = float(np.sqrt(max(abs(evaluation.value), np.finfo(np.float64).tiny)))
-        if curvature > 0.0 and np.linalg.norm(residual) <= 1e-9 * size:
-            change = -drift / curvature
-            newton = np.append(at_fixed_scale - change * per_scale, change)
-        # As a function of ``ratio = old scale / new scale``, the objective is approximately
-        # ``constant / ratio + square * ratio`` plus a fixed term. The minimum of that expression
-        # is at ``ratio = sqrt(constant / square)``.
-        constant = (
-            scale * drift + 0.5 * scale**2 * curvature + 0.5 * float(gradient @ at_fixed_scale)
-        )
-        square = 0.5 * scale**2 * curvature
-        least = 1.0 / _MAX_GROWTH
-        most = _MAX_SHRINKAGE
-        ratio = least
-        if constant > 0.0:
-            ratio = most if constant >= most**2 * square else np.sqrt(constant / square)
-        ratio = max(ratio, least)
-        change = scale * (1.0 - ratio)
-        return np.append(at_fixed_scale - change * per_scale, change) / ratio, newton
+        typical_norm = float(np.sqrt(max(abs(evaluation.value), np.finfo(np.float64).tiny)))
+        if curvature > 0.0 and np.linalg.norm(residual) <= 1e-9 * typical_norm:
+            newton = best_step(-slope / curvature)
+
+        rising = 0.5 * scale**2 * curvature
+        falling = scale * slope + rising + 0.5 * float(gradient @ at_fixed_scale)
+        ratio = _choose_scale_ratio(falling, rising)
+        return best_step(scale * (1.0 - ratio)) / ratio, newton
 
     def _bound_gap(self, scale: float, evaluation: Evaluation, newton: Array | None) -> float:
+        """Bound the absolute gap by how much the Newton step can change the losses and the penalty.
+
+        The bound is inf without a Newton step. `docs/solvers.md` derives it.
+        """
         if newton is None:
             return np.inf
         value = evaluation.value
         step = np.abs(newton)
-        reach = float(self.goal.row_extent @ step[:-1]) + self.threshold * step[-1]
-        losses = 2.0 / scale * reach * (1.0 + self.threshold) * value
-        penalty = np.sqrt(8.0 * value * (self.goal.convexity @ step[:-1] ** 2))
-        return float(losses + penalty)
+        max_change = float(self.goal.row_extent @ step[:-1]) + self.threshold * step[-1]
+        loss_gap = 2.0 / scale * max_change * (1.0 + self.threshold) * value
+        penalty_gap = np.sqrt(8.0 * value * (self.goal.convexity @ step[:-1] ** 2))
+        return float(loss_gap + penalty_gap)
+
+
+def _choose_scale_ratio(falling: float, rising: float) -> float:
+    """Return the best ratio of the old residual scale to the new one, within the limits of a step.
+
+    Up to a constant, the objective is approximately ``falling / ratio + rising * ratio``.
+    """
+    min_ratio = 1.0 / _MAX_GROWTH
+    if not falling > 0.0:
+        return min_ratio
+    if falling >= _MAX_SHRINKAGE**2 * rising:
+        return _MAX_SHRINKAGE
+    return max(float(np.sqrt(falling / rising)), min_ratio)

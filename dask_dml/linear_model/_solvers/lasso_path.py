@@ -32,23 +32,23 @@ class MeanProducts(NamedTuple):
         which is None if the model has no intercept. `weight` is the total sample weight.
         """
         assert sums.gram is not None
-        p = len(sums.gram) - (intercept is not None)
-        products = sums.gram[:p, :p] / weight
-        with_target = -sums.gradient[0, :p] / weight
-        mean = np.zeros(p)
+        n_features = len(sums.gram) if intercept is None else len(sums.gram) - 1
+        products = sums.gram[:n_features, :n_features] / weight
+        with_target = -sums.gradient[0, :n_features] / weight
+        mean = np.zeros(n_features)
         target_mean = 0.0
         squares = np.diagonal(products).copy()
         if intercept is not None:
-            mean = sums.gram[p, :p] / weight
-            above = -float(sums.gradient[0, p]) / weight
+            mean = sums.gram[n_features, :n_features] / weight
+            mean_residual = -float(sums.gradient[0, n_features]) / weight
             products -= np.multiply.outer(mean, mean)
-            with_target -= mean * above
-            target_mean = intercept + above
+            with_target -= mean * mean_residual
+            target_mean = intercept + mean_residual
         # A variance this small is just the rounding error of a constant feature.
-        constant = np.diagonal(products) <= 1e-13 * squares
-        products[constant] = 0.0
-        products[:, constant] = 0.0
-        with_target[constant] = 0.0
+        is_constant = np.diagonal(products) <= 1e-13 * squares
+        products[is_constant] = 0.0
+        products[:, is_constant] = 0.0
+        with_target[is_constant] = 0.0
         return cls(products, with_target, mean, target_mean)
 
     def coefficients(
@@ -63,17 +63,23 @@ class MeanProducts(NamedTuple):
 
         The path is fastest if the alphas are in decreasing order.
         """
-        p = len(self.with_target)
-        coef = np.zeros(p)
-        negative_weights = np.full(p, np.inf) if is_positive else None
-        diagonal = np.arange(p)
+        n_features = len(self.with_target)
+        coef = np.zeros(n_features)
+        negative_weights = np.full(n_features, np.inf) if is_positive else None
+        diagonal = np.arange(n_features)
         for alpha in alphas:
             hessian = self.products
             if l1_ratio < 1.0:
                 hessian = hessian.copy()
                 hessian[diagonal, diagonal] += alpha * (1.0 - l1_ratio)
-            l1_weights = np.full(p, alpha * l1_ratio)
-            coef = minimize_model(hessian, -self.with_target, l1_weights, coef, negative_weights)
+            l1_weights = np.full(n_features, alpha * l1_ratio)
+            coef = minimize_model(
+                hessian,
+                linear=-self.with_target,
+                l1_weights=l1_weights,
+                start=coef,
+                negative_weights=negative_weights,
+            )
             yield coef
 
     def intercept(self, coef: Array) -> float:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import scipy.linalg
 
 from dask_dml._engine.solver import STALLED
 from dask_dml._optimize.gap import relative_gap
-from dask_dml._optimize.l1_quadratic import least_subgradient, minimize_model
+from dask_dml._optimize.l1_quadratic import l1_change, least_subgradient, minimize_model
 from dask_dml._optimize.line_search import LineState, backtrack
 from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
 from dask_dml._utils.typing import Array
@@ -22,6 +22,19 @@ _MAX_WIDTH_RATIO = 0.6
 # the previous one. It stops retrying once the ratio of new to previous width reaches this value.
 _MAX_RETRY_RATIO = 0.9
 _RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative residual norm
+# These widths are relative to the initial one. At the first, the optimizer gives up. At the second,
+# the smoothed loss equals the exact loss.
+_MIN_WIDTH = 1e-12
+_EXACT_WIDTH = 1e-15
+
+
+class _SmoothedStep(NamedTuple):
+    """A Newton step on the objective at a fixed smoothing width. Points here omit the width."""
+
+    minimum: Array  # where the step ends
+    slope: float  # directional derivative along the step, including the L1 penalty
+    hessian: Array
+    is_regularized: bool  # True if the quadratic approximation alone had no minimum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,12 +57,17 @@ class SmoothingState(LineState):
     # The Hessian at the previous smoothing width. It is used to regularize the current Hessian if
     # that is singular.
     regularizer: Array
-    cut: float = _MIN_WIDTH_RATIO  # ratio of the next smoothing width to the current one
+    width_ratio: float = _MIN_WIDTH_RATIO  # ratio of the next smoothing width to the current one
 
     @property
     def narrowing(self) -> float:
         """The ratio of the initial smoothing width to the current one."""
         return self.first_width / float(self.point[-1])
+
+    @property
+    def retry_ratio(self) -> float:
+        """The width at which to retry a failed stage, relative to the previous stage's width."""
+        return float(np.sqrt(self.point[-1] / self.anchor[-1]))
 
 
 @dataclass(frozen=True)
@@ -95,74 +113,85 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         """Check a candidate solution if one was evaluated; otherwise take a step or backtrack."""
         if state.is_at_vertex:
             return self._check_vertex(state, evaluation)
-        first = not state.is_evaluated
-        fraction = float(np.sqrt(state.point[-1] / state.anchor[-1]))
+        may_retry = state.retry_ratio < _MAX_RETRY_RATIO
         if (shorter := backtrack(state, evaluation.value)) is not None:
-            if fraction < _MAX_RETRY_RATIO:
-                return self._restart(state, fraction)
+            if may_retry:
+                return self._restart(state, state.retry_ratio)
+            # A line search that has stalled ends only this stage, not the fit.
             return replace(shorter, reason="", is_at_vertex=bool(shorter.reason))
+
+        step = self._compute_step(state.trial[:-1], _at_fixed_width(evaluation), state.regularizer)
+        if step.is_regularized and may_retry:
+            return self._restart(state, state.retry_ratio)
+        return self._accept(state, evaluation, step)
+
+    def _accept(
+        self, state: SmoothingState, evaluation: Evaluation, step: _SmoothedStep
+    ) -> SmoothingState:
+        """Move to the trial point. Next comes `step`, a look at the vertex, or a smaller width."""
         current = state.trial[:-1]
         width = float(state.trial[-1])
         value = evaluation.value
-        whole = cast("Array", evaluation.hessian)
-        hessian = whole[:-1, :-1]
-        cross_terms = whole[-1, :-1]
-        inner = Evaluation(value, evaluation.gradient[:-1], hessian)
-        minimum, is_flat = self._minimize(current, inner, state.regularizer)
-        if is_flat and fraction < _MAX_RETRY_RATIO:
-            return self._restart(state, fraction)
-        direction = minimum - current
-        change = float(self.l1_weights @ (np.abs(minimum) - np.abs(current)))
-        slope = float(inner.gradient @ direction) + change
-        vertex = self._extrapolate(current + direction, width, hessian, cross_terms)
-        smoothing = -width * float(evaluation.gradient[-1])
-        remaining = self._bound_remaining(current, inner, width)
-        is_noise = is_negligible(value, -slope) and not (first or is_flat)
-        settled = (
-            remaining <= max(1e-3 * smoothing, 0.1 * self.goal.tol * value)
-            or value <= self._vanishing(state)
-            or (is_noise and is_negligible(value, -state.slope))
-        )
-        is_last = state.n_iter + int(not first) >= self.goal.max_iter
-        is_sample = self._row_fraction(state.narrowing) < 1.0
-        rows_in_kink = self._rows_in_kink(state, hessian, minimum)
-        # `cut` is the factor by which the smoothing width shrinks next. On small data a pass is
-        # cheap, so the smallest factor is always used. On large data, the smoothed region should
-        # keep two residuals per nonzero coordinate, because fewer do not determine the minimizer.
-        has_many = self._row_fraction(1.0) < 1.0
-        widest = _MAX_WIDTH_RATIO if has_many else _MIN_WIDTH_RATIO
-        cut = float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, widest))
-        regularizer = state.regularizer
-        if settled:
-            # Save this Hessian to regularize the next stage. A small smoothing width makes the
-            # Hessian large, and regularized steps would be too short to bring new residuals into
-            # the smoothed region. So scale it down to a mean diagonal of at most 1, which is about
-            # its size at the initial width.
-            regularizer = hessian / max(float(np.diagonal(hessian).mean()), 1.0)
-        elif is_flat:
-            # The quadratic approximation had no minimum. Weaken the regularizer, so that the next
-            # step can be longer.
-            regularizer = 0.25 * regularizer
-        lower = state.lower if is_sample else max(state.lower, value + smoothing - remaining)
+        # To first order, the exact objective exceeds the smoothed one by `bias`.
+        bias = -width * float(evaluation.gradient[-1])
+        remaining = self._bound_remaining(current, _at_fixed_width(evaluation), width)
+        stage_tol = max(1e-3 * bias, 0.1 * self.goal.tol * value)
+        is_solved = remaining <= stage_tol or self._is_only_rounding_left(state, step, value)
+
+        direction = step.minimum - current
+        cross_terms = cast("Array", evaluation.hessian)[-1, :-1]
+        vertex = self._extrapolate(current + direction, width, step.hessian, cross_terms)
+        is_subsample = self._row_fraction(state.narrowing) < 1.0
+        rows_in_kink = self._rows_in_kink(state, step.hessian, step.minimum)
         accepted = state.accept(
             state.trial,
             value,
-            # Append a tiny smoothing width, so that this point is evaluated with the exact loss.
-            vertex=np.append(vertex, 1e-15 * state.first_width),
-            is_at_vertex=settled or is_last,
-            lower=lower,
-            regularizer=regularizer,
-            cut=cut,
-        ).with_direction(np.append(direction, 0.0), slope)
-        # `is_high` predicts that the objective at the candidate solution (`vertex`) is too high to
-        # meet the tolerance. We may then skip evaluating the candidate, and reduce the smoothing
-        # width as soon as the smoothed objective is roughly minimized.
-        is_high = 0.6 * smoothing**2 > 2.0 * self.goal.tol * (value + smoothing) ** 2
-        is_far = is_high and has_many and rows_in_kink >= 4.0
-        is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
-        if is_near and (is_far or is_sample) and not is_last:
-            return self._narrow(replace(accepted, point=np.append(minimum, width)))
+            vertex=np.append(vertex, _EXACT_WIDTH * state.first_width),
+            is_at_vertex=is_solved,
+            lower=state.lower if is_subsample else max(state.lower, value + bias - remaining),
+            regularizer=_update_regularizer(state.regularizer, step, is_solved),
+            width_ratio=self._choose_width_ratio(rows_in_kink),
+        )
+        accepted = accepted.with_direction(np.append(direction, 0.0), step.slope)
+        if accepted.n_iter >= self.goal.max_iter:
+            return replace(accepted, is_at_vertex=True)
+
+        # If the vertex is not worth a pass, a roughly solved stage is enough to go on.
+        skips_vertex = is_subsample or self._is_vertex_premature(value, bias, rows_in_kink)
+        is_roughly_solved = -step.slope <= 3e-3 * bias and not step.is_regularized
+        if skips_vertex and (is_solved or is_roughly_solved):
+            return self._narrow(replace(accepted, point=np.append(step.minimum, width)))
         return accepted
+
+    def _is_only_rounding_left(
+        self, state: SmoothingState, step: _SmoothedStep, value: float
+    ) -> bool:
+        """Whether the objective is zero, or both the last and the next step are negligible."""
+        if value <= self._vanishing(state):
+            return True
+        if not state.is_evaluated or step.is_regularized:
+            return False
+        return is_negligible(value, -state.slope) and is_negligible(value, -step.slope)
+
+    def _is_vertex_premature(self, value: float, bias: float, rows_in_kink: float) -> bool:
+        """Whether the vertex is costly to evaluate, and is predicted to miss the tolerance."""
+        misses_tol = 0.6 * bias**2 > 2.0 * self.goal.tol * (value + bias) ** 2
+        return misses_tol and self._has_many_rows and rows_in_kink >= 4.0
+
+    def _choose_width_ratio(self, rows_in_kink: float) -> float:
+        """Choose the factor by which the smoothing width shrinks next.
+
+        On small data a pass is cheap, so the smallest factor is always used. On large data, the
+        smoothed region should keep two residuals per nonzero coordinate, because fewer do not
+        determine the minimizer.
+        """
+        max_ratio = _MAX_WIDTH_RATIO if self._has_many_rows else _MIN_WIDTH_RATIO
+        return float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, max_ratio))
+
+    @property
+    def _has_many_rows(self) -> bool:
+        """Whether the first stage runs on a subsample."""
+        return self._row_fraction(narrowing=1.0) < 1.0
 
     def _row_fraction(self, narrowing: float) -> float:
         """Return the fraction of the rows to evaluate, which grows as the smoothing width shrinks.
@@ -202,7 +231,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             # In a perfect fit the objective is pure rounding error, so measure the distance from
             # the optimum relative to the initial objective instead.
             gap = min(gap, remaining / (self.weight * state.first_width))
-        is_narrow = state.cut * float(state.point[-1]) <= 1e-12 * state.first_width
+        is_narrow = state.width_ratio * float(state.point[-1]) <= _MIN_WIDTH * state.first_width
         state = replace(state, gap=gap)
         obstacle = STALLED if is_narrow else ""
         state = self.goal.check(state, gap, is_exact=is_vanishing, obstacle=obstacle)
@@ -213,39 +242,41 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _narrow(self, state: SmoothingState) -> SmoothingState:
         """Reduce the smoothing width, and move towards `state.vertex` in the same proportion."""
         state = replace(state, anchor=state.point, end=state.vertex)
-        return self._restart(state, state.cut)
+        return self._restart(state, state.width_ratio)
 
     def _vanishing(self, state: SmoothingState) -> float:
         """Return the rounding error of the initial objective; smaller values count as zero."""
         return 1e-13 * self.weight * state.first_width
 
-    def _restart(self, state: SmoothingState, fraction: float) -> SmoothingState:
-        """Restart the stage with a smoothing width of `fraction` times the previous stage's width.
+    def _restart(self, state: SmoothingState, ratio: float) -> SmoothingState:
+        """Restart the stage with a smoothing width of `ratio` times the previous stage's width.
 
         The starting point is interpolated between the previous minimizer, `state.anchor`, and its
         extrapolation to width zero, `state.end`. If a step from there fails, too few residuals lie
-        in the smoothed region of the loss, and `tell` retries with a larger fraction.
+        in the smoothed region of the loss, and `tell` retries with a larger ratio.
         """
-        point = state.end + fraction * (state.anchor - state.end)
+        point = state.end + ratio * (state.anchor - state.end)
         state = replace(state, point=point, value=np.inf, is_at_vertex=False)
-        return state.with_direction(np.zeros_like(point), 0.0)
+        return state.with_direction(np.zeros_like(point), slope=0.0)
 
-    def _minimize(
-        self, current: Array, inner: Evaluation, regularizer: Array
-    ) -> tuple[Array, bool]:
-        """Return the minimizer of the quadratic approximation, and whether it was regularized.
+    def _compute_step(
+        self, current: Array, evaluation: Evaluation, regularizer: Array
+    ) -> _SmoothedStep:
+        """Minimize the quadratic approximation at a fixed width.
 
         If too few residuals lie in the smoothed region of the loss, the approximation has no
         minimum. In that case, `regularizer` is added to its Hessian.
         """
-        hessian = cast("Array", inner.hessian)
-        gradient = inner.gradient
+        hessian = cast("Array", evaluation.hessian)
+        gradient = evaluation.gradient
         minimum = self._minimize_model(hessian, current, gradient)
         model_gradient = gradient + hessian @ (minimum - current)
         residual = np.linalg.norm(least_subgradient(minimum, model_gradient, self.l1_weights))
-        if residual <= _RESIDUAL_TOL * np.sqrt(inner.value):
-            return minimum, False
-        return self._minimize_model(hessian + regularizer, current, gradient), True
+        has_minimum = residual <= _RESIDUAL_TOL * np.sqrt(evaluation.value)
+        if not has_minimum:
+            minimum = self._minimize_model(hessian + regularizer, current, gradient)
+        slope = float(gradient @ (minimum - current)) + l1_change(self.l1_weights, current, minimum)
+        return _SmoothedStep(minimum, slope, hessian, is_regularized=not has_minimum)
 
     def _minimize_model(self, hessian: Array, current: Array, gradient: Array) -> Array:
         if self.l1_weights.any():
@@ -262,33 +293,59 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         end[moving] += width * _least_norm_solution(part, cross_terms[moving])
         return end
 
-    def _bound_remaining(self, current: Array, inner: Evaluation, width: float) -> float:
-        """Return an upper bound on how much further the smoothed objective can fall."""
+    def _bound_remaining(self, current: Array, evaluation: Evaluation, width: float) -> float:
+        """Return an upper bound on how much further the smoothed objective can fall.
+
+        By convexity, that is at most the subgradient times the distance to the optimum.
+        """
         steepest = max(self.quantile, 1.0 - self.quantile)
-        value = inner.value + 0.5 * width * self.weight * steepest**2
-        # `errors` is an upper bound on S(current point) + S(optimum), where S is the weighted sum
-        # of absolute residuals.
-        errors = 2.0 * value / min(self.quantile, 1.0 - self.quantile)
-        least = least_subgradient(current, inner.gradient, self.l1_weights)
+        max_exact_value = evaluation.value + 0.5 * width * self.weight * steepest**2
+        # `max_residuals` is an upper bound on S(current point) + S(optimum), where S is the
+        # weighted sum of absolute residuals.
+        max_residuals = 2.0 * max_exact_value / min(self.quantile, 1.0 - self.quantile)
+        subgradient = least_subgradient(current, evaluation.gradient, self.l1_weights)
         if not self.l1_weights.any():
-            hessian = cast("Array", inner.hessian)
-            step = _least_norm_solution(hessian, least)
-            if np.linalg.norm(least - hessian @ step) > _RESIDUAL_TOL * np.sqrt(value):
+            hessian = cast("Array", evaluation.hessian)
+            step = _least_norm_solution(hessian, subgradient)
+            if np.linalg.norm(subgradient - hessian @ step) > _RESIDUAL_TOL * np.sqrt(
+                max_exact_value
+            ):
                 return np.inf
-            return float(self.goal.row_extent @ np.abs(step)) / width * errors
+            return float(self.goal.row_extent @ np.abs(step)) / width * max_residuals
+        # The L1 penalty is at most `max_exact_value`, both here and at the optimum, which limits
+        # the distance.
         is_free = self.l1_weights == 0.0
         weights = np.where(is_free, 1.0, self.l1_weights)
-        reach = np.where(is_free, 0.0, 2.0 * value / weights)
-        remaining = (
-            float(np.max(np.abs(least) / weights, where=~is_free, initial=0.0)) * 2.0 * value
-        )
+        max_distances = np.where(is_free, 0.0, 2.0 * max_exact_value / weights)
+        relative_slope = float(np.max(np.abs(subgradient) / weights, where=~is_free, initial=0.0))
+        remaining = relative_slope * 2.0 * max_exact_value
         if is_free.any():
-            # `far` bounds the intercept's distance from its optimum. It adds the mean absolute
-            # residuals to the most that the other coefficients can shift the mean prediction.
+            # `max_shift` bounds the intercept's distance from its optimum. It adds the mean
+            # absolute residuals to the most that the other coefficients can shift the mean
+            # prediction.
             mean = np.abs(self.mean_row)
-            far = errors / self.weight + float(np.max(mean * reach, initial=0.0))
-            remaining += float(np.sum(np.abs(least[is_free]) * far / mean[is_free]))
+            max_shift = max_residuals / self.weight + float(
+                np.max(mean * max_distances, initial=0.0)
+            )
+            remaining += float(np.sum(np.abs(subgradient[is_free]) * max_shift / mean[is_free]))
         return remaining
+
+
+def _at_fixed_width(evaluation: Evaluation) -> Evaluation:
+    """Drop the derivatives with respect to the smoothing width, which is the last coordinate."""
+    hessian = cast("Array", evaluation.hessian)
+    return Evaluation(evaluation.value, evaluation.gradient[:-1], hessian[:-1, :-1])
+
+
+def _update_regularizer(regularizer: Array, step: _SmoothedStep, is_stage_solved: bool) -> Array:
+    if is_stage_solved:
+        # This Hessian regularizes the next stage. A small smoothing width makes it large, and
+        # regularized steps would be too short to bring new residuals into the smoothed region. So
+        # scale it down to a mean diagonal of at most 1, about its size at the initial width.
+        return step.hessian / max(float(np.diagonal(step.hessian).mean()), 1.0)
+    if step.is_regularized:
+        return 0.25 * regularizer  # The next step may be longer.
+    return regularizer
 
 
 def _least_norm_solution(matrix: Array, vector: Array) -> Array:

@@ -45,6 +45,12 @@ _ROUND_ENTRIES = 2e7
 _CERTIFYING_ROWS_PER_TERM = 8
 # If a subsampled Hessian fails to prove convergence, the next one uses this many times the rows.
 _MORE_ROWS = 2.0
+_MAX_TRIALS = 30  # a stage ends after this many rejected trial points in a row
+# These define the stages; see `growing_fractions`.
+_MIN_ROWS_PER_TERM = 25
+_MIN_FRACTION = 1 / 64
+_MAX_FRACTION = 0.7
+_STAGE_GROWTH = 10.0
 
 
 def growing_fractions(n_rows: int, n_terms: int) -> tuple[float, ...]:
@@ -54,11 +60,11 @@ def growing_fractions(n_rows: int, n_terms: int) -> tuple[float, ...]:
     linearly separable, and the subsample's optimum is far from the full one. Each stage is ten
     times as large as the previous one, and the last uses all rows.
     """
-    fraction = max(1 / 64, 25 * n_terms / n_rows)
+    fraction = max(_MIN_FRACTION, _MIN_ROWS_PER_TERM * n_terms / n_rows)
     fractions = []
-    while fraction <= 0.7:
+    while fraction <= _MAX_FRACTION:
         fractions.append(fraction)
-        fraction *= 10.0
+        fraction *= _STAGE_GROWTH
     return (*fractions, 1.0)
 
 
@@ -74,17 +80,17 @@ class SubsampledState(QuasiNewtonState):
     gram_fraction: float
     # If nonzero, the next round takes no step and only computes a Hessian at `point`. The value is
     # the fraction of the first subsample to use for that Hessian.
-    look: float = 0.0
+    sample_gram_fraction: float = 0.0
     preconditioner_fraction: float = 0.0  # fraction of all rows used for the preconditioner
     # The fraction of all rows that the last attempt to prove convergence used for its Hessian.
     certified_fraction: float = 0.0
     # The smallest eigenvalue of the preconditioner, after its rows and columns are divided by
     # `Goal.row_extent`. It is inf while the optimizer is still working on subsamples.
     least_eigenvalue: float = np.inf
-    # The value that `relative` had just after the last update of the preconditioner.
-    expected: float = np.inf
+    # The value that `relative_decrease` had just after the last update of the preconditioner.
+    first_decrease: float = np.inf
     # The decrease predicted for the next step, as a fraction of the objective.
-    relative: float = np.inf
+    relative_decrease: float = np.inf
     factor: Array  # lower Cholesky factor of the preconditioner; initially empty
 
 
@@ -121,23 +127,36 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     @property
     def first_rows(self) -> float:
         """The number of rows on which the first Hessian is computed."""
-        n_rows = self.fractions[0] * self.n_rows
+        n_sampled = self.fractions[0] * self.n_rows
         n_coordinates = len(self.goal.convexity)
         # 6 rows per coefficient are enough, because the L-BFGS updates correct the Hessian. Use
         # more if they cost at most 2.5e8 multiplications, since that takes no longer than a few
         # subsampled gradients.
-        most = max(6 * self.n_terms, 2.5e8 / (self.n_terms * n_coordinates))
-        return n_rows if most > 0.5 * n_rows else most
+        n_affordable = max(6 * self.n_terms, 2.5e8 / (self.n_terms * n_coordinates))
+        return n_sampled if n_affordable > 0.5 * n_sampled else n_affordable
 
     def ask(self, state: SubsampledState) -> EvaluationSpec:
         """Ask for the gradient at the next trial point, and for a Hessian if one is due."""
-        if state.look:
+        # Only a Hessian that may have to prove convergence needs double precision.
+        if state.sample_gram_fraction:
             dtype = np.float64 if state.is_evaluated else self._preconditioner_dtype
-            return EvaluationSpec(state.point, 2, self.fractions[0], state.look, gram_dtype=dtype)
+            return EvaluationSpec(
+                state.point,
+                order=2,
+                fraction=self.fractions[0],
+                gram_fraction=state.sample_gram_fraction,
+                gram_dtype=dtype,
+            )
         if not state.gram_fraction:
             return EvaluationSpec(state.trial, order=1, fraction=state.fraction)
         dtype = np.float64 if state.fraction == 1.0 else self._preconditioner_dtype
-        return EvaluationSpec(state.trial, 2, state.fraction, state.gram_fraction, gram_dtype=dtype)
+        return EvaluationSpec(
+            state.trial,
+            order=2,
+            fraction=state.fraction,
+            gram_fraction=state.gram_fraction,
+            gram_dtype=dtype,
+        )
 
     @property
     def _preconditioner_dtype(self) -> GramDtype:
@@ -148,10 +167,10 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
     def tell(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Accept the trial point and choose the next direction, or backtrack."""
-        if state.look:
+        if state.sample_gram_fraction:
             return self._use_sample_hessian(state, evaluation)
         if (shorter := backtrack(state, evaluation.value)) is not None:
-            if state.n_trials >= 30:
+            if state.n_trials >= _MAX_TRIALS:
                 return self._end_stage(state)
             return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_fraction=0.0)
         if state.n_trials and is_negligible(state.size, state.value - evaluation.value):
@@ -208,47 +227,49 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
         direction = state.compute_direction(precondition)
         slope = float(state.gradient @ direction)
-        relative = -0.5 * slope / state.size
+        relative_decrease = -0.5 * slope / state.size
         is_rounding = is_negligible(state.size, -0.5 * slope)
-        expected = state.expected if len(state.steps) else relative
-        state = replace(state, n_trials=0, expected=expected, relative=relative)
+        if not len(state.steps):
+            state = replace(state, first_decrease=relative_decrease)
+        state = replace(state, n_trials=0, relative_decrease=relative_decrease)
         state = state.with_direction(direction, slope, full_step(state.value, slope))
         if state.fraction == 1.0:
             state = self._certify(state, evaluation, is_rounding)
         else:
             state = self.goal.check(state)
-            if not state.reason and (relative <= self._stage_tolerance(state) or is_rounding):
+            if not state.reason and (
+                relative_decrease <= self._stage_tolerance(state) or is_rounding
+            ):
                 return self._start_next_stage(state)
         return state if state.reason else self._plan_hessian(state)
 
     def _plan_hessian(self, state: SubsampledState) -> SubsampledState:
         """Decide whether the next round computes a Hessian, and on which rows."""
-        ratio = self._contraction(state)
-        sample_fraction = fraction = 0.0
+        contraction = self._contraction(state)
+        state = replace(state, sample_gram_fraction=0.0, gram_fraction=0.0)
         if state.fraction == 1.0 and self._is_certifiable:
-            sample_fraction = self._choose_sample_fraction(state, ratio)
-            fraction = 0.0 if sample_fraction else self._choose_certifying_fraction(state, ratio)
-        if not (sample_fraction or fraction):
-            fraction = self._choose_hessian_fraction(state, ratio)
-        return replace(state, look=sample_fraction, gram_fraction=fraction)
+            if fraction := self._choose_sample_fraction(state, contraction):
+                return replace(state, sample_gram_fraction=fraction)
+            if fraction := self._choose_certifying_fraction(state, contraction):
+                return replace(state, gram_fraction=fraction)
+        return replace(state, gram_fraction=self._choose_hessian_fraction(state, contraction))
 
     def _use_sample_hessian(
         self, state: SubsampledState, evaluation: Evaluation
     ) -> SubsampledState:
         """Use a Hessian of the first subsample as the preconditioner, or to prove convergence."""
-        fraction, bound_factor = (
-            self.fractions[0] * s for s in (state.look, lower_bound_factor(state.look))
-        )
-        state = replace(state, look=0.0)
+        fraction = self.fractions[0] * state.sample_gram_fraction
+        bound_factor = self.fractions[0] * lower_bound_factor(state.sample_gram_fraction)
+        state = replace(state, sample_gram_fraction=0.0)
         if not state.is_evaluated:
             return self._update_preconditioner(state, fraction, evaluation)
         state = replace(state, certified_fraction=max(fraction, state.certified_fraction))
-        here = replace(evaluation, value=state.value, gradient=state.gradient)
-        gap = float(np.fmin(state.gap, lower_bound_gap(here, bound_factor, self.goal)))
+        combined = replace(evaluation, value=state.value, gradient=state.gradient)
+        gap = float(np.fmin(state.gap, lower_bound_gap(combined, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
         # If the bound on the optimality gap is still above `tol`, plan a Hessian on more rows,
         # which gives a tighter bound.
-        return self._improve(state, here) if state.reason else self._plan_hessian(state)
+        return self._take_last_step(state, combined) if state.reason else self._plan_hessian(state)
 
     def _certify(
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
@@ -258,32 +279,34 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         bound_factor = lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
-        is_exact = is_rounding and bool(state.gram_fraction or not self._is_certifiable)
+        can_certify_now = self._is_certifiable and state.gram_fraction > 0.0
+        awaits_hessian = self._is_certifiable and not can_certify_now
+        is_exact = is_rounding and not awaits_hessian
         # `lower_bound_gap` is expensive, because it factorizes the Hessian. Its result is roughly
-        # ``state.relative / bound_factor``, so call it only if that estimate meets `tol`.
-        if self._is_certifiable and state.gram_fraction and state.relative <= tol * bound_factor:
+        # ``state.relative_decrease / bound_factor``, so call it only if that estimate meets `tol`.
+        if can_certify_now and state.relative_decrease <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
             state = replace(state, gap=gap, certified_fraction=state.gram_fraction)
             if gap <= tol:
-                state = self._improve(state, evaluation)
+                state = self._take_last_step(state, evaluation)
             # If this Hessian already used all rows, stop even without a good enough bound on the
             # gap. Newton's method then takes over.
             is_exact |= bound_factor == 1.0
         return self.goal.check(state, state.gap, is_exact=is_exact)
 
-    def _improve(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
+    def _take_last_step(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Take a last step without evaluating it, if the result provably stays within tolerance."""
         direction = state.direction
         if state.gram_fraction == 1.0:
             newton = certify_newton_step(state.point, evaluation, self.goal)
             direction = newton.direction
             gap = newton.gap_after
-            enough = state.gap
+            max_gap = state.gap
         else:
-            rise = state.slope + 0.5 * self.goal.smoothness * float(direction @ direction)
-            gap = state.gap + max(rise, 0.0) / state.size
-            enough = self.goal.tol
-        return replace(state, point=state.point + direction, gap=gap) if gap <= enough else state
+            max_rise = state.slope + 0.5 * self.goal.smoothness * float(direction @ direction)
+            gap = state.gap + max(max_rise, 0.0) / state.size
+            max_gap = self.goal.tol
+        return replace(state, point=state.point + direction, gap=gap) if gap <= max_gap else state
 
     def _start_next_stage(self, state: SubsampledState) -> SubsampledState:
         return replace(
@@ -292,7 +315,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             gram_fraction=0.0,
             # The first stage's preconditioner was computed at the starting point, which may be far
             # from here, so recompute it.
-            look=1.0 if state.fraction == self.fractions[0] else 0.0,
+            sample_gram_fraction=1.0 if state.fraction == self.fractions[0] else 0.0,
             value=np.inf,
             direction=np.zeros_like(state.point),
             n_trials=0,
@@ -302,11 +325,18 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
     @property
     def _is_certifiable(self) -> bool:
+        """Whether a Hessian can bound the gap, which needs a self-concordant loss."""
         return bool(np.isfinite(self.goal.self_concordance))
 
     @property
     def _round_cost(self) -> float:
+        """The fixed overhead of a round, in gradient passes."""
         return _ROUND_ENTRIES / (self.n_rows * self.n_terms)
+
+    @property
+    def _step_cost(self) -> float:
+        """The cost of one more step on all rows, in gradient passes."""
+        return 1.0 + self._round_cost
 
     @property
     def _gram_cost(self) -> float:
@@ -323,83 +353,91 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def _contraction(self, state: SubsampledState) -> float:
         """Estimate the convergence rate: the ratio of successive predicted decreases."""
         if n_steps := len(state.steps):
-            return float(min((state.relative / state.expected) ** (1.0 / n_steps), 0.99))
+            return float(
+                min((state.relative_decrease / state.first_decrease) ** (1.0 / n_steps), 0.99)
+            )
+        # Before the first step, only the sampling error of the preconditioner is known.
         return min(2.0 * self.n_terms / (state.preconditioner_fraction * self.n_rows), 0.5)
 
-    def _choose_sample_fraction(self, state: SubsampledState, ratio: float) -> float:
+    def _choose_sample_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of the first subsample to use for a Hessian that proves convergence.
 
-        `ratio` is the factor by which each step is expected to shrink the predicted decrease.
+        `contraction` is the factor by which each step is expected to shrink the predicted decrease.
         Returns 0 if the subsample is too small, or if it is cheaper to take one more step first.
         """
-        sample = self.fractions[0]
-        if sample == 1.0:
+        sample_fraction = self.fractions[0]
+        if sample_fraction == 1.0:
             return 0.0
-        least = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (sample * self.n_rows)
-        least = min(max(least, 1.0 / self._gram_cost), 1.0)
-        least = max(least, _MORE_ROWS * state.certified_fraction / sample)
+        enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (sample_fraction * self.n_rows)
+        as_cheap_as_gradient = 1.0 / self._gram_cost
+        more_than_last_time = _MORE_ROWS * state.certified_fraction / sample_fraction
+        min_fraction = min(max(enough_rows, as_cheap_as_gradient), 1.0)
+        min_fraction = max(min_fraction, more_than_last_time)
 
-        def fraction_for(relative: float) -> float:
-            needed = self._needed_fraction(state, relative) / sample
-            some = max(2.0 * needed, least)
+        def fraction_for(relative_decrease: float) -> float:
+            needed = self._needed_fraction(state, relative_decrease) / sample_fraction
+            doubled = max(2.0 * needed, min_fraction)
             # If only part of the subsample is used, the convergence bound counts just half of those
-            # rows (see `lower_bound_factor`), so `some` is twice the needed fraction. If that is
+            # rows (see `lower_bound_factor`), so `doubled` is twice the needed fraction. If that is
             # over 0.5, use the whole subsample, whose rows count in full.
-            return some if some <= 0.5 else max(needed, least, 1.0)
+            return doubled if doubled <= 0.5 else max(needed, min_fraction, 1.0)
 
-        now, later = fraction_for(state.relative), fraction_for(state.relative * ratio)
-        saved = self._gram_cost * sample * (now - later)
-        return now if now <= 1.0 and saved <= 1.0 + self._round_cost else 0.0
+        now = fraction_for(state.relative_decrease)
+        later = fraction_for(state.relative_decrease * contraction)
+        saved_by_waiting = self._gram_cost * sample_fraction * (now - later)
+        return now if now <= 1.0 and saved_by_waiting <= self._step_cost else 0.0
 
-    def _needed_fraction(self, state: SubsampledState, relative: float) -> float:
+    def _needed_fraction(self, state: SubsampledState, relative_decrease: float) -> float:
         """Estimate the fraction of all rows that a Hessian needs to prove convergence to `tol`.
 
-        `relative` is the decrease predicted for the next step, as a fraction of the objective. A
-        result above 1 means that even all rows are too few.
+        `relative_decrease` is the decrease predicted for the next step, as a fraction of the
+        objective. A result above 1 means that even all rows are too few.
         """
         goal = self.goal
-        decrement2 = 2.0 * relative * abs(state.value)
-        size = len(goal.row_extent) * decrement2 / state.least_eigenvalue
-        decrement = goal.self_concordance * float(np.sqrt(max(size, 0.0)))
+        decrement2 = 2.0 * relative_decrease * abs(state.value)
+        scaled_decrement2 = len(goal.row_extent) * decrement2 / state.least_eigenvalue
+        decrement = goal.self_concordance * float(np.sqrt(max(scaled_decrement2, 0.0)))
         # The bound on the optimality gap holds only if the scaled Newton decrement is below 1. Aim
         # for 0.7, where the bound is 1.5 times the predicted decrease.
-        return max(1.5 * relative / goal.tol, decrement / 0.7)
+        return max(1.5 * relative_decrease / goal.tol, decrement / 0.7)
 
-    def _choose_hessian_fraction(self, state: SubsampledState, ratio: float) -> float:
+    def _choose_hessian_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of the current subsample to use for a new preconditioner.
 
         Returns 0 to keep the old preconditioner.
         """
-        enough = self._stage_tolerance(state)
+        tol = self._stage_tolerance(state)
         # It takes three steps to judge the quality of the preconditioner.
-        if len(state.steps) < 3 or state.relative <= enough:
+        if len(state.steps) < 3 or state.relative_decrease <= tol:
             return 0.0
         # Enlarge the preconditioner's subsample by 25 % only if halving the remaining iterations
         # would pay for it.
         fraction = state.fraction
-        n_left = np.log(enough / state.relative) / np.log(ratio)
-        more = min(1.25 * state.preconditioner_fraction, fraction)
-        is_worth_it = 0.5 * n_left * (fraction + self._round_cost) > self._gram_cost * more
-        return more / fraction if is_worth_it else 0.0
+        n_steps_left = np.log(tol / state.relative_decrease) / np.log(contraction)
+        enlarged = min(1.25 * state.preconditioner_fraction, fraction)
+        saving = 0.5 * n_steps_left * (fraction + self._round_cost)
+        cost = self._gram_cost * enlarged
+        return enlarged / fraction if saving > cost else 0.0
 
-    def _choose_certifying_fraction(self, state: SubsampledState, ratio: float) -> float:
+    def _choose_certifying_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of all rows for a Hessian that proves convergence after one step.
 
         Returns 0 if the first subsample suffices, or if it is cheaper to take one more step first.
         """
         # Allow for a remaining decrease that is twice as large as predicted.
-        predicted = 2.0 * state.relative * ratio
-        sample = 0.0 if self.fractions[0] == 1.0 else self.fractions[0]
-        least = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
-        least = min(max(least, _MORE_ROWS * state.certified_fraction), 1.0)
+        predicted = 2.0 * state.relative_decrease * contraction
+        sample_fraction = 0.0 if self.fractions[0] == 1.0 else self.fractions[0]
+        min_fraction = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
+        min_fraction = min(max(min_fraction, _MORE_ROWS * state.certified_fraction), 1.0)
         needed = self._needed_fraction(state, predicted)
-        if needed <= sample and state.certified_fraction < sample:
+        if needed <= sample_fraction and state.certified_fraction < sample_fraction:
             return 0.0
-        now = max(needed, least)
-        if is_negligible(state.value, state.relative * abs(state.value)):
+        now = max(needed, min_fraction)
+        if is_negligible(state.value, state.relative_decrease * abs(state.value)):
             return min(now, 1.0)
-        later = max(self._needed_fraction(state, predicted * ratio), least)
-        if now > 1.0 or self._gram_cost * (now - later) > 1.0 + self._round_cost:
+        later = max(self._needed_fraction(state, predicted * contraction), min_fraction)
+        saved_by_waiting = self._gram_cost * (now - later)
+        if now > 1.0 or saved_by_waiting > self._step_cost:
             return 0.0
         # A Hessian of all rows also gives an exact Newton step, which improves the result. Use all
         # rows if the extra ones cost no more than the overhead of a round.
@@ -410,9 +448,9 @@ def _factorize(hessian: Array) -> Array:
     """Return the lower Cholesky factor, adding to the diagonal if the matrix is singular."""
     diagonal = np.diagonal(hessian)
     mean = float(diagonal.mean())
-    for relative in (0.0, 1e-12, 1e-9, 1e-6, 1e-3):
+    for jitter in (0.0, 1e-12, 1e-9, 1e-6, 1e-3):
         try:
-            shifted = hessian + np.diag(relative * np.where(diagonal > 0.0, diagonal, mean))
+            shifted = hessian + np.diag(jitter * np.where(diagonal > 0.0, diagonal, mean))
             return np.asarray(scipy.linalg.cholesky(shifted, lower=True))
         except scipy.linalg.LinAlgError:
             continue
