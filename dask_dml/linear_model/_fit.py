@@ -22,7 +22,7 @@ import numpy as np
 
 from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import EncodeTarget
-from dask_dml._engine.executor import PrecomputedSums, RoundResult
+from dask_dml._engine.executor import Executor, PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
@@ -35,6 +35,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._solvers.auto import (
+    Choice,
     choose_for_grid,
     choose_optimizer,
     choose_preconditioned,
@@ -68,22 +69,22 @@ _MIN_VALUES = 4_000_000
 # The subsample is too slow to fit in this process if its Hessian takes more multiplications than
 # this.
 _MAX_HESSIAN_COST = 6e10
-_N_BLOCKS = 4
-_MAX_ITER = 20
+_N_BLOCKS = 4  # the subsample is split into this many blocks
+_MAX_ITER = 20  # Newton steps on the subsample
 _REQUESTED = "requested by Runtime"
 
 
 def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> float:
     """Choose the fraction of rows to subsample, or return 0 if subsampling would not pay off."""
-    drawn = math.floor(min(_SAMPLE_FRACTION * n_rows, _MAX_SAMPLE_BYTES / max(row_nbytes, 1.0)))
-    drawn = max(drawn, _MIN_ROWS_PER_TERM * (n_columns + 1))
-    worth_it = (
-        drawn <= _MAX_SAMPLE_FRACTION * n_rows
-        and drawn * row_nbytes <= _MAX_SAMPLE_BYTES
+    n_drawn = math.floor(min(_SAMPLE_FRACTION * n_rows, _MAX_SAMPLE_BYTES / max(row_nbytes, 1.0)))
+    n_drawn = max(n_drawn, _MIN_ROWS_PER_TERM * (n_columns + 1))
+    pays_off = (
+        n_drawn <= _MAX_SAMPLE_FRACTION * n_rows
+        and n_drawn * row_nbytes <= _MAX_SAMPLE_BYTES
         and n_rows * n_columns >= _MIN_VALUES
         and n_columns <= SMALL_HESSIAN_COORDINATES  # a subsample is solved with Hessians
     )
-    return drawn / n_rows if worth_it else 0.0
+    return n_drawn / n_rows if pays_off else 0.0
 
 
 def is_worth_solving(problem: Problem, fraction: float) -> bool:
@@ -91,16 +92,13 @@ def is_worth_solving(problem: Problem, fraction: float) -> bool:
 
     This is always False for the squared loss, whose optimum is known after a single round.
     """
+    if problem.loss.self_concordance == 0.0 or not problem.penalty.is_smooth:
+        return False
     n_rows = fraction * problem.summary.n_rows
-    is_curved = problem.loss.self_concordance > 0.0 and problem.penalty.is_smooth
-    return (
-        is_curved
-        and round(n_rows) >= _MIN_ROWS_PER_TERM * problem.n_terms
-        and (
-            n_rows * problem.n_terms * problem.n_coordinates <= _MAX_HESSIAN_COST
-            or has_short_rows(problem)
-        )
-    )
+    if round(n_rows) < _MIN_ROWS_PER_TERM * problem.n_terms:
+        return False
+    dense_hessian_cost = n_rows * problem.n_terms * problem.n_coordinates
+    return dense_hessian_cost <= _MAX_HESSIAN_COST or has_short_rows(problem)
 
 
 @contextmanager
@@ -114,14 +112,21 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
         check_sampled_rows(rows.X)
     X = stack_rows([rows.X for rows in drawn])
     y = np.concatenate([rows.y for rows in drawn])
-    weight: Array = np.concatenate([np.ones(len(y)) if w is None else w for _, y, w in drawn])
+    weight: Array = np.concatenate(
+        [
+            np.ones(len(rows.y)) if rows.sample_weight is None else rows.sample_weight
+            for rows in drawn
+        ]
+    )
     if not weight.any():
         yield None
         return
     fraction = len(y) / summary.n_rows
     weight /= fraction
     row_chunks = np.diff(np.linspace(0, len(y), _N_BLOCKS + 1).astype(int)).tolist()
-    source = ArraySource(X, y, weight, ("",) * X.shape[1], tuple(row_chunks))
+    source = ArraySource(
+        X, y, weight, feature_names=("",) * X.shape[1], row_chunks=tuple(row_chunks)
+    )
     executor = LocalExecutor(source)
     try:
         executor.derive(encoder)
@@ -144,9 +149,27 @@ def solve_sample(
             return start, 1.0
         n_rows = summary.total.n_rows
         tol = subsample_tolerance(problem.n_coordinates, sample.fraction * n_rows)
-        solver = Newton(build_goal(problem, tol, _MAX_ITER))
-        run = RunSpec("sample", solver.name, "", n_rows, 0, _N_BLOCKS, _MAX_ITER, tol)
-        outcome = minimize(problem, solver, start, sample.executor, run, summary, (), 0.0)
+        newton = Newton(build_goal(problem, tol, _MAX_ITER))
+        spec = RunSpec(
+            run_id="sample",
+            solver=newton.name,
+            loss="",
+            n_rows=n_rows,
+            n_columns=0,
+            n_blocks=_N_BLOCKS,
+            max_iter=_MAX_ITER,
+            tol=tol,
+        )
+        outcome = minimize(
+            problem,
+            newton,
+            first=start,
+            executor=sample.executor,
+            spec=spec,
+            summary=summary,
+            listeners=(),
+            passes=0.0,
+        )
     return outcome.state.point, 1.0 + outcome.passes * sample.fraction
 
 
@@ -163,28 +186,19 @@ def solve(
     """Solve the problem for one column of y.
 
     - ``start``: the initial point in the problem's coordinates, shape (d,).
-    - ``method``: a solver, or one of the names in `_base.OWN_SOLVERS`.
+    - ``method``: an optimizer, or one of the names in `_base.OWN_SOLVERS`.
     - ``sample_fraction``: the fraction of the rows in ``summary``'s subsample, or 0 if it has none.
     - ``passes``: the number of passes over the data so far.
     """
     executor = run.executor
     plan = run.plan
-    columns = run.source.columns
-    goal = (problem, run.tol, run.max_iter)
-    has_whole_rows = columns.n_parts == 1
     executor.derive(encoder)
     sample_context: AbstractContextManager[LocalSample | None] = nullcontext()
     if sample_fraction and isinstance(method, str) and is_worth_solving(problem, sample_fraction):
         sample_context = open_sample(encoder, summary.total)
+
     with sample_context as sample:
-        wrapped = executor
-        if (moments := summary.total.moments) is not None:
-            known = moments.statistics(problem.request(EvaluationSpec(start, order=2)))
-            wrapped = PrecomputedSums(wrapped, Request, known, summary)
-        if sample is not None:
-            wrapped = SampledSums(wrapped, sample)
-        if not has_whole_rows:
-            wrapped = PreconditionedSums(wrapped)
+        wrapped = _wrap_executor(run, problem, start, summary=summary, sample=sample)
         kept_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
         if not plan.is_synchronous:
@@ -196,34 +210,73 @@ def solve(
                 plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
             )
             return recheck_certificate(executor, outcome, run.tol)
-        solver: Optimizer[Any]
-        if not isinstance(method, str):
-            solver = method
-            why = "the only one for this model"
-        elif has_whole_rows:
-            solver, why = choose_optimizer(method, *goal, kept_fraction)
-            predecessors = summary.total.predecessors
-            if predecessors is not None and needs_preconditioner(method, problem):
-                passes += 1.0
-                if preconditioner := build_preconditioner(executor, problem, predecessors):
-                    solver, why = choose_preconditioned(*goal, preconditioner)
-        else:
-            widths = [stop - start for start, stop in pairwise(columns.edges)]
-            solver, why = choose_for_grid(method, *goal, widths)
+        choice, setup_passes = _choose(
+            method, problem, run, summary=summary.total, local_fraction=kept_fraction
+        )
         outcome = minimize(
             problem,
-            solver,
-            start,
-            wrapped,
-            run.describe(solver.name, loss, why),
-            summary,
-            run.callbacks,
-            passes,
-            run.checkpoints,
+            choice.optimizer,
+            first=start,
+            executor=wrapped,
+            spec=run.describe(choice.optimizer.name, loss, choice.why),
+            summary=summary,
+            listeners=run.callbacks,
+            passes=passes + setup_passes,
+            keeper=run.checkpoints,
         )
+
     if not problem.has_affordable_hessian:
         outcome = certify_perfect_fit(executor, outcome, run.tol)
-    if has_whole_rows:
+    if _has_whole_rows(run):
         outcome = recheck_certificate(executor, outcome, run.tol)
         outcome = with_likelihood(executor, outcome)
     return outcome
+
+
+def _has_whole_rows(run: Run) -> bool:
+    return run.source.columns.n_parts == 1
+
+
+def _wrap_executor(
+    run: Run,
+    problem: Problem,
+    start: Array,
+    *,
+    summary: RoundResult[LinearDataSummary],
+    sample: LocalSample | None,
+) -> Executor:
+    """Let the executor answer from moments or a local subsample, and precondition split columns."""
+    executor = run.executor
+    moments = summary.total.moments
+    if moments is not None:
+        first_sums = moments.statistics(problem.request(EvaluationSpec(start, order=2)))
+        executor = PrecomputedSums(executor, Request, first_sums, summary)
+    if sample is not None:
+        executor = SampledSums(executor, sample)
+    if not _has_whole_rows(run):
+        executor = PreconditionedSums(executor)
+    return executor
+
+
+def _choose(
+    method: Optimizer[Any] | str,
+    problem: Problem,
+    run: Run,
+    *,
+    summary: LinearDataSummary,
+    local_fraction: float,
+) -> tuple[Choice, float]:
+    """Return the optimizer for `method`, and the passes that were spent on its preconditioner."""
+    if not isinstance(method, str):
+        return Choice(method, "the only one for this model"), 0.0
+    if not _has_whole_rows(run):
+        widths = [stop - start for start, stop in pairwise(run.source.columns.edges)]
+        return choose_for_grid(method, problem, run.tol, run.max_iter, part_terms=widths), 0.0
+
+    choice = choose_optimizer(method, problem, run.tol, run.max_iter, local_fraction=local_fraction)
+    if summary.predecessors is None or not needs_preconditioner(method, problem):
+        return choice, 0.0
+    preconditioner = build_preconditioner(run.executor, problem, summary.predecessors)
+    if preconditioner is not None:
+        choice = choose_preconditioned(problem, run.tol, run.max_iter, preconditioner)
+    return choice, 1.0

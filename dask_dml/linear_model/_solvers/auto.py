@@ -99,6 +99,8 @@ _MAX_UNDERDETERMINED_RATIO = 3.0
 # loosely that a full Hessian takes fewer passes.
 _MAX_ROW_RATIO = 1000.0
 
+_FirstOrder = LBFGS | BlockNewton | GradientDescent
+
 
 class Choice(NamedTuple):
     """An optimizer, and a sentence that explains why it was chosen."""
@@ -137,7 +139,8 @@ def needs_preconditioner(name: str, problem: Problem) -> bool:
     """Whether `choose_preconditioned` should solve this problem, whose data are wide and sparse."""
     penalty = problem.penalty
     allows_lbfgs = name == "lbfgs" or (name == "auto" and not has_short_rows(problem))
-    if not (allows_lbfgs and penalty.is_smooth and penalty.strength > 0.0):
+    has_only_l2 = penalty.is_smooth and penalty.strength > 0.0
+    if not (allows_lbfgs and has_only_l2):
         return False
     ratios = compute_curvature_ratios(problem)
     if not ratios.max() > MIN_CURVATURE_RATIO:
@@ -192,29 +195,37 @@ def choose_for_grid(
     other parameters.
     """
     goal = build_goal(problem, tol, max_iter)
-    widest = max(part_terms)
-    n_parts = len(part_terms)
     shape = f"{problem.summary.n_rows:,} rows, {problem.n_coordinates:,} coefficients"
-    blocks = f"{n_parts:,} blocks of up to {widest:,} columns"
     if problem.penalty.absolute > 0.0:
-        weights = problem.absolute_weights
-        why = f"{shape}: an L1 penalty needs a proximal step, using only gradients across {blocks}"
-        return Choice(_with_certificate(ProximalLBFGS(goal, weights), problem, goal), why)
+        why = (
+            f"{shape}: an L1 penalty needs a proximal step, using only "
+            f"gradients across {_describe_column_blocks(part_terms)}"
+        )
+        proximal = ProximalLBFGS(goal, problem.absolute_weights)
+        return Choice(_with_certificate(proximal, problem, goal), why)
     why = f"requested with solver={name!r}"
     if name == "auto":
-        name = "lbfgs"
-        entries = problem.loss.n_outputs * widest**2
-        if problem.n_terms > problem.summary.n_rows:
-            why = f"{shape}: with fewer rows than coefficients, {blocks} are nearly collinear"
-        elif widest <= _NARROW_BLOCK:
-            why = f"{shape}: {blocks} are too narrow to gain from per-block Hessians"
-        elif entries > _BLOCK_ENTRIES:
-            why = f"{shape}: Hessians of {blocks} cost more than they save"
-        else:
-            name = "block-newton"
-            why = f"{shape}: Hessians of {blocks} save more than they cost"
+        name, reason = _choose_name_for_grid(problem, part_terms)
+        why = f"{shape}: {reason}"
     optimizer = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
     return Choice(_certified_by_gradients(optimizer, problem), why)
+
+
+def _choose_name_for_grid(problem: Problem, part_terms: Sequence[int]) -> tuple[str, str]:
+    """Return "block-newton" if Hessians of the column blocks pay off, or "lbfgs", and why."""
+    widest = max(part_terms)
+    blocks = _describe_column_blocks(part_terms)
+    if problem.n_terms > problem.summary.n_rows:
+        return "lbfgs", f"with fewer rows than coefficients, {blocks} are nearly collinear"
+    if widest <= _NARROW_BLOCK:
+        return "lbfgs", f"{blocks} are too narrow to gain from per-block Hessians"
+    if problem.loss.n_outputs * widest**2 > _BLOCK_ENTRIES:
+        return "lbfgs", f"Hessians of {blocks} cost more than they save"
+    return "block-newton", f"Hessians of {blocks} save more than they cost"
+
+
+def _describe_column_blocks(part_terms: Sequence[int]) -> str:
+    return f"{len(part_terms):,} blocks of up to {max(part_terms):,} columns"
 
 
 def choose_around_async(
@@ -235,74 +246,104 @@ def choose_around_async(
     fraction = local_fraction or growing_fractions(n_rows, n_terms)[0]
     if fraction == 1.0 or n_rows * n_terms < _LARGE:
         return None, Newton(goal)
-    after = OptimizerChain(SubsampledNewton(goal, n_rows, n_terms, (1.0,)), Newton(goal), tol)
+    on_all_rows = SubsampledNewton(goal, n_rows, n_terms, fractions=(1.0,))
+    after = OptimizerChain(on_all_rows, Newton(goal), tol)
     return _on_sample(problem, goal, fraction), after
 
 
 def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
+    """Choose the optimizer of a smooth objective. The first rule that applies decides."""
     n_rows = problem.summary.n_rows
     d = problem.n_coordinates
     shape = f"{n_rows:,} rows and {d:,} coefficients"
-    if problem.loss.self_concordance == 0.0 and d <= _NEWTON_COORDINATES:
+    if goal.is_quadratic and d <= _NEWTON_COORDINATES:
         return Choice(Newton(goal), f"a squared loss of {d:,} coefficients needs one Hessian")
     if has_short_rows(problem):
         return _on_short_rows(problem, goal, local_fraction)
-    fractions = growing_fractions(n_rows, problem.n_terms)
-    has_rows = WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_PER_COORDINATE)
-    if local_fraction:
-        fractions = (local_fraction, 1.0)
-        why = (
-            f"{shape}: {100.0 * local_fraction:.3g} % of the rows are solved first, in this process"
-        )
-    else:
-        stages = ", ".join(f"{100.0 * fraction:.3g} %" for fraction in fractions)
-        why = f"{shape}: solved on {stages} of the rows in turn"
-    sampled = SubsampledNewton(goal, n_rows, problem.n_terms, fractions)
-    n_rare = _count_rare_features(problem, sampled.first_rows) if d <= _RARE_COORDINATES else 0
-    if n_rare > _MAX_RARE_FEATURES:
-        why = f"{shape}: {n_rare:,} features are too rare for subsampled Hessians"
-        return Choice(Newton(goal), why)
-    if local_fraction or has_rows:
-        by_hessians = OptimizerChain(sampled, Newton(goal), goal.tol)
-        # There are two ways to bound the optimality gap: from the Hessian's eigenvalues, or from a
-        # few more gradient passes. `is_slow` means that the eigenvalues would take longer.
-        n_passes = _CERTIFYING_PASSES + len(problem.free_directions)
-        is_slow = _EIGENVALUE_COST * d**2 > n_passes * n_rows
-        is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
-        if not (is_slow and is_dense and _is_certified_by_penalty(problem, goal)):
-            return Choice(by_hessians, why)
-        lbfgs = LBFGS(_stopping_early(goal), fractions, n_rows, _WELL_CONDITIONED)
-        by_gradients = _certified_by_gradients(lbfgs, problem)
-        after = frozenset({CONVERGED, ILL_CONDITIONED})
-        label = f"{by_gradients.name} or {by_hessians.name}"
-        why = f"{why}; gradients suffice if the condition number is below {_WELL_CONDITIONED:g}"
-        return Choice(OptimizerChain(by_gradients, by_hessians, goal.tol, after, label), why)
-    several = problem.loss.n_outputs > 1
-    if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
+
+    fractions, stages = _plan_stages(problem, local_fraction)
+    subsampled = SubsampledNewton(goal, n_rows, problem.n_terms, fractions)
+    if d <= _RARE_COORDINATES:
+        n_rare = _count_rare_features(problem, subsampled.first_rows)
+        if n_rare > _MAX_RARE_FEATURES:
+            why = f"{shape}: {n_rare:,} features are too rare for subsampled Hessians"
+            return Choice(Newton(goal), why)
+    suits_subsampled_hessians = (
+        WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_PER_COORDINATE)
+    )
+    if local_fraction or suits_subsampled_hessians:
+        return _in_stages(problem, subsampled, why=f"{shape}: {stages}")
+
+    is_multiclass = problem.loss.n_outputs > 1
+    newton_limit = _NEWTON_COORDINATES_CLASSES if is_multiclass else _NEWTON_COORDINATES
+    if d <= newton_limit:
         return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
+
     relies_on_gradients = _is_fully_penalized(problem, goal) or not problem.has_affordable_hessian
     if goal.max_iter == _DEFAULT_ITERATIONS and relies_on_gradients:
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
     return Choice(_by_gradients("lbfgs", problem, goal), f"{shape}: too many for Hessians")
 
 
+def _plan_stages(problem: Problem, local_fraction: float) -> tuple[tuple[float, ...], str]:
+    """Return the fraction of the rows in each stage, and a description of the stages."""
+    if local_fraction:
+        text = f"{100.0 * local_fraction:.3g} % of the rows are solved first, in this process"
+        return (local_fraction, 1.0), text
+    fractions = growing_fractions(problem.summary.n_rows, problem.n_terms)
+    percentages = ", ".join(f"{100.0 * fraction:.3g} %" for fraction in fractions)
+    return fractions, f"solved on {percentages} of the rows in turn"
+
+
+def _in_stages(problem: Problem, subsampled: SubsampledNewton, why: str) -> Choice:
+    """Choose `subsampled`, but try L-BFGS first if gradients can bound the gap faster."""
+    goal = subsampled.goal
+    by_hessians = OptimizerChain(subsampled, Newton(goal), goal.tol)
+    eigenvalue_cost = _EIGENVALUE_COST * problem.n_coordinates**2
+    gradient_cost = (_CERTIFYING_PASSES + len(problem.free_directions)) * subsampled.n_rows
+    is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
+    prefers_gradients = (
+        gradient_cost < eigenvalue_cost and is_dense and _is_certified_by_penalty(problem, goal)
+    )
+    if not prefers_gradients:
+        return Choice(by_hessians, why)
+
+    lbfgs = LBFGS(
+        _stopping_early(goal),
+        subsampled.fractions,
+        subsampled.n_rows,
+        max_condition=_WELL_CONDITIONED,
+    )
+    by_gradients = _certified_by_gradients(lbfgs, problem)
+    chain = OptimizerChain(
+        first=by_gradients,
+        second=by_hessians,
+        tol=goal.tol,
+        after=frozenset({CONVERGED, ILL_CONDITIONED}),
+        label=f"{by_gradients.name} or {by_hessians.name}",
+    )
+    why = f"{why}; gradients suffice if the condition number is below {_WELL_CONDITIONED:g}"
+    return Choice(chain, why)
+
+
 def has_short_rows(problem: Problem) -> bool:
     """Whether the rows are so sparse that a full Hessian costs only as much as a few gradients."""
-    d = problem.n_coordinates
-    is_few = problem.max_values_per_row * problem.loss.n_outputs <= _FEW_VALUES
-    has_rows = d <= min(_RARE_COORDINATES, problem.summary.n_rows / _ROWS_PER_COORDINATE)
-    return problem.summary.longest_row > 0 and is_few and has_rows
+    is_sparse = problem.summary.longest_row > 0
+    has_few_values = problem.max_values_per_row * problem.loss.n_outputs <= _FEW_VALUES
+    max_coordinates = min(_RARE_COORDINATES, problem.summary.n_rows / _ROWS_PER_COORDINATE)
+    return is_sparse and has_few_values and problem.n_coordinates <= max_coordinates
 
 
 def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
     """Choose Newton's method with full Hessians, warm-started on a subsample if that pays off."""
     n_rows = problem.summary.n_rows
     d = problem.n_coordinates
-    values = problem.max_values_per_row
-    is_large = n_rows * values >= _LARGE
+    n_values = problem.max_values_per_row
+    is_large = n_rows * n_values >= _LARGE
     newton = Newton(goal, stops_early=is_large, reach=_MAX_SCORE_CHANGE)
-    why = f"{n_rows:,} rows with up to {values} values: a full Hessian costs a few gradients"
-    if not is_large or n_rows * values**2 < _HESSIAN_TO_CHOLESKY_RATIO * d**3:
+    why = f"{n_rows:,} rows with up to {n_values} values: a full Hessian costs a few gradients"
+    is_factorizing_slow = n_rows * n_values**2 < _HESSIAN_TO_CHOLESKY_RATIO * d**3
+    if not is_large or is_factorizing_slow:
         return Choice(newton, why)
     fraction = local_fraction or growing_fractions(n_rows, problem.n_terms)[0]
     why = f"{why}; {100.0 * fraction:.3g} % of the rows are solved first"
@@ -314,16 +355,16 @@ def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
 
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
     """
-    steepness = problem.multiplier * problem.typical_hessian
+    curvature = problem.multiplier * problem.typical_hessian
     # Strengthen the L2 penalty where needed, so that it gives each penalized coefficient at least
     # as much curvature as the loss of a single row can.
-    least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
-    ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, least), 0.0)
+    row_curvature = np.tile(curvature * problem.row_extent**2, problem.loss.n_outputs)
+    ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, row_curvature), 0.0)
     tol = max(
         subsample_tolerance(problem.n_coordinates, fraction * problem.summary.n_rows), goal.tol
     )
-    near = replace(goal, tol=tol, convexity=ridge)
-    return SampleNewton(near, fraction=fraction, penalty=goal.convexity)
+    sample_goal = replace(goal, tol=tol, convexity=ridge)
+    return SampleNewton(sample_goal, fraction=fraction, penalty=goal.convexity)
 
 
 def _count_rare_features(problem: Problem, n_drawn: float) -> int:
@@ -333,10 +374,9 @@ def _count_rare_features(problem: Problem, n_drawn: float) -> int:
     """
     squares = problem.summary.feature_moments.sum_of_squares()
     curvature = problem.multiplier * problem.typical_hessian * squares
-    is_steep = curvature > _LOSS_TO_PENALTY_RATIO * problem.penalty.strength
-    return int(
-        np.count_nonzero((_nonzero_fractions(problem) * n_drawn < _MIN_NONZERO_ROWS) & is_steep)
-    )
+    is_weakly_penalized = curvature > _LOSS_TO_PENALTY_RATIO * problem.penalty.strength
+    is_mostly_zero = _nonzero_fractions(problem) * n_drawn < _MIN_NONZERO_ROWS
+    return int(np.count_nonzero(is_mostly_zero & is_weakly_penalized))
 
 
 def _nonzero_fractions(problem: Problem) -> Array:
@@ -349,7 +389,7 @@ def _nonzero_fractions(problem: Problem) -> Array:
     return fractions
 
 
-def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
+def _make_first_order(name: str, problem: Problem, goal: Goal) -> _FirstOrder:
     """Build the first-order method with the given name."""
     n_rows = problem.summary.n_rows
     if name == "gd":
@@ -358,7 +398,8 @@ def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
         return BlockNewton(goal)
     # On large data, L-BFGS is warm-started on subsamples of increasing size.
     is_large = n_rows * problem.n_terms >= _LARGE
-    return LBFGS(goal, growing_fractions(n_rows, problem.n_terms) if is_large else (1.0,), n_rows)
+    fractions = growing_fractions(n_rows, problem.n_terms) if is_large else (1.0,)
+    return LBFGS(goal, fractions, n_rows)
 
 
 def _by_gradients(name: str, problem: Problem, goal: Goal) -> Optimizer[Any]:
@@ -373,7 +414,7 @@ def _by_gradients(name: str, problem: Problem, goal: Goal) -> Optimizer[Any]:
     return _certified_by_gradients(_make_first_order(name, problem, _stopping_early(goal)), problem)
 
 
-def _certified_by_gradients(optimizer: Any, problem: Problem) -> Optimizer[Any]:
+def _certified_by_gradients(optimizer: _FirstOrder, problem: Problem) -> Optimizer[Any]:
     """Adapt a first-order method so that its optimality gap can be bounded without a Hessian.
 
     Such a bound is loose, so the method's tolerance is tightened to compensate.
@@ -410,8 +451,8 @@ def _relative_penalty_curvature(problem: Problem, goal: Goal) -> float:
 
 def _is_certified_by_penalty(problem: Problem, goal: Goal) -> bool:
     """Whether the L2 penalty is strong enough to bound the optimality gap without a Hessian."""
-    is_near = _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal) >= _MIN_TOL_FACTOR
-    return is_near and _is_fully_penalized(problem, goal)
+    is_strong = _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal) >= _MIN_TOL_FACTOR
+    return is_strong and _is_fully_penalized(problem, goal)
 
 
 def _is_fully_penalized(problem: Problem, goal: Goal) -> bool:

@@ -63,40 +63,43 @@ class PreconditionedSums(Executor):
         super().__init__(inner)
         self._edges = inner.source.columns.edges
         self._parts = getattr(inner, "parts", None)  # only distributed executors have this
-        # - `_name` is the hash of the current preconditioner.
-        # - `_curvature` is the loss's second derivative with respect to each intercept.
-        # - `_factors` holds the Cholesky factor of each column block's Hessian, in local fits only.
-        self._name = ""
-        self._curvature = np.empty(0)
+        self._digest = ""  # identifies the current preconditioner
+        self._intercept_hessian = np.empty(0)
+        # The Cholesky factor of each column block's Hessian, in local fits only.
         self._factors: tuple[Array, ...] = ()
 
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.preconditioner is None:
             return self.inner.run_round(query, round)
         preconditioner = query.preconditioner
-        results = []
-        n_tries = 1 + (0 if self._parts is None else self.inner.policy.retries)  # type: ignore[attr-defined]
+        hessian_rounds = []
+        n_tries = 1
+        if self._parts is not None:
+            n_tries += self.inner.policy.retries  # type: ignore[attr-defined]
         while True:
             if not self._has_factors(preconditioner.digest):
-                results.append(self._compute_factors(query, preconditioner, round))
-                if not self._has_factors(preconditioner.digest) and len(results) < n_tries:
+                hessian_rounds.append(self._compute_factors(query, preconditioner, round))
+                is_lost_again = not self._has_factors(preconditioner.digest)
+                if is_lost_again and len(hessian_rounds) < n_tries:
                     continue
             phases = PreconditionedPhases(
-                query,
-                self._edges,
-                sum(self.source.row_chunks),
-                self._curvature,
-                self._factors,
+                request=query,
+                edges=self._edges,
+                n_rows=sum(self.source.row_chunks),
+                intercept_hessian=self._intercept_hessian,
+                factors=self._factors,
             )
             try:
-                return join_results([*results, self.inner.run_round(PhaseQuery(phases), round)])
+                return join_results(
+                    [*hessian_rounds, self.inner.run_round(PhaseQuery(phases), round)]
+                )
             except PreconditionerLostError:
-                if len(results) >= n_tries:
+                if len(hessian_rounds) >= n_tries:
                     raise
 
-    def _has_factors(self, name: str) -> bool:
-        is_available = self._parts is None or self._parts.has_values(name)
-        return self._name == name and is_available
+    def _has_factors(self, digest: str) -> bool:
+        is_available = self._parts is None or self._parts.has_values(digest)
+        return self._digest == digest and is_available
 
     def _compute_factors(
         self, request: Request, preconditioner: Preconditioner, round: int
@@ -104,20 +107,20 @@ class PreconditionedSums(Executor):
         """Compute and factorize the Hessian of every column block."""
         phases = HessianPhases(request, self._edges)
         query = PhaseQuery(phases, keeps_parts=True, label="preconditioner")
-        formed = self.inner.run_round(query, round)
-        factorize = [
+        result = self.inner.run_round(query, round)
+        factorizers = [
             partial(
                 factor_hessian,
                 multiplier=preconditioner.multiplier,
-                strength=preconditioner.strength[slice(*part)],
+                strength=preconditioner.strength[start:stop],
             )
-            for part in pairwise(self._edges)
+            for start, stop in pairwise(self._edges)
         ]
-        self._name = preconditioner.digest
-        self._curvature = formed.total.intercept_hessian
+        self._digest = preconditioner.digest
+        self._intercept_hessian = result.total.intercept_hessian
         if self._parts is None:
-            pairs = zip(factorize, formed.total.grams, strict=True)
-            self._factors = tuple(one(gram) for one, gram in pairs)
+            pairs = zip(factorizers, result.total.grams, strict=True)
+            self._factors = tuple(factorize(gram) for factorize, gram in pairs)
         else:
-            self._parts.reduce_parts(preconditioner.digest, factorize)
-        return formed
+            self._parts.reduce_parts(preconditioner.digest, factorizers)
+        return result

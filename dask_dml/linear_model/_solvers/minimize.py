@@ -20,6 +20,7 @@ from dask_dml._engine.solver import (
     Solver,
     State,
 )
+from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
@@ -79,7 +80,9 @@ class Minimization(Solver[MinimizationState]):
     def ask(self, state: MinimizationState) -> Query[Any]:
         return self.problem.request(self.optimizer.ask(state.optimizer))
 
-    def tell(self, state: MinimizationState, query: Query[Any], answer: Any) -> MinimizationState:
+    def tell(
+        self, state: MinimizationState, query: Query[Any], answer: Statistics
+    ) -> MinimizationState:
         spec = self.optimizer.ask(state.optimizer)
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
@@ -99,15 +102,15 @@ class Minimization(Solver[MinimizationState]):
         last = state.last
         return self.problem.request(EvaluationSpec(last.point, order=1, fraction=last.fraction))
 
-    def describe_difference(self, state: MinimizationState, answer: Any) -> str:
-        there = state.last
-        here = self.problem.evaluation(state.last.point, answer)
-        if here.value == there.value and np.array_equal(here.gradient, there.gradient):
+    def describe_difference(self, state: MinimizationState, answer: Statistics) -> str:
+        saved = state.last
+        current = self.problem.evaluation(state.last.point, answer)
+        if current.value == saved.value and np.array_equal(current.gradient, saved.gradient):
             return ""
-        apart = float(np.abs(here.gradient - there.gradient).max())
+        difference = float(np.abs(current.gradient - saved.gradient).max())
         return (
-            f"the objective at its last point is {there.value!r} in the checkpoint and "
-            f"{here.value!r} now, and the gradients differ by up to {apart:.1e}"
+            f"the objective at its last point is {saved.value!r} in the checkpoint and "
+            f"{current.value!r} now, and the gradients differ by up to {difference:.1e}"
         )
 
 
@@ -118,9 +121,13 @@ class KnownMinimum(Solver[MinimizationState]):
     state: OptimizerState
 
     def start(self) -> MinimizationState:
-        own = self.state
+        final = self.state
         return MinimizationState(
-            value=own.value, gap=own.gap, n_iter=own.n_iter, reason=own.reason, optimizer=own
+            value=final.value,
+            gap=final.gap,
+            n_iter=final.n_iter,
+            reason=final.reason,
+            optimizer=final,
         )
 
 
@@ -129,7 +136,7 @@ class Solution:
     """Result of a fit."""
 
     problem: Problem
-    state: OptimizerState  # final state of the solver
+    state: OptimizerState  # final state of the optimizer
     passes: float  # passes over the full data
     # Last point at which the full Hessian was computed, shape (d,).
     evaluated: Array | None = None
@@ -149,9 +156,11 @@ def minimize(
     keeper: StateKeeper | None = None,
 ) -> Solution:
     """Minimize an objective from the point `first`; see `run_solver` and `Minimization`."""
-    method = Minimization(problem, optimizer, first)
-    state, passes = run_solver(method, executor, spec, summary, listeners, passes, keeper)
-    return Solution(problem, state.optimizer, passes, *method.last_hessian)
+    solver = Minimization(problem, optimizer, first)
+    state, passes = run_solver(
+        solver, executor, spec, summary, callbacks=listeners, passes=passes, checkpoints=keeper
+    )
+    return Solution(problem, state.optimizer, passes, *solver.last_hessian)
 
 
 def _check_overflow(evaluation: Evaluation, is_first: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import scipy.linalg
@@ -20,7 +20,7 @@ from dask_dml._engine.solver import (
 )
 from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._optimize.gap import certify_newton_step, nearly_collinear, null_directions
-from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, OptimizerState
+from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.likelihood import (
     ExpectedHessian,
@@ -48,7 +48,7 @@ _FAR = 100.0
 _MAX_COORDINATES = 2000
 
 
-def recheck_certificate(executor: Executor, outcome: Solution, tol: float) -> Solution:
+def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> Solution:
     """Find out why an unpenalized fit could not bound its optimality gap, and try to bound it.
 
     There are two possible causes:
@@ -62,68 +62,84 @@ def recheck_certificate(executor: Executor, outcome: Solution, tol: float) -> So
 
     This takes at most three passes, and none if there is a penalty or the gap is below ``tol``.
     """
-    problem = outcome.problem
-    state = outcome.state
-    passes = outcome.passes
-    concordance = problem.loss.self_concordance
-    penalty = problem.penalty
-    is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
-    if state.gap <= tol or not (is_unpenalized and 0.0 < concordance < np.inf):
-        return outcome
-    here = outcome.evaluation
-    goal = build_goal(problem, tol, 1)
-    if here is None and not problem.has_affordable_hessian:
+    problem = solution.problem
+    state = solution.state
+    if state.gap <= tol or not problem.may_lack_optimum:
+        return solution
+    goal = build_goal(problem, tol, max_iter=1)
+    at_end = solution.evaluation
+    if at_end is None and not problem.has_affordable_hessian:
         if state.value <= goal.vanishing:
             state = replace(state, reason=check_convergence(obstacle=VANISHED))
-        return replace(outcome, state=state)
-    if here is None or outcome.evaluated is None or (outcome.evaluated != state.point).any():
-        here = _evaluate(executor, problem, state.point, 2)
-        passes = passes + 1.0
-    direction = _compute_flat_direction(state, cast("Array", here.hessian))
+        return replace(solution, state=state)
+
+    passes = solution.passes
+    is_current = solution.evaluated is not None and np.array_equal(solution.evaluated, state.point)
+    if at_end is None or not is_current:
+        at_end = _evaluate(executor, problem, state.point, order=2)
+        passes += 1.0
+    direction = _compute_flat_direction(state, cast("Array", at_end.hessian))
     if direction is not None:
-        far = _evaluate(executor, problem, state.point + direction, 1).value
+        far_value = _evaluate(executor, problem, state.point + direction, order=1).value
         passes += 1.0
         # Allow for rounding errors in the direction and in the sums, which may raise the objective.
-        if not far <= here.value + 1e-7 * abs(here.value) + 10.0 * goal.vanishing:
+        stays_low = far_value <= at_end.value + 1e-7 * abs(at_end.value) + 10.0 * goal.vanishing
+        if not stays_low:
             direction = None
-    first = _evaluate(executor, problem, problem.start(), 2)
-    passes = passes + 1.0
-    hessian = cast("Array", first.hessian)
-    obstacle = VANISHED if here.value <= goal.vanishing else ""
-    if direction is not None:
-        rounding = 1e-9 * float(np.diagonal(hessian).max()) * float(direction @ direction)
-        if direction @ hessian @ direction > rounding:  # the direction changes the predictions
-            obstacle = NO_OPTIMUM
-    if obstacle:
-        final = replace(state, gap=np.nan, reason=check_convergence(obstacle=obstacle))
-        return replace(outcome, state=final, passes=passes)
+    start_hessian = cast("Array", _evaluate(executor, problem, problem.start(), order=2).hessian)
+    passes += 1.0
+
+    if direction is not None and _changes_predictions(direction, start_hessian):
+        state = replace(state, gap=np.nan, reason=check_convergence(obstacle=NO_OPTIMUM))
+    elif at_end.value <= goal.vanishing:
+        state = replace(state, gap=np.nan, reason=check_convergence(obstacle=VANISHED))
+    else:
+        state = _certify_despite_collinearity(state, at_end, start_hessian, goal)
+    return replace(solution, state=state, passes=passes)
+
+
+def _changes_predictions(direction: Array, start_hessian: Array) -> bool:
+    """Whether `direction` has curvature at the start of the fit, where every row adds some."""
+    rounding = 1e-9 * float(np.diagonal(start_hessian).max()) * float(direction @ direction)
+    return bool(direction @ start_hessian @ direction > rounding)
+
+
+def _certify_despite_collinearity(
+    state: OptimizerState, evaluation: Evaluation, start_hessian: Array, goal: Goal
+) -> OptimizerState:
+    """Take one more Newton step if, leaving out the null space, it provably meets the tolerance."""
     with single_threaded_blas():
-        goal = replace(goal, null=null_directions(hessian))
-        step = certify_newton_step(state.point, here, goal)
-    if reason := check_convergence(step.gap_after, tol):
-        point = state.point + step.direction
-        value = here.value - 0.5 * step.decrement2
-        state = replace(state, point=point, value=value, gap=step.gap_after, reason=reason)
-    return replace(outcome, state=state, passes=passes)
+        goal = replace(goal, null=null_directions(start_hessian))
+        step = certify_newton_step(state.point, evaluation, goal)
+    reason = check_convergence(step.gap_after, goal.tol)
+    if not reason:
+        return state
+    return replace(
+        state,
+        point=state.point + step.direction,
+        value=evaluation.value - step.decrease,
+        gap=step.gap_after,
+        reason=reason,
+    )
 
 
-def certify_perfect_fit(executor: Executor, outcome: Solution, tol: float) -> Solution:
+def certify_perfect_fit(executor: Executor, solution: Solution, tol: float) -> Solution:
     """Bound the unknown gap of least squares without a Hessian, if no residuals are left.
 
     That is the usual result if there are fewer samples than features. The check takes one pass.
     """
-    problem = outcome.problem
-    state = outcome.state
+    problem = solution.problem
+    state = solution.state
     if not (problem.loss.is_quadratic and np.isnan(state.gap)):
-        return outcome
-    value = _evaluate(executor, problem, state.point, 1).value
+        return solution
+    value = _evaluate(executor, problem, state.point, order=1).value
     # The optimum is at least 0. As in `bound_rounding`, the gap of an exact fit is relative to a
     # tiny fraction of the target's variation.
     size = _EXACT * 0.5 * problem.multiplier * float(problem.summary.target_moments.scatter)
     if value <= tol * size:
         gap = value / size if value else 0.0
         state = replace(state, value=value, gap=gap, reason=check_convergence(is_exact=True))
-    return replace(outcome, state=state, passes=outcome.passes + 1.0)
+    return replace(solution, state=state, passes=solution.passes + 1.0)
 
 
 def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) -> Evaluation:
@@ -155,100 +171,144 @@ def _compute_flat_direction(state: OptimizerState, hessian: Array) -> Array | No
     return None if state.reason == CONVERGED else _FAR * point
 
 
-def bound_rounding(outcome: Solution, names: Sequence[str]) -> tuple[OptimizerState, str]:
+def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerState, str]:
     """Add the effect of rounding the coefficients and intercept to a fit's optimality gap.
 
     Returns the updated solver state and a message. The message tells the user what to do if the gap
     is too large. If particular columns are responsible, it names them, using `names`.
     """
-    problem = outcome.problem
-    state = outcome.state
+    problem = solution.problem
+    state = solution.state
     summary = problem.summary
-    penalty = problem.penalty
-    is_unpenalized = penalty.strength == 0.0 and penalty.absolute == 0.0
     is_small = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
-    if is_unpenalized and is_small.any():
+    if problem.penalty.is_zero and is_small.any():
         column = names[int(np.argmax(is_small))]
         advice = f"column {column!r} is too small to be squared: multiply it by a large number"
         return replace(state, gap=np.nan), advice
+
     coef, intercept = problem.coefficients(state.point)
     # A raw prediction includes the intercept, and each coefficient times its feature's mean. If a
     # feature or the target has a large mean, these terms are large and nearly cancel each other,
     # which loses precision.
-    parts = np.abs(np.column_stack([coef * summary.mean, intercept]))
-    error = 2.0 * _EPS * float(np.linalg.norm(parts.sum(axis=1)))
-    steepness = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
-    value = max(state.value, _EXACT * steepness * float(np.sum(coef**2 * summary.variance)))
-    rounding_gap = steepness * error**2 / value if value > 0.0 else 0.0
+    summands = np.abs(np.column_stack([coef * summary.mean, intercept]))
+    prediction_error = 2.0 * _EPS * float(np.linalg.norm(summands.sum(axis=1)))
+    loss_per_square = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
+    value = max(state.value, _EXACT * loss_per_square * float(np.sum(coef**2 * summary.variance)))
+    rounding_gap = loss_per_square * prediction_error**2 / value if value > 0.0 else 0.0
     state = replace(state, gap=state.gap + rounding_gap)
-    evaluation = outcome.evaluation
-    collinear = []
-    if np.isnan(state.gap) and evaluation is not None and evaluation.hessian is not None:
-        columns = np.unique(nearly_collinear(evaluation) % problem.n_terms)
-        collinear = [repr(names[column]) for column in columns if column < len(names)]
+
+    collinear = _name_collinear_columns(solution, names) if np.isnan(state.gap) else []
     if collinear:
         return state, f"columns {', '.join(collinear)} are nearly collinear: drop one of them"
-    if evaluation is None and not problem.has_affordable_hessian:
+    if solution.evaluation is None and not problem.has_affordable_hessian:
         return state, (
             f"a better bound needs a Hessian, and {problem.n_coordinates:,} coefficients are too "
             "many for one. Use a stronger L2 penalty, as in Ridge, or fewer features"
         )
     if rounding_gap > _NOTABLE:
-        number = int(np.argmax(parts.max(axis=0)[:-1]))
-        return state, f"column {names[number]!r} or the target is far from zero: subtract its mean"
+        worst = int(np.argmax(summands.max(axis=0)[:-1]))
+        return state, f"column {names[worst]!r} or the target is far from zero: subtract its mean"
     return state, (
         "rescale the columns to similar magnitudes, drop nearly collinear columns, or increase tol"
     )
 
 
-def with_likelihood(executor: Executor, outcome: Solution) -> Solution:
-    """Add the sums needed for standard errors to the outcome of a converged, unpenalized fit.
+def _name_collinear_columns(solution: Solution, names: Sequence[str]) -> list[str]:
+    """Return the quoted names of the nearly collinear columns, if a Hessian is at hand."""
+    evaluation = solution.evaluation
+    if evaluation is None or evaluation.hessian is None:
+        return []
+    terms = np.unique(nearly_collinear(evaluation) % solution.problem.n_terms)
+    return [repr(names[term]) for term in terms if term < len(names)]
+
+
+class _LikelihoodSums(NamedTuple):
+    """The fields of a `Likelihood` that depend on its loss, and the passes that they took."""
+
+    information: Array
+    loss_sum: float
+    null_loss_sum: float
+    pearson: float
+    constant: float
+    passes: float
+
+
+def with_likelihood(executor: Executor, solution: Solution) -> Solution:
+    """Add the sums needed for standard errors to the solution of a converged, unpenalized fit.
 
     This takes one more pass over the data for log losses, two for GLM deviances, and usually none
     for least squares.
     """
-    problem = outcome.problem
-    state = outcome.state
-    penalty = problem.penalty
+    problem = solution.problem
+    point = solution.state.point
     loss = problem.loss
-    is_unpenalized = penalty.strength == 0.0 and penalty.is_smooth
-    if (
-        not is_unpenalized
-        or state.reason != CONVERGED
-        or loss.family is None
-        or problem.n_coordinates > _MAX_COORDINATES
-    ):
-        return outcome
-    sums: tuple[Any, ...]
+    is_unpenalized = problem.penalty.is_zero and not problem.penalty.is_positive
+    is_maximum_likelihood = (
+        is_unpenalized and loss.family is not None and solution.state.reason == CONVERGED
+    )
+    if not is_maximum_likelihood or problem.n_coordinates > _MAX_COORDINATES:
+        return solution
+
     if loss.is_quadratic:
-        passes, sums = _sum_squares(executor, outcome)
+        sums = _sum_squares(executor, solution)
+    elif loss.link == "logit":
+        sums = _sum_log_loss(executor, problem, point)
     else:
-        here = _sum_terms(executor, problem, state.point, ExpectedHessian(loss), 2)
-        n_outputs = loss.n_outputs
-        n_terms = problem.n_terms
-        width = here.gradient.shape[1]
-        tiles = cast("Array", here.gram).reshape(n_outputs, width, n_outputs, width)
-        information = tiles[:, :n_terms, :, :n_terms].reshape((n_outputs * n_terms,) * 2)
-        if loss.link == "logit":
-            class_fractions = problem.summary.class_weight / problem.summary.weight
-            entropy = (
-                -xlogy(class_fractions, class_fractions).sum()
-                if problem.fit_intercept
-                else np.log(len(class_fractions))
-            )
-            null = problem.summary.weight * float(entropy)
-            passes = 1.0
-            sums = (information, here.loss, null, np.nan, 0.0)
-        else:
-            first = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), 1)
-            has_closed_form = loss.family in ("poisson", "gamma")
-            constant = float(first.gradient[0, -1]) if has_closed_form else np.nan
-            pearson = float(here.gradient[0, -1])
-            passes = 2.0
-            sums = (information, here.loss, first.loss, pearson, constant)
-    theta = problem.request(EvaluationSpec(state.point, order=1)).theta
-    likelihood = Likelihood(loss, problem.summary.weight, theta, problem.center, *sums)
-    return replace(outcome, passes=outcome.passes + passes, likelihood=likelihood)
+        sums = _sum_deviance(executor, problem, point)
+    likelihood = Likelihood(
+        loss=loss,
+        weight=problem.summary.weight,
+        theta=problem.request(EvaluationSpec(point, order=1)).theta,
+        center=problem.center,
+        information=sums.information,
+        loss_sum=sums.loss_sum,
+        null_loss_sum=sums.null_loss_sum,
+        pearson=sums.pearson,
+        constant=sums.constant,
+    )
+    return replace(solution, passes=solution.passes + sums.passes, likelihood=likelihood)
+
+
+def _sum_log_loss(executor: Executor, problem: Problem, point: Array) -> _LikelihoodSums:
+    fitted = _sum_terms(executor, problem, point, ExpectedHessian(problem.loss), order=2)
+    # The null model predicts the class frequencies, or equal probabilities if it has no intercept.
+    frequencies = problem.summary.class_weight / problem.summary.weight
+    if problem.fit_intercept:
+        entropy = -xlogy(frequencies, frequencies).sum()
+    else:
+        entropy = np.log(len(frequencies))
+    return _LikelihoodSums(
+        information=_extract_information(fitted, problem),
+        loss_sum=fitted.loss,
+        null_loss_sum=problem.summary.weight * float(entropy),
+        pearson=np.nan,
+        constant=0.0,
+        passes=1.0,
+    )
+
+
+def _sum_deviance(executor: Executor, problem: Problem, point: Array) -> _LikelihoodSums:
+    """Sum over a GLM's rows. Both wrapped losses return their extra sum in place of a gradient."""
+    loss = problem.loss
+    fitted = _sum_terms(executor, problem, point, ExpectedHessian(loss), order=2)
+    null = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), order=1)
+    has_closed_form = loss.family in ("poisson", "gamma")
+    return _LikelihoodSums(
+        information=_extract_information(fitted, problem),
+        loss_sum=fitted.loss,
+        null_loss_sum=null.loss,
+        pearson=float(fitted.gradient[0, -1]),
+        constant=float(null.gradient[0, -1]) if has_closed_form else np.nan,
+        passes=2.0,
+    )
+
+
+def _extract_information(sums: Statistics, problem: Problem) -> Array:
+    """Return the Gram matrix of `_sum_terms`, without the intercept if the model has none."""
+    n_outputs, n_summed = sums.gradient.shape
+    n_terms = problem.n_terms
+    gram = cast("Array", sums.gram).reshape(n_outputs, n_summed, n_outputs, n_summed)
+    return gram[:, :n_terms, :, :n_terms].reshape(n_outputs * n_terms, -1)
 
 
 def _sum_terms(
@@ -270,30 +330,35 @@ def _sum_terms(
     return executor.run_round(replace(request, theta=theta, loss=loss)).total
 
 
-def _sum_squares(executor: Executor, outcome: Solution) -> tuple[float, tuple[Any, ...]]:
+def _sum_squares(executor: Executor, solution: Solution) -> _LikelihoodSums:
     """Derive the sums for least-squares standard errors from the last evaluated Hessian.
 
     The objective is quadratic, so one evaluation with a Hessian gives its value at any point.
-
-    Returns the number of extra passes that were needed, and the sums for a `Likelihood`.
     """
-    problem = outcome.problem
-    point = outcome.state.point
+    problem = solution.problem
+    point = solution.state.point
     passes = 0.0
-    evaluated = outcome.evaluated
-    evaluation = outcome.evaluation
+    evaluated = solution.evaluated
+    evaluation = solution.evaluation
     summary = problem.summary
     if evaluated is None or evaluation is None or evaluation.hessian is None:
         evaluated = point
         passes = 1.0
-        evaluation = _evaluate(executor, problem, point, 2)
+        evaluation = _evaluate(executor, problem, point, order=2)
     step = point - evaluated
     hessian = cast("Array", evaluation.hessian)
     with single_threaded_blas():
         change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
-    factor = problem.multiplier
-    loss_sum = max(evaluation.value + float(change), 0.0) / factor
+    multiplier = problem.multiplier
+    loss_sum = max(evaluation.value + float(change), 0.0) / multiplier
     target = summary.target_moments
-    null = float(target.scatter if problem.fit_intercept else target.sum_of_squares())
-    information = hessian * problem.scale[:, None] * problem.scale / factor
-    return passes, (information, loss_sum, 0.5 * null, 2.0 * loss_sum, 0.0)
+    null_squares = float(target.scatter if problem.fit_intercept else target.sum_of_squares())
+    information = hessian * problem.scale[:, None] * problem.scale / multiplier
+    return _LikelihoodSums(
+        information=information,
+        loss_sum=loss_sum,
+        null_loss_sum=0.5 * null_squares,
+        pearson=2.0 * loss_sum,
+        constant=0.0,
+        passes=passes,
+    )

@@ -98,6 +98,7 @@ class TwoLevelPreconditioner:
         steps = slopes / self.diagonals
         for output, factor in enumerate(self.factors):
             coarse = self.merge @ slopes[output]
+            # Within the coarse problem, replace the diagonal's step with the exact one.
             exact = scipy.linalg.cho_solve((factor, True), coarse, check_finite=False)
             by_diagonal = coarse / (self.merge @ self.diagonals[output])
             steps[output] += self.merge.T @ (exact - by_diagonal)
@@ -112,36 +113,44 @@ def build_preconditioner(
     It depends only on the data, so a resumed fit builds the same one again. Returns None if the
     sums are not a Gram matrix, which leaves it to the solver to report overflow.
     """
-    groups = label_groups(predecessors)
-    squares = problem.summary.feature_moments.sum_of_squares(problem.center)
-    destinations = _select_coarse_features(problem, groups)
-    kept = np.flatnonzero(destinations != NO_COLUMN)
-    shape = int(destinations.max()) + 1, len(destinations)
-    merge: Csr = scipy.sparse.csr_array((np.ones(len(kept)), (destinations[kept], kept)), shape)
+    destinations = _select_coarse_features(problem, label_groups(predecessors))
+    merge = _build_merge_matrix(destinations)
     center = merge @ problem.center
+    squares = problem.summary.feature_moments.sum_of_squares(problem.center)
     if problem.fit_intercept:
         merge = scipy.sparse.block_diag([merge, np.ones((1, 1))], format="csr")
         squares = np.append(squares, problem.summary.weight)
-    request = Request(SquaredLoss(), np.zeros((1, merge.shape[0])), center, order=2)
-    min_fraction = _MIN_ROWS_PER_TERM * merge.shape[0] / problem.summary.n_rows
+
+    n_coarse = merge.shape[0]
+    request = Request(SquaredLoss(), np.zeros((1, n_coarse)), center, order=2)
+    min_fraction = _MIN_ROWS_PER_TERM * n_coarse / problem.summary.n_rows
     gram = executor.run_round(CoarseQuery(request, destinations, min_fraction)).total.gram
     assert gram is not None
     gram = _restore_outliers(gram, problem, destinations)
+
     curvatures = _compute_curvatures(problem)
     strengths = problem.strengths
     try:
-        factors = tuple(_factorize(each * gram, merge @ strengths) for each in curvatures)
+        factors = tuple(_factorize(curvature * gram, merge @ strengths) for curvature in curvatures)
     except (scipy.linalg.LinAlgError, ValueError):
         return None
     diagonals = np.outer(curvatures, squares) + strengths
     return TwoLevelPreconditioner(problem, merge, factors, diagonals)
 
 
+def _build_merge_matrix(destinations: NDArray[np.intp]) -> Csr:
+    """Return the matrix whose row i has a 1 for each feature that goes into coarse feature i."""
+    features = np.flatnonzero(destinations != NO_COLUMN)
+    shape = int(destinations.max()) + 1, len(destinations)
+    positions = destinations[features], features
+    return scipy.sparse.csr_array((np.ones(len(features)), positions), shape)
+
+
 def compute_curvature_ratios(problem: Problem) -> Array:
     """Return the loss's typical curvature along each feature, divided by the L2 penalty's."""
     squares = problem.summary.feature_moments.sum_of_squares(problem.center)
-    steepness = problem.multiplier * problem.typical_hessian
-    return np.asarray(steepness * squares / problem.penalty.strength)
+    curvature = problem.multiplier * problem.typical_hessian
+    return np.asarray(curvature * squares / problem.penalty.strength)
 
 
 def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArray[np.intp]:
@@ -151,22 +160,25 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     mean_squares = summary.variance + summary.mean**2
     frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
     coverage = np.asarray(np.bincount(groups, frequencies), np.float64)
-    merged = _select_largest(coverage, _MAX_GROUPS)
-    merged = merged[coverage[merged] >= _MIN_COVERAGE]
+    merged_groups = _select_largest(coverage, _MAX_GROUPS)
+    merged_groups = merged_groups[coverage[merged_groups] >= _MIN_COVERAGE]
 
+    # The features of most curvature stay separate, as many as the Gram matrix has room for.
     block_values = summary.longest_row * summary.n_rows // len(summary.row_chunks)
-    n_entries = min(_ENTRIES_PER_VALUE * block_values, _MAX_KEPT**2 // problem.loss.n_outputs)
+    max_entries = min(_ENTRIES_PER_VALUE * block_values, _MAX_KEPT**2 // problem.loss.n_outputs)
     is_kept = np.zeros(len(groups), dtype=bool)
     ratios = compute_curvature_ratios(problem)
-    is_kept[_select_largest(ratios, max(math.isqrt(n_entries), 1))] = True
+    is_kept[_select_largest(ratios, max(math.isqrt(max_entries), 1))] = True
     is_kept &= ratios > MIN_CURVATURE_RATIO
 
     # The first of a group's merged features stands for all of them.
-    rest = np.flatnonzero(np.isin(groups, merged) & ~is_kept)
-    firsts = rest[np.searchsorted(groups[rest], groups[rest])]
-    is_kept[firsts] = True
+    merged_features = np.flatnonzero(np.isin(groups, merged_groups) & ~is_kept)
+    representatives = merged_features[
+        np.searchsorted(groups[merged_features], groups[merged_features])
+    ]
+    is_kept[representatives] = True
     destinations = np.where(is_kept, np.cumsum(is_kept) - 1, NO_COLUMN)
-    destinations[rest] = destinations[firsts]
+    destinations[merged_features] = destinations[representatives]
     return destinations
 
 
