@@ -77,10 +77,12 @@ class RunningFolds(NamedTuple):
 
     def assign(self, target: NDArray[np.generic]) -> NDArray[np.intp]:
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
+        is_stratified = len(self.edges) > 1
         folds = np.empty(len(target), dtype=np.intp)
         for label, (edges, before) in enumerate(zip(self.edges, self.before, strict=True)):
-            rows = np.flatnonzero((target == label) | (len(self.edges) == 1))
-            folds[rows] = np.searchsorted(edges, before + np.arange(len(rows)), side="right") - 1
+            rows = np.flatnonzero(target == label) if is_stratified else np.arange(len(target))
+            positions = before + np.arange(len(rows))
+            folds[rows] = np.searchsorted(edges, positions, side="right") - 1
         return folds
 
 
@@ -102,14 +104,15 @@ def make_folds(
     from sklearn.model_selection import BaseCrossValidator, KFold, StratifiedKFold, check_cv
 
     is_stratified = len(summary.classes) > 0
-    plain = StratifiedKFold if is_stratified else KFold
+    default_splitter = StratifiedKFold if is_stratified else KFold
     if cv is None or isinstance(cv, Integral):
-        cv = plain(DEFAULT_FOLDS if cv is None else int(cv))
+        cv = default_splitter(DEFAULT_FOLDS if cv is None else int(cv))
     if type(cv) is KFold and not cv.shuffle:
         return cv.n_splits, consecutive_folds(source.row_chunks, cv.n_splits)
     if is_stratified and type(cv) is StratifiedKFold and not cv.shuffle:
         folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
-        if (smallest := summary.class_rows.min()) < cv.n_splits:
+        smallest = summary.class_rows.min()
+        if smallest < cv.n_splits:
             warnings.warn(
                 f"The least populated class in y has only {smallest:.0f} members, which is less "
                 f"than n_splits={cv.n_splits}.",
@@ -127,12 +130,14 @@ def make_folds(
 
 
 def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence[BlockFolds]]:
+    """Put each row in the fold that tests it, and check that the splits partition the rows."""
     rows = np.arange(len(source.y))
     folds = np.full(len(rows), -1, dtype=np.intp)
     n_folds = 0
     for training, test in cv.split(source.X, source.y):
         others = np.setdiff1d(rows, rows[test])
-        if np.any(folds[test] >= 0) or not np.array_equal(np.sort(rows[training]), others):
+        is_tested_twice = np.any(folds[test] >= 0)
+        if is_tested_twice or not np.array_equal(np.sort(rows[training]), others):
             raise DataError(
                 f"{name}(cv=...): split {n_folds} shares test rows with another split, or does not "
                 "train on all remaining rows; the folds share their sums, so the test sets must "
@@ -159,9 +164,10 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFold
             f"cv={n_folds} cannot be greater than the number of samples, n_samples={n_rows}: "
             "use fewer folds"
         )
-    number = np.arange(n_folds + 1)
+    sizes = np.full(n_folds, n_rows // n_folds)
     # If the rows do not divide evenly, the first folds get one extra row each.
-    edges = (number * (n_rows // n_folds) + np.minimum(number, n_rows % n_folds))[None]
+    sizes[: n_rows % n_folds] += 1
+    edges = np.append(0, np.cumsum(sizes))[None]
     before = np.cumsum(row_chunks) - row_chunks
     return [RunningFolds(edges, before[[block]]) for block in range(len(row_chunks))]
 
@@ -172,29 +178,32 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
     `summary` must cover all blocks.
     """
     classes = summary.classes
-    rows = np.zeros((n_blocks, len(classes)), dtype=np.intp)
-    first = np.full(len(classes), np.iinfo(np.intp).max)
+    block_counts = np.zeros((n_blocks, len(classes)), dtype=np.intp)
+    first_row = np.full(len(classes), np.iinfo(np.intp).max)
     n_before = 0
     for run in summary.class_runs:
-        at = np.searchsorted(classes, run.classes)
-        rows[run.block, at] = run.rows
-        first[at] = np.minimum(first[at], n_before + run.first)
+        labels = np.searchsorted(classes, run.classes)
+        block_counts[run.block, labels] = run.rows
+        first_row[labels] = np.minimum(first_row[labels], n_before + run.first)
         n_before += int(run.rows.sum())
-    counts = rows.sum(axis=0)
+    counts = block_counts.sum(axis=0)
     if np.all(n_folds > counts):
         raise DataError(
             f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
             f"have {counts[:10].tolist()} rows; use fewer folds"
         )
+
     # Compute the fold sizes as scikit-learn does. It sorts the rows by class, with the classes in
     # order of first appearance, and then assigns them to the folds round-robin.
-    order = np.argsort(first, kind="stable")
+    order = np.argsort(first_row, kind="stable")
     ends = np.append(0, np.cumsum(counts[order]))
-    n_dealt = np.diff(-((np.arange(n_folds) - ends[:, None]) // n_folds), axis=0)
+    # Of the first e sorted rows, fold k gets ceil((e - k) / n_folds).
+    n_dealt = (ends[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
+    fold_sizes = np.diff(n_dealt, axis=0)
     edges = np.zeros((len(classes), n_folds + 1), dtype=np.intp)
-    edges[order, 1:] = np.cumsum(n_dealt, axis=1)
-    before = np.cumsum(rows, axis=0) - rows
-    return [RunningFolds(edges, at) for at in before]
+    edges[order, 1:] = np.cumsum(fold_sizes, axis=1)
+    before = np.cumsum(block_counts, axis=0) - block_counts
+    return [RunningFolds(edges, earlier) for earlier in before]
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,6 +222,7 @@ class FoldEncoder(Step):
 
     def __call__(self, block: Block) -> EncodedTarget:
         target, weight, _ = self.target.encode(block.y, block.sample_weight)
+        # After `for_block`, only this block's entry is left.
         folds = self.folds[0 if len(self.folds) == 1 else block.number]
         fold = folds.assign(target) if isinstance(folds, RunningFolds) else folds
         return EncodedTarget(
@@ -220,7 +230,9 @@ class FoldEncoder(Step):
         )
 
     def for_block(self, number: int) -> FoldEncoder:
-        return replace(self, folds=self.folds[number : number + 1] or self.folds)
+        if number >= len(self.folds):
+            return self
+        return replace(self, folds=self.folds[number : number + 1])
 
 
 def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.intp]]]:
@@ -231,6 +243,12 @@ def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.
         last = int(rows[-1])
         is_contiguous = last - first + 1 == len(rows)
         yield int(k), slice(first, last + 1) if is_contiguous else rows
+
+
+def _add_optional(left: Statistics | None, right: Statistics | None) -> Statistics | None:
+    if left is None:
+        return right
+    return left if right is None else left + right
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,13 +264,13 @@ class FoldStatistics(SumRecord):
 
     def __add__(self, other: Self) -> Self:
         pairs = zip(self.folds, other.folds, strict=True)
-        folds = (b if a is None else a if b is None else a + b for a, b in pairs)
+        folds = (_add_optional(left, right) for left, right in pairs)
         return type(self)(tuple(folds), self.weight + other.weight)
 
     @property
     def total(self) -> Statistics:
         """Sums over all rows."""
-        return self.training(len(self.folds))
+        return self.add_folds(range(len(self.folds)))
 
     def training(self, held_out: int) -> Statistics:
         """Return the sums over all folds except `held_out`.
@@ -263,7 +281,8 @@ class FoldStatistics(SumRecord):
 
     def add_folds(self, numbers: Iterable[int]) -> Statistics:
         """Sum the folds with the given indices."""
-        present = [fold for fold in (self.folds[k] for k in numbers) if fold is not None]
+        selected = [self.folds[k] for k in numbers]
+        present = [fold for fold in selected if fold is not None]
         if not present:
             raise DataError(
                 f"all rows are in the same one of {len(self.folds)} folds, so none is left to "
@@ -332,7 +351,7 @@ class FoldMetric:
 
         weight = np.require(weight, np.float64, ["C"])
         values = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
-        sums = [column_moments(each, weight)[0] for each in values]
+        sums = [column_moments(columns, weight)[0] for columns in values]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
     def value(self, sums: Any) -> Array:
@@ -394,10 +413,10 @@ class F1(FoldMetric):
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
         predicted = raw_prediction[..., 0] > 0.0
         positive = target[:, None] == 1
-        values = predicted & positive, predicted, positive
-        return tuple(each.astype(np.float64) for each in values)
+        masks = predicted & positive, predicted, positive
+        return tuple(mask.astype(np.float64) for mask in masks)
 
-    def value(self, sums: Any) -> Array:
+    def value(self, sums: Array) -> Array:
         hits, predicted, positive, _ = np.moveaxis(sums, -1, 0)
         both = predicted + positive
         return np.asarray(np.divide(2.0 * hits, both, out=np.zeros_like(hits), where=both > 0.0))
@@ -415,7 +434,7 @@ class NegativeSquaredError(FoldMetric):
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
         return (-((raw_prediction[..., 0] - target.astype(np.float64)[:, None]) ** 2),)
 
-    def value(self, sums: Any) -> Array:
+    def value(self, sums: Array) -> Array:
         return np.asarray(sums[..., 0] / (self.n_rows or sums[..., 1]))
 
 
@@ -435,14 +454,15 @@ class R2Score(FoldMetric):
         centered = y - self.center
         return (raw_prediction[..., 0] - y) ** 2, centered, centered * centered
 
-    def value(self, sums: Any) -> Array:
+    def value(self, sums: Array) -> Array:
         # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
-        residual, first, second, weight = np.moveaxis(sums, -1, 0)
-        total = second - first**2 / weight
-        total = np.where(total > _CONSTANT_TOL * second, total, 0.0)
+        squared_error, target_sum, target_squares, weight = np.moveaxis(sums, -1, 0)
+        scatter = target_squares - target_sum**2 / weight
+        scatter = np.where(scatter > _CONSTANT_TOL * target_squares, scatter, 0.0)
         with np.errstate(divide="ignore", invalid="ignore"):
-            ratio = 1.0 - residual / total
-        return np.where(total > 0.0, ratio, np.where(residual > 0.0, 0.0, 1.0))
+            r2 = 1.0 - squared_error / scatter
+        if_constant = np.where(squared_error > 0.0, 0.0, 1.0)
+        return np.where(scatter > 0.0, r2, if_constant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -466,18 +486,28 @@ class AreaUnderCurve(FoldMetric):
 
     name: str  # name of the function in `sklearn.metrics`
 
-    def value(self, sums: Any) -> Array:
+    def value(self, sums: ScoredRows) -> Array:
         """Compute the areas from `ScoredRows`, shape (n_folds, n_models)."""
         # This import is deferred because it takes as long as importing all the linear models.
         area = getattr(import_module("sklearn.metrics"), self.name)
         table = sums.table
         areas = []
-        for k in np.unique(table[:, 0]):
-            _, is_positive, weight, *raw_prediction = table[table[:, 0] == k].T
+        fold = table[:, 0]
+        for k in np.unique(fold):
+            _, target, weight, *scores_by_model = table[fold == k].T
             areas.append(
-                [area(is_positive > 0.0, each, sample_weight=weight) for each in raw_prediction]
+                [area(target > 0.0, scores, sample_weight=weight) for scores in scores_by_model]
             )
         return np.array(areas)
+
+
+class _ValidationBatch(NamedTuple):
+    """Some validation rows of one fold."""
+
+    fold: int
+    raw_prediction: Array  # shape (n, n_models, K)
+    target: NDArray[np.generic]
+    weight: Array
 
 
 @dataclass(frozen=True, slots=True)
@@ -505,30 +535,46 @@ class ValidationRequest(EncodedQuery[Any]):
     def is_aggregate(self) -> bool:  # type: ignore[override]
         return not self.is_bulky
 
-    def evaluate(self, block: EncodedBlock) -> Any:
-        fold, weight = block.get_held_out()
-        weight = np.ones(len(fold)) if weight is None else weight
-        n_folds, n_models, n_outputs, n_terms = self.theta.shape
-        sums = np.zeros((n_folds, n_models, 0 if self.metric is None else self.metric.n_sums))
-        tables = [np.empty((0, 3 + n_models * n_outputs))]
+    def evaluate(self, block: EncodedBlock) -> ScoredRows | Array:
         with single_threaded_blas():
-            for k, rows in fold_rows(fold):
-                if k >= n_folds:
-                    continue
-                indices = np.arange(len(fold))[rows]
-                models = self.theta[k].reshape(-1, n_terms)
-                for span, flat_prediction in score_blocks(block.X[rows], models, self.center):
-                    raw_prediction = flat_prediction.reshape(-1, n_models, n_outputs)
-                    target = block.target[indices[span]]
-                    weight_k = weight[indices[span]]
-                    if self.metric is None or isinstance(self.metric, AreaUnderCurve):
-                        row_columns = np.full(len(target), k), target, weight_k
-                        tables.append(
-                            np.column_stack([*row_columns, raw_prediction.reshape(len(target), -1)])
-                        )
-                    else:
-                        sums[k] += self.metric.sums(raw_prediction, target, weight_k)
-        return ScoredRows(np.concatenate(tables)) if self.is_bulky else sums
+            if self.metric is None or isinstance(self.metric, AreaUnderCurve):
+                return self._collect_predictions(block)
+            n_folds, n_models = self.theta.shape[:2]
+            sums = np.zeros((n_folds, n_models, self.metric.n_sums))
+            for batch in self._predict(block):
+                sums[batch.fold] += self.metric.sums(
+                    batch.raw_prediction, batch.target, batch.weight
+                )
+            return sums
+
+    def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:
+        _, n_models, n_outputs, _ = self.theta.shape
+        tables = [np.empty((0, 3 + n_models * n_outputs))]
+        for batch in self._predict(block):
+            n_rows = len(batch.target)
+            fold = np.full(n_rows, batch.fold)
+            predictions = batch.raw_prediction.reshape(n_rows, -1)
+            tables.append(np.column_stack([fold, batch.target, batch.weight, predictions]))
+        return ScoredRows(np.concatenate(tables))
+
+    def _predict(self, block: EncodedBlock) -> Iterator[_ValidationBatch]:
+        """Predict each row with the models that were not trained on its fold."""
+        fold, weight = block.get_held_out()
+        if weight is None:
+            weight = np.ones(len(fold))
+        n_folds, n_models, n_outputs, n_terms = self.theta.shape
+        for k, rows in fold_rows(fold):
+            if k >= n_folds:
+                continue
+            indices = np.arange(len(fold))[rows]
+            models = self.theta[k].reshape(-1, n_terms)
+            for span, scores in score_blocks(block.X[rows], models, self.center):
+                yield _ValidationBatch(
+                    fold=k,
+                    raw_prediction=scores.reshape(-1, n_models, n_outputs),
+                    target=block.target[indices[span]],
+                    weight=weight[indices[span]],
+                )
 
 
 @dataclass(frozen=True, slots=True)
@@ -556,11 +602,11 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
 
     def evaluate(self, block: EncodedBlock) -> Array:
         y = block.target.astype(np.float64, copy=False)
-        w = np.ones(len(y)) if block.weight is None else block.weight
-        values = np.zeros((1, len(self.intercepts), self.metric.n_sums))
-        for rows, predicted in self.predict_left_out(block.X, y, w):
-            values[0] += self.metric.sums(predicted[..., None], y[rows], w[rows])
-        return values
+        weight = np.ones(len(y)) if block.weight is None else block.weight
+        sums = np.zeros((1, len(self.intercepts), self.metric.n_sums))
+        for rows, predicted in self.predict_left_out(block.X, y, weight):
+            sums[0] += self.metric.sums(predicted[..., None], y[rows], weight[rows])
+        return sums
 
     def predict_left_out(
         self, X: BlockMatrix, target: Array, weight: Array
@@ -572,12 +618,12 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
         start = 0
         with single_threaded_blas(), np.errstate(divide="ignore", over="ignore"):
             for design in design_blocks(X, X.shape[1], self.center):
-                part = slice(start, start + len(design))
+                rows = slice(start, start + len(design))
                 rotated = multiply_rows(design, self.basis)
                 predicted = multiply_rows(rotated, self.coefficients.T) + self.intercepts
-                residual = target[part, None] - predicted
+                residual = target[rows, None] - predicted
                 rotated *= rotated
-                leverages = multiply_rows(rotated, self.inverse.T) + self.least_leverage
-                leverage = weight[part, None] * leverages
-                yield part, target[part, None] - residual / (1.0 - leverage)
-                start = part.stop
+                unit_leverage = multiply_rows(rotated, self.inverse.T) + self.least_leverage
+                leverage = weight[rows, None] * unit_leverage
+                yield rows, target[rows, None] - residual / (1.0 - leverage)
+                start = rows.stop

@@ -52,7 +52,7 @@ class ExpectedHessian(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, raw_prediction, target, order)
+        terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         if not self.loss.has_dispersion:
             return terms
         power = cast("DevianceLoss", self.loss).power
@@ -75,7 +75,7 @@ class LikelihoodConstant(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, raw_prediction, target, order)
+        terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
         if self.loss.family == "poisson":
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
@@ -84,7 +84,9 @@ class LikelihoodConstant(Loss):
         return terms._replace(gradient=constant)
 
 
-def _terms(loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+def _evaluate_compiled(
+    loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int
+) -> LossTerms:
     from dask_dml._loss.kernels import make_loss_evaluator
 
     return make_loss_evaluator(loss)(raw_prediction, target, order)

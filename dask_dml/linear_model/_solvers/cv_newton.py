@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import scipy.linalg
@@ -25,7 +25,7 @@ from dask_dml._engine.solver import MAX_ITER, Solver, State, check_convergence
 from dask_dml._linear_sums.block_sums import Statistics
 from dask_dml._linear_sums.request import Request
 from dask_dml._optimize.gap import newton_direction, relative_gap
-from dask_dml._optimize.l1_quadratic import minimize_model
+from dask_dml._optimize.l1_quadratic import l1_change, minimize_model
 from dask_dml._optimize.protocol import Evaluation, is_negligible
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
@@ -41,6 +41,12 @@ from dask_dml.linear_model._objective.problem import Problem
 
 _LARGEST_ANSWER_BYTES = 64_000_000  # limit on the size of the sums that one round returns
 _TINY = float(np.finfo(np.float64).tiny)
+_HESSIAN_ROWS_PER_COORDINATE = 500  # a subsampled Hessian uses at least this many
+# A rejected step is multiplied by this factor, until it is too short to be worth trying.
+_BACKTRACKING_FACTOR = 0.3
+_MIN_STEP = 1e-6
+
+_Values = TypeVar("_Values", float, Array)  # a number for one model, or an array for several
 
 
 class TrainingSet(NamedTuple):
@@ -63,6 +69,15 @@ class _ModelStep(NamedTuple):
     decrease: float
     left: float
     is_settled: bool
+
+
+class _QuadraticMinimum(NamedTuple):
+    """The minimum of the local quadratic approximation of a model's objective."""
+
+    direction: Array  # the step that leads there, shape (K, q)
+    decrease: float  # predicted decrease of the objective
+    length2: float  # the step's squared length in the Hessian norm
+    rounding_gap: float  # the optimality gap that may remain because of rounding errors
 
 
 @dataclass(frozen=True)
@@ -94,6 +109,16 @@ class JointState:
         for name, value in step._asdict().items():
             getattr(self, name)[number] = value
         self.n_iter[number] += 1
+
+    def reject_step(self, number: int) -> None:
+        """Record, in place, that model `number` is no better at its own trial point."""
+        was_reliable = np.isfinite(self.left[number])
+        if was_reliable:
+            # So short a step can fail only through rounding errors.
+            self.is_settled[number] = True
+        else:
+            self.step[number] *= _BACKTRACKING_FACTOR
+            self.is_settled[number] = self.step[number] < _MIN_STEP
 
     @property
     def trial(self) -> Array:
@@ -157,10 +182,16 @@ class JointNewton(Solver[GridState]):
     @cached_property
     def training_sets(self) -> Sequence[TrainingSet]:
         """The training sets, of which the last contains all rows."""
-        every = tuple(range(self.n_folds))
-        held_out = every if self.n_folds > 1 else ()
-        others = [tuple(fold for fold in every if fold != k) for k in held_out]
-        return self.own_sets or [TrainingSet(folds, self.problems) for folds in (*others, every)]
+        if self.own_sets:
+            return self.own_sets
+        all_folds = tuple(range(self.n_folds))
+        sets = []
+        if self.n_folds > 1:
+            for held_out in all_folds:
+                others = tuple(fold for fold in all_folds if fold != held_out)
+                sets.append(TrainingSet(others, self.problems))
+        sets.append(TrainingSet(all_folds, self.problems))
+        return sets
 
     @cached_property
     def models(self) -> NDArray[np.intp]:
@@ -176,7 +207,9 @@ class JointNewton(Solver[GridState]):
     @property
     def scored(self) -> NDArray[np.intp]:
         """Indices of the models that are scored, shape (n_scored, n_penalties)."""
-        return self.models[:, : max(self.models.shape[1] - 1, 1)].T
+        # The set of all rows is scored only if there is no other, in leave-one-out validation.
+        n_scored = max(len(self.training_sets) - 1, 1)
+        return self.models[:, :n_scored].T
 
     def best_point(self, state: GridState) -> Array:
         """Return the model fitted on all rows with the best penalty, as a flat, scaled vector."""
@@ -184,19 +217,19 @@ class JointNewton(Solver[GridState]):
         return np.asarray((theta * self.problems[state.best].scale).ravel())
 
     def start(self) -> GridState:
-        m = self.models.size
+        n_models = self.models.size
         theta = self.first
         joint = JointState(
-            theta=np.repeat(theta[None], m, axis=0),
-            direction=np.zeros((m, *theta.shape)),
-            step=np.ones(m),
-            value=np.full(m, np.inf),
-            decrease=np.zeros(m),
-            left=np.full(m, np.nan),
-            is_settled=np.zeros(m, dtype=bool),
-            is_alone=np.zeros(m, dtype=bool),
+            theta=np.repeat(theta[None], n_models, axis=0),
+            direction=np.zeros((n_models, *theta.shape)),
+            step=np.ones(n_models),
+            value=np.full(n_models, np.inf),
+            decrease=np.zeros(n_models),
+            left=np.full(n_models, np.nan),
+            is_settled=np.zeros(n_models, dtype=bool),
+            is_alone=np.zeros(n_models, dtype=bool),
             gram=np.zeros((theta.size, theta.size)),
-            n_iter=np.zeros(m, dtype=np.intp),
+            n_iter=np.zeros(n_models, dtype=np.intp),
         )
         return GridState(joint=joint, scores=np.empty((0, 0)))
 
@@ -211,14 +244,17 @@ class JointNewton(Solver[GridState]):
         joint = state.joint
         scored = np.sort(self.scored.ravel())
         unsolved = scored[joint.get_unsolved_mask(self.tol, self.max_iter)[scored]]
-        first = self.problems[0]
+        problem = self.problems[0]
         if not len(unsolved):
             if self.n_folds == 1:
                 return self.leave_one_out(joint)
-            return ValidationRequest(self.metric, joint.trial[self.scored], first.center)
+            return ValidationRequest(self.metric, joint.trial[self.scored], problem.center)
         points, fraction = self._plan(joint, unsolved)
-        asked = (Request(first.loss, at, first.center, 2, gram_fraction=fraction) for at in points)
-        return FoldRequest(tuple(asked), self.n_folds)
+        requests = (
+            Request(problem.loss, theta, problem.center, order=2, gram_fraction=fraction)
+            for theta in points
+        )
+        return FoldRequest(tuple(requests), self.n_folds)
 
     def tell(self, state: GridState, query: Query[Any], answer: Any) -> GridState:
         if isinstance(query, FoldRequest):
@@ -228,8 +264,11 @@ class JointNewton(Solver[GridState]):
                     "the objective is not finite at the starting point: rescale X, y or "
                     "sample_weight, because their sums overflow"
                 )
-            value = float(joint.value[self.whole[len(self.whole) // 2]])
+            middle = self.whole[len(self.whole) // 2]
+            value = float(joint.value[middle])
             return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
+
+        # This was the last round, which scores the models.
         joint = state.joint
         state = replace(state, scores=self.metric.value(answer))
         best = self.whole[state.best]
@@ -241,45 +280,46 @@ class JointNewton(Solver[GridState]):
         self, state: JointState, request: FoldRequest, fold_sums: FoldSums
     ) -> JointState:
         """Move every unsolved model to the best evaluated point, and compute its next step."""
-        points = np.stack([asked.theta for asked in request.requests])
+        points = np.stack([at_point.theta for at_point in request.requests])
         fraction = request.requests[0].gram_fraction
         trial = state.trial
-        new = deepcopy(state)
+        moved = deepcopy(state)
 
         @cache
-        def training(point: int, rows: int) -> Statistics:
-            """Return the loss and derivatives of training set number `rows` at one point."""
-            return fold_sums.answers[point].add_folds(self.training_sets[rows].folds)
+        def training_sums(point: int, set_index: int) -> Statistics:
+            """Return the loss and derivatives of training set `set_index` at one point."""
+            return fold_sums.answers[point].add_folds(self.training_sets[set_index].folds)
 
         n_sets = self.models.shape[1]
         for number in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
-            penalty, rows = divmod(number, n_sets)
-            _, problems, scale = self.training_sets[rows]
+            penalty, set_index = divmod(number, n_sets)
+            _, problems, scale = self.training_sets[set_index]
             problem = problems[penalty]
-            own = problem.remove_shifts(points)
-            losses = np.array([training(at, rows).loss for at in range(len(points))])
-            coef = own if scale is None else own * scale
-            coef = coef[..., :-1] if problem.fit_intercept else coef
-            penalties = np.array([problem.penalty.value(each) for each in coef])
-            values = problem.multiplier * losses + penalties
+            thetas = problem.remove_shifts(points)
+            losses = np.array(
+                [training_sums(point, set_index).loss for point in range(len(points))]
+            )
+            values = problem.multiplier * losses + _compute_penalties(problem, thetas, scale)
             best = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
-            step = None
             if np.isfinite(values[best]):
-                sums = training(best, rows)
-                step = self._step(problem, own[best], trial[number], sums, fraction, scale)
-            # Accept the point if its objective is lower, or if a Newton step from it is estimated
-            # to end closer to the optimum. Near the optimum, the second test is the better guide.
-            is_lower = step is not None and step.value < state.value[number]
-            if step is not None and (is_lower or step.left < state.left[number]):
-                new.update_model(number, own[best], step)
-            elif not (points == trial[number]).all(axis=(1, 2)).any():
-                new.is_alone[number] = True
-            elif np.isfinite(state.left[number]):
-                new.is_settled[number] = True
+                step = self._step(
+                    problem,
+                    thetas[best],
+                    near=trial[number],
+                    sums=training_sums(best, set_index),
+                    fraction=fraction,
+                    scale=scale,
+                )
+                # Near the optimum, the gap after a step is a better guide than the objective.
+                if step.value < state.value[number] or step.left < state.left[number]:
+                    moved.update_model(number, thetas[best], step)
+                    continue
+            was_trial_evaluated = (points == trial[number]).all(axis=(1, 2)).any()
+            if was_trial_evaluated:
+                moved.reject_step(number)
             else:
-                new.step[number] *= 0.3
-                new.is_settled[number] = new.step[number] < 1e-6
-        return replace(new, gram=np.asarray(training(0, n_sets - 1).gram))
+                moved.is_alone[number] = True
+        return replace(moved, gram=np.asarray(training_sums(0, n_sets - 1).gram))
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
         """Build the query that computes every penalty's leave-one-out score in closed form."""
@@ -287,24 +327,32 @@ class JointNewton(Solver[GridState]):
         theta = state.trial[:, 0]
         gram = state.gram
         center = first.center
-        least = 0.0
+        least_leverage = 0.0
         intercepts = np.zeros(len(theta))
         coef = theta
         if first.fit_intercept:
             # The closed form treats the intercept separately, which requires feature means of
             # exactly zero. So subtract any mean that remains after centering by `first.center`.
-            total = gram[-1, -1]
-            shift = gram[:-1, -1] / total
-            gram = gram[:-1, :-1] - total * np.outer(shift, shift)
+            total_weight = gram[-1, -1]
+            shift = gram[:-1, -1] / total_weight
+            gram = gram[:-1, :-1] - total_weight * np.outer(shift, shift)
             coef = theta[:, :-1]
             center = center + shift
-            least = 1.0 / total
+            least_leverage = 1.0 / total_weight
             intercepts = theta[:, -1] + coef @ shift
         eigenvalues, basis = scipy.linalg.eigh(gram)
-        strengths = np.array([each.penalty.strength / each.multiplier for each in self.problems])
+        strengths = np.array(
+            [problem.penalty.strength / problem.multiplier for problem in self.problems]
+        )
         inverse = 1.0 / (np.maximum(eigenvalues, 0.0) + strengths[:, None])
         return LeaveOneOutRequest(
-            self.metric, center, basis, inverse, coef @ basis, intercepts, least
+            metric=self.metric,
+            center=center,
+            basis=basis,
+            inverse=inverse,
+            coefficients=coef @ basis,
+            intercepts=intercepts,
+            least_leverage=least_leverage,
         )
 
     def _step(
@@ -320,29 +368,43 @@ class JointNewton(Solver[GridState]):
 
         `near` is an initial guess of the point after the step. See `TrainingSet` for `scale`.
         """
-        own = sums
+        scaled_sums = sums
         if scale is not None:
-            theta, near, each = theta * scale, near * scale, np.tile(scale, len(theta))
-            gram = cast("Array", sums.gram) / np.outer(each, each)
-            own = replace(sums, gradient=sums.gradient / scale, gram=gram)
-        evaluation = problem.evaluation((theta * problem.scale).ravel(), own)
+            theta = theta * scale
+            near = near * scale
+            scaled_sums = _standardize(sums, scale)
+        evaluation = problem.evaluation((theta * problem.scale).ravel(), scaled_sums)
         value = evaluation.value
-        direction, decrease, length2, rounding = _move_to_minimum(problem, theta, near, evaluation)
-        direction = direction if scale is None else direction / scale
-        is_rounding = is_negligible(value, decrease)
-        if decrease > value:
-            # The objective is never negative, so a step that predicts a negative value is too long.
-            return _ModelStep(direction, value / decrease, value, 0.0, np.nan, is_rounding)
-        in_loss = length2 / problem.multiplier
-        sampling = 0.0
-        change2 = float(self._score_change2(in_loss, cast("Array", sums.gram)))
-        if fraction < 1.0:
-            sampling = 0.5 * in_loss * _sampling_error2(theta.size, fraction * sums.n_rows)
-        remaining_gap = (
-            problem.multiplier * float(_gap_after(change2, in_loss) + sampling) + rounding
+        minimum = _move_to_minimum(problem, theta, near, evaluation)
+        step = _ModelStep(
+            direction=minimum.direction if scale is None else minimum.direction / scale,
+            step=1.0,
+            value=value,
+            decrease=minimum.decrease,
+            left=np.nan,
+            is_settled=is_negligible(value, minimum.decrease),
         )
-        remaining_gap = relative_gap(value, decrease, remaining_gap if change2 <= 1.0 else np.inf)
-        return _ModelStep(direction, 1.0, value, decrease, remaining_gap, is_rounding)
+        if minimum.decrease > value:
+            # The objective is never negative, so a step that predicts a negative value is too long.
+            return step._replace(step=value / minimum.decrease, decrease=0.0)
+        gap = self._estimate_gap(minimum, sums, problem.multiplier, fraction)
+        return step._replace(left=relative_gap(value, minimum.decrease, gap))
+
+    def _estimate_gap(
+        self, minimum: _QuadraticMinimum, sums: Statistics, multiplier: float, fraction: float
+    ) -> float:
+        """Estimate the absolute gap at `minimum`, whose Hessian used `fraction` of the rows.
+
+        The result is inf if the step is too long for a reliable estimate.
+        """
+        decrement2 = minimum.length2 / multiplier
+        change2 = float(self._score_change2(decrement2, cast("Array", sums.gram)))
+        gap = _gap_after(change2, decrement2)
+        if fraction < 1.0:
+            gap += (
+                0.5 * decrement2 * _sampling_error2(minimum.direction.size, fraction * sums.n_rows)
+            )
+        return multiplier * float(gap) + minimum.rounding_gap if change2 <= 1.0 else np.inf
 
     @cached_property
     def _mean_squares(self) -> Array:
@@ -353,7 +415,7 @@ class JointNewton(Solver[GridState]):
         squares = np.append(squares, summary.weight) if first.fit_intercept else squares
         return np.asarray(squares / summary.weight)
 
-    def _score_change2(self, decrement2: Any, gram: Array) -> Any:
+    def _score_change2(self, decrement2: _Values, gram: Array) -> _Values:
         """Estimate the squared change in the raw predictions that a Newton step causes.
 
         `decrement2` is the step's squared Newton decrement, ``lambda^2``.
@@ -367,9 +429,10 @@ class JointNewton(Solver[GridState]):
         # Normally distributed changes have a kurtosis of 3. Use more, to allow for outliers.
         kurtosis = 10.0
         concordance = self.problems[0].loss.self_concordance
-        outputs = np.diagonal(gram).reshape(-1, len(self._mean_squares))
-        present = self._mean_squares > 0.0
-        curvature = (outputs[:, present] / self._mean_squares[present]).mean(axis=1).min()
+        # A diagonal entry over its feature's mean square estimates sum_i h_i of its output.
+        diagonals = np.diagonal(gram).reshape(-1, len(self._mean_squares))
+        is_used = self._mean_squares > 0.0
+        curvature = (diagonals[:, is_used] / self._mean_squares[is_used]).mean(axis=1).min()
         return concordance**2 * kurtosis * decrement2 / max(float(curvature), _TINY)
 
     def _plan(self, state: JointState, models: NDArray[np.intp]) -> tuple[list[Array], float]:
@@ -391,76 +454,104 @@ class JointNewton(Solver[GridState]):
         d = trial[0].size
         # One Newton step solves a quadratic problem exactly, so its Hessian is never subsampled.
         is_quadratic = self.problems[0].loss.self_concordance == 0.0
-        least = 1.0 if is_quadratic else 500 * d / n_rows
+        min_fraction = 1.0 if is_quadratic else _HESSIAN_ROWS_PER_COORDINATE * d / n_rows
         if not np.all(np.isfinite(state.value[models])):
-            return [trial[models[0]]], _round_up_fraction(least)
+            return [trial[models[0]]], _round_up_fraction(min_fraction)
+
         penalties = models // self.models.shape[1]
         multiplier = np.array([self.problems[penalty].multiplier for penalty in penalties])
         # Allow for gap estimates that are too low by a factor of four.
-        allowed = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
-        own = self._distance2(state, state.step[models, None, None] * state.direction[models])
-        reach = 0.25 * np.minimum(self._score_change2(own, state.gram), 1.0) * own
+        allowed_gap = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
+        step_length2 = self._distance2(
+            state, state.step[models, None, None] * state.direction[models]
+        )
+        trial_error2 = (
+            0.25 * np.minimum(self._score_change2(step_length2, state.gram), 1.0) * step_length2
+        )
+
         # The models trained on all rows are also candidates for evaluation, because their solutions
         # lie in the middle of the per-fold solutions.
         candidates = np.unique([*models, *self.whole[penalties]])
         covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
-        is_shared = ~state.is_alone[models]
+        may_share = ~state.is_alone[models]
         for row, candidate in enumerate(candidates):
-            away = self._distance2(state, trial[models] - trial[candidate])
-            is_enough = _gap_after(self._score_change2(away, state.gram), away) <= allowed
-            distance2[row] = away
-            covers[row] = ((is_enough | (away <= reach)) & is_shared) | (models == candidate)
-        nbytes = 8 * state.gram.size * self.n_folds
-        chosen: list[int] = []
-        while covers.any() and (not chosen or (len(chosen) + 1) * nbytes <= _LARGEST_ANSWER_BYTES):
-            best = int(covers.sum(axis=1).argmax())
-            chosen.append(best)
-            covers[:, covers[best]] = False
-        remaining2 = distance2[chosen].min(axis=0) + reach
-        tolerable = np.maximum(
-            allowed, _gap_after(self._score_change2(remaining2, state.gram), remaining2)
-        )
-        fraction = 0.5 * remaining2 * _sampling_error2(d, n_rows) / np.maximum(tolerable, _TINY)
-        points = [trial[candidates[row]] for row in chosen]
-        return points, _round_up_fraction(max(float(fraction.max()), least))
+            length2 = self._distance2(state, trial[models] - trial[candidate])
+            converges = _gap_after(self._score_change2(length2, state.gram), length2) <= allowed_gap
+            distance2[row] = length2
+            is_close = converges | (length2 <= trial_error2)
+            covers[row] = (is_close & may_share) | (models == candidate)
+        point_nbytes = state.gram.nbytes * self.n_folds
+        chosen = _cover_greedily(covers, max_rows=max(_LARGEST_ANSWER_BYTES // point_nbytes, 1))
 
-    def _distance2(self, state: JointState, away: Array) -> Array:
-        """Return the squared Hessian norm of each of the m steps in `away`, shape (m, K, q)."""
-        flat = away.reshape(len(away), -1)
+        next_length2 = distance2[chosen].min(axis=0) + trial_error2
+        tolerable_gap = np.maximum(
+            allowed_gap, _gap_after(self._score_change2(next_length2, state.gram), next_length2)
+        )
+        fraction = (
+            0.5 * next_length2 * _sampling_error2(d, n_rows) / np.maximum(tolerable_gap, _TINY)
+        )
+        points = [trial[candidates[row]] for row in chosen]
+        return points, _round_up_fraction(max(float(fraction.max()), min_fraction))
+
+    def _distance2(self, state: JointState, steps: Array) -> Array:
+        """Return the squared Hessian norm of each of the m steps in `steps`, shape (m, K, q)."""
+        flat = steps.reshape(len(steps), -1)
         return np.asarray(np.einsum("ij,ij->i", flat @ state.gram, flat))
+
+
+def _cover_greedily(covers: NDArray[np.bool_], max_rows: int) -> list[int]:
+    """Pick rows until each column is True in one of them, always the row that covers most."""
+    covers = covers.copy()
+    chosen: list[int] = []
+    while covers.any() and len(chosen) < max_rows:
+        best = int(covers.sum(axis=1).argmax())
+        chosen.append(best)
+        covers[:, covers[best]] = False
+    return chosen
+
+
+def _compute_penalties(problem: Problem, thetas: Array, scale: Array | None) -> Array:
+    """Return the penalty of each of `thetas`, shape (n, K, q); see `TrainingSet` for `scale`."""
+    if scale is not None:
+        thetas = thetas * scale
+    coefs = thetas[..., :-1] if problem.fit_intercept else thetas
+    return np.array([problem.penalty.value(coef) for coef in coefs])
+
+
+def _standardize(sums: Statistics, scale: Array) -> Statistics:
+    """Return the derivatives for features that are divided by `scale`, shape (q,)."""
+    tiled = np.tile(scale, len(sums.gradient))
+    gram = cast("Array", sums.gram) / np.outer(tiled, tiled)
+    return replace(sums, gradient=sums.gradient / scale, gram=gram)
 
 
 def _move_to_minimum(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
-) -> tuple[Array, float, float, float]:
-    """Minimize the local quadratic approximation of an objective, starting from the guess `near`.
-
-    Returns four values:
-
-    - the step from `theta` to the minimizer;
-    - the predicted decrease of the objective;
-    - the step's squared length in the Hessian norm;
-    - the optimality gap that may remain because of rounding errors.
-    """
+) -> _QuadraticMinimum:
+    """Minimize the objective's quadratic approximation at `theta`, given the guess `near`."""
     point = (theta * problem.scale).ravel()
     gradient = evaluation.gradient
     if not problem.penalty.absolute:
         is_quadratic = problem.loss.self_concordance == 0.0
-        there = point if is_quadratic else None
-        flat, rounding = newton_direction(evaluation, is_quadratic, there, problem.norm_weights)
-        decrement2 = max(float(-(gradient @ flat)), 0.0)
-        return flat.reshape(theta.shape) / problem.scale, 0.5 * decrement2, decrement2, rounding
+        step, rounding_gap = newton_direction(
+            evaluation, is_quadratic, point if is_quadratic else None, problem.norm_weights
+        )
+        decrement2 = max(float(-(gradient @ step)), 0.0)
+        direction = step.reshape(theta.shape) / problem.scale
+        return _QuadraticMinimum(direction, 0.5 * decrement2, decrement2, rounding_gap)
+
     hessian = cast("Array", evaluation.hessian)
-    weights = problem.absolute_weights
+    l1_weights = problem.absolute_weights
     start = (near * problem.scale).ravel()
-    better = minimize_model(hessian, gradient - hessian @ point, weights, start)
-    flat = better - point
-    length2 = max(float(flat @ hessian @ flat), 0.0)
-    slope = float(gradient @ flat + weights @ (np.abs(better) - np.abs(point)))
+    minimum = minimize_model(hessian, gradient - hessian @ point, l1_weights, start)
+    step = minimum - point
+    length2 = max(float(step @ hessian @ step), 0.0)
+    slope = float(gradient @ step) + l1_change(l1_weights, point, minimum)
+    decrease = max(-slope - 0.5 * length2, 0.0)
     # This order of operations ensures that coefficients that become zero are exactly zero.
-    direction = better.reshape(theta.shape) / problem.scale - theta
-    return direction, max(-slope - 0.5 * length2, 0.0), length2, 0.0
+    direction = minimum.reshape(theta.shape) / problem.scale - theta
+    return _QuadraticMinimum(direction, decrease, length2, rounding_gap=0.0)
 
 
 def _sampling_error2(n_coordinates: int, n_rows: float) -> float:
@@ -476,7 +567,7 @@ def _round_up_fraction(fraction: float) -> float:
     return fraction if fraction < 0.5 else 1.0
 
 
-def _gap_after(change2: Any, decrement2: Any) -> Any:
+def _gap_after(change2: _Values, decrement2: _Values) -> _Values:
     """Estimate the optimality gap that remains after a Newton step.
 
     `change2` is the squared change in the raw predictions, and `decrement2` is the squared Newton
