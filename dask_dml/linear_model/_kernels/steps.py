@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._matrix.kernels.elementary import exp, log, twice_artanh
 from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
@@ -55,34 +56,41 @@ class StepRows(NamedTuple):
     """The rows of a block, and the order in which SGD visits them."""
 
     # The features are in CSR format. For dense rows, `indices` and `indptr` are empty.
-    data: Any
-    indices: Any
-    indptr: Any
+    data: NDArray[np.floating]
+    indices: NDArray[np.integer]
+    indptr: NDArray[np.integer]
     weight: Array  # empty if the rows are not weighted
-    order: Any  # indices of the rows to visit
+    order: NDArray[np.int64]  # indices of the rows to visit
     target: Array  # `target[i]` is the target of row `order[i]`
 
 
 @functools.cache
-def stepper(value: Any, index: Any) -> Callable[..., None]:
+def stepper(value_dtype: DTypeLike, index_dtype: DTypeLike) -> Callable[..., None]:
     """Compile the SGD loop `_run_steps` for the given dtypes of X's values and column indices."""
     rows = record(
         StepRows,
-        data=read_only(1, value),
-        indices=read_only(1, index),
-        indptr=read_only(1, index),
+        data=read_only(1, value_dtype),
+        indices=read_only(1, index_dtype),
+        indptr=read_only(1, index_dtype),
         weight=read_only(1),
         order=writable(1, types.int64),
         target=read_only(1),
     )
-    clock = types.float64, types.float64
-    arguments = record(StepRule), rows, writable(2), *clock, writable(3), writable(2)
-    run: Callable[..., None] = compiled(_run_steps, types.void(*arguments))
+    signature = types.void(
+        record(StepRule),
+        rows,
+        writable(2),  # class_weight
+        types.float64,  # clock
+        types.float64,  # pace
+        writable(3),  # state
+        writable(2),  # losses
+    )
+    run: Callable[..., None] = compiled(_run_steps, signature)
     return run
 
 
 @inlined
-def _loss(kind: int, score: float, y: float, width: float) -> Any:
+def _loss(kind: int, score: float, y: float, width: float) -> tuple[float, float]:
     """Return a row's loss, and its derivative with respect to the raw prediction ``score``.
 
     For the classification losses, y is -1 or 1. ``width`` is the loss's threshold parameter, such
@@ -92,12 +100,14 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
         margin = y * score
         tail = exp(-abs(margin))
         # One division gives both ``1 / (1 + tail)`` and ``1 / (2 + tail)``, as in `_loss.kernels`.
-        one = 1.0 + tail
-        two = 2.0 + tail
-        inverse = 1.0 / (one * two)
-        loss = twice_artanh(tail * (one * inverse))
-        near = two * inverse
-        return (loss, -y * (tail * near)) if margin >= 0.0 else (loss - margin, -y * near)
+        one_plus_tail = 1.0 + tail
+        two_plus_tail = 2.0 + tail
+        inverse = 1.0 / (one_plus_tail * two_plus_tail)
+        loss = twice_artanh(tail * (one_plus_tail * inverse))  # log(1 + tail)
+        larger_probability = two_plus_tail * inverse
+        if margin >= 0.0:
+            return loss, -y * (tail * larger_probability)
+        return loss - margin, -y * larger_probability
     if kind == HINGE:
         shortfall = width - y * score
         return (shortfall, -y) if shortfall >= 0.0 else (0.0, 0.0)
@@ -108,19 +118,26 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
         return shortfall * shortfall, -2.0 * y * shortfall
     residual = score - y
     size = abs(residual)
-    side = 1.0 if residual > 0.0 else -1.0
+    sign = 1.0 if residual > 0.0 else -1.0
     if kind == HUBER:
         if size > width:
-            return width * (size - 0.5 * width), side * width
+            return width * (size - 0.5 * width), sign * width
         return 0.5 * (residual * residual), residual
-    beyond = max(size - width, 0.0)
+    excess = max(size - width, 0.0)
     if kind == INSENSITIVE:
-        return beyond, side if beyond > 0.0 else 0.0
-    return beyond * beyond, 2.0 * side * beyond
+        return excess, sign if excess > 0.0 else 0.0
+    return excess * excess, 2.0 * sign * excess
 
 
 @inlined
-def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -> Any:
+def _dot(
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    first: int,
+    last: int,
+    theta: Array,
+    k: int,
+) -> Any:
     """Return the dot product of the row ``data[first:last]`` and the coefficients ``theta[k]``."""
     sum_ = 0.0
     at = first
@@ -141,8 +158,14 @@ def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -
 
 @inlined
 def _add(
-    data: Any, indices: Any, first: int, last: int, factor: float, theta: Array, k: int
-) -> Any:
+    data: NDArray[np.floating],
+    indices: NDArray[np.integer],
+    first: int,
+    last: int,
+    factor: float,
+    theta: Array,
+    k: int,
+) -> None:
     """Add ``factor`` times the row ``data[first:last]`` to the coefficients ``theta[k]``."""
     at = first
     if len(indices):
@@ -162,8 +185,12 @@ def _add(
 @inlined
 def _penalize(
     theta: Array, l1_applied: Array, missed: Array, j: int, scale: float, scale_sum: float
-) -> Any:
-    """Apply the L1 penalty that column j has accumulated since a row last touched it."""
+) -> None:
+    """Apply the L1 penalty that column j has accumulated since a row last touched it.
+
+    The last column of `l1_applied` holds the total that every coefficient is due, and the others
+    the signed amount that each has received. See `_run_steps` for `missed` and `scale_sum`.
+    """
     due = l1_applied[0, -1]
     for k in range(len(theta)):
         old = theta[k, j]
@@ -180,7 +207,7 @@ def _penalize(
 @inlined
 def _flush_lazy_updates(
     theta: Array, theta_sum: Array, l1_applied: Array, missed: Array, scale: float, scale_sum: float
-) -> Any:
+) -> None:
     """Bring all coefficients up to date with the work that the SGD steps have deferred.
 
     This applies the pending L1 penalties, updates the running sum `theta_sum` for averaged SGD, and
@@ -194,6 +221,29 @@ def _flush_lazy_updates(
                 theta_sum[k, j] += scale_sum * theta[k, j] - missed[k, j]
                 missed[k, j] = 0.0
             theta[k, j] *= scale
+
+
+@inlined
+def _update_eta(rule: StepRule, eta: float, clock: float, pace: float) -> float:
+    """Return the learning rate of the step at `clock`, given that of the previous step."""
+    if rule.schedule >= PASSIVE:
+        return eta
+    if rule.schedule == OPTIMAL:
+        eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
+    elif rule.schedule == INVERSE:
+        eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
+    # Blocks that run in parallel need larger steps to make as much progress as they would one after
+    # another. Averaging over the blocks cancels the extra noise.
+    sequential = pace * eta / rule.eta_factor
+    return max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
+
+
+@inlined
+def _passive_aggressive_step(schedule: int, eta: float, loss: float, squared_norm: float) -> float:
+    """Return a row's step size by the rule PA-I or PA-II of Crammer et al. 2006."""
+    if schedule == PASSIVE:
+        return min(eta, loss / squared_norm) if squared_norm > 0.0 else 0.0
+    return loss / (squared_norm + 0.5 / eta)
 
 
 def _run_steps(
@@ -211,6 +261,8 @@ def _run_steps(
     advances by `pace` per step, to include the steps that other blocks take in parallel. `losses`
     gets each output's total loss, without weights in its first row and with them in its second. See
     `LinearSteps` for the other arguments.
+
+    The loops stay in one function, because Numba counts references to the arrays of each call.
     """
     data = rows.data
     indices = rows.indices
@@ -221,73 +273,73 @@ def _run_steps(
     theta = state[0]
     n_outputs = state.shape[1]
     n_columns = state.shape[2] - 1
-    n_averages = int(rule.average_from > 0.0)
-    n_l1_tables = int(rule.absolute > 0.0)
-    theta_sum = state[n_averages]
-    velocity = state[len(state) - 1]
-    l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
+    # The optional arrays of the state follow `theta`. One that is absent gets no rows here.
+    is_averaged = rule.average_from > 0.0
+    has_l1 = rule.absolute > 0.0
+    absent = theta[:0]
+    l1_slot = 2 if is_averaged else 1
+    theta_sum = state[1] if is_averaged else absent
+    l1_applied = state[l1_slot] if has_l1 else absent
+    velocity = state[-1] if rule.momentum > 0.0 else absent
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
     scale = 1.0
     scale_sum = 0.0
     eta = rule.eta_factor * rule.eta
-    missed = np.zeros((n_outputs * n_averages, n_columns))
+    missed = np.zeros((len(theta_sum), n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
     is_dense = len(indptr) == 0
-    line = LINE_BYTES // data.itemsize
+    line_values = LINE_BYTES // data.itemsize
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
-        if rule.schedule == OPTIMAL:
-            eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
-        elif rule.schedule == INVERSE:
-            eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
-        if rule.schedule < PASSIVE:
-            # Blocks that run in parallel need larger steps to make as much progress as they would
-            # one after another. Averaging over the blocks cancels the extra noise.
-            sequential = pace * eta / rule.eta_factor
-            eta = max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
+        eta = _update_eta(rule, eta, clock, pace)
+
+        # 1. For each row and output, compute the multiple of the row to add to `theta`.
         for at in range(start, stop):
             i = order[at]
             first = i * n_columns if is_dense else np.int64(indptr[i])
             last = first + n_columns if is_dense else np.int64(indptr[i + 1])
             if is_dense and at + _ROWS_AHEAD < len(order):
                 ahead = order[at + _ROWS_AHEAD] * n_columns
-                for entry in range(ahead, ahead + n_columns + line - 1, line):
+                for entry in range(ahead, ahead + n_columns + line_values - 1, line_values):
                     prefetch(data, entry)
-            if len(l1_applied):
+            if has_l1:
                 for entry in range(first, last):
                     j = entry - first if is_dense else np.int64(indices[entry])
                     _penalize(theta, l1_applied, missed, j, scale, scale_sum)
             for k in range(n_outputs):
                 score = scale * _dot(data, indices, first, last, theta, k) + theta[k, n_columns]
                 y = target[at]
-                factor = 1.0
+                row_weight = 1.0
                 if rule.is_classifier:
-                    is_inside = y == (1.0 if n_outputs == 1 else float(k))
-                    y = 1.0 if is_inside else -1.0
-                    factor = class_weight[k, int(is_inside)]
+                    positive_class = 1.0 if n_outputs == 1 else float(k)
+                    is_positive = y == positive_class
+                    y = 1.0 if is_positive else -1.0
+                    row_weight = class_weight[k, 1 if is_positive else 0]
                 loss, slope = _loss(rule.loss, score, y, rule.width)
                 # Adding ``0.0 * score`` makes the total NaN if the prediction is NaN. Some losses
                 # would otherwise hide that by returning 0.
                 losses[0, k] += loss + 0.0 * score
                 move = -eta * min(max(slope, -_MAX_DERIVATIVE), _MAX_DERIVATIVE)
                 if rule.schedule >= PASSIVE:
-                    norm = 0.0
+                    squared_norm = 0.0
                     for entry in range(first, last):
-                        norm += np.float64(data[entry]) ** 2
-                    size = loss / (norm + 0.5 / eta)
-                    if rule.schedule == PASSIVE:
-                        size = min(eta, loss / norm) if norm > 0.0 else 0.0
+                        squared_norm += np.float64(data[entry]) ** 2
+                    size = _passive_aggressive_step(rule.schedule, eta, loss, squared_norm)
                     move = size if slope < 0.0 else -size
-                factor *= weight[i] if len(weight) else 1.0
-                losses[1, k] += factor * loss
-                moves[at - start, k] = move * factor / (stop - start)
+                row_weight *= weight[i] if len(weight) else 1.0
+                losses[1, k] += row_weight * loss
+                moves[at - start, k] = move * row_weight / (stop - start)
+
+        # 2. Apply the L2 penalty.
         scale *= max(0.0, 1.0 - rule.strength * eta)
         if scale < _MIN_SCALE:
             _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)
             scale = 1.0
             scale_sum = 0.0
+
+        # 3. Add the rows to `theta`, directly or through the velocity.
         if rule.momentum > 0.0:
             velocity *= rule.momentum
         for at in range(start, stop):
@@ -303,7 +355,7 @@ def _run_steps(
                     velocity[k, n_columns] += move
                     continue
                 _add(data, indices, first, last, move / scale, theta, k)
-                if len(missed):
+                if is_averaged:
                     _add(data, indices, first, last, move / scale * scale_sum, missed, k)
                 theta[k, n_columns] += move
         if rule.momentum > 0.0:
@@ -311,15 +363,17 @@ def _run_steps(
                 for j in range(n_columns):
                     change = velocity[k, j] / scale
                     theta[k, j] += change
-                    if len(missed):
+                    if is_averaged:
                         missed[k, j] += scale_sum * change
                 theta[k, n_columns] += velocity[k, n_columns]
         if not rule.has_intercept:
             theta[:, n_columns] = 0.0
-        if len(l1_applied):
+
+        # 4. Record what the L1 penalty and the average are due.
+        if has_l1:
             l1_applied[:, n_columns] += rule.absolute * eta
         n_averaged = min(pace, clock + pace - rule.average_from)
-        if len(missed) and n_averaged > 0.0:
+        if is_averaged and n_averaged > 0.0:
             scale_sum += n_averaged * scale
             theta_sum[:, n_columns] += n_averaged * theta[:, n_columns]
         clock += pace

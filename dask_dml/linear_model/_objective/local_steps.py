@@ -16,7 +16,7 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._matrix.categorical import expand_codes
-from dask_dml._matrix.operations import as_csr, as_dense
+from dask_dml._matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
 
@@ -64,18 +64,28 @@ class LinearSteps(LocalSteps):
         state = self.state.copy()
         factor = self.schedule.compute_rate_factor(n_rows, self.part)
         rule = self.rule._replace(eta=self.eta, eta_factor=factor)
-        pace = (self.stop - self.start) / max(math.ceil(len(order) / rule.batch_size), 1)
-        losses = _run_kernel(rule, rows, self.class_weight, order, state, self.start, pace)
+        n_batches = max(math.ceil(len(order) / rule.batch_size), 1)
+        losses = _run_kernel(
+            rule,
+            rows,
+            self.class_weight,
+            order=order,
+            state=state,
+            clock=self.start,
+            pace=(self.stop - self.start) / n_batches,
+        )
         if self.has_validation:
             order = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
-            losses = _run_kernel(rule.for_loss_only(), rows, self.class_weight, order, state[:1])
+            losses = _run_kernel(
+                rule.for_loss_only(), rows, self.class_weight, order=order, state=state[:1]
+            )
         # As in scikit-learn, the stopping rule ignores the weights.
         mean_losses = losses[_UNWEIGHTED] / max(len(order), 1)
         return StepSums(n_rows, n_rows * state, n_rows * mean_losses)
 
 
 @dataclass(frozen=True, eq=False)
-class SumLosses(EncodedQuery[Any]):
+class SumLosses(EncodedQuery[Array]):
     """Returns the weighted loss at each of some points, summed over rows and outputs."""
 
     rule: StepRule
@@ -88,9 +98,12 @@ class SumLosses(EncodedQuery[Any]):
     def evaluate(self, block: EncodedBlock) -> Array:
         rule = self.rule.for_loss_only()
         order = np.arange(len(block.target))
-        states = [point[None].copy() for point in self.points]
-        losses = [_run_kernel(rule, block, self.class_weight, order, state) for state in states]
-        return np.array([each[_WEIGHTED].sum() for each in losses])
+        totals = []
+        for point in self.points:
+            state = point[None].copy()
+            losses = _run_kernel(rule, block, self.class_weight, order=order, state=state)
+            totals.append(losses[_WEIGHTED].sum())
+        return np.array(totals)
 
 
 @dataclass(frozen=True, eq=False)
@@ -109,12 +122,14 @@ class SumGradients(EncodedQuery[Any]):
         # One step on all rows, of this length, subtracts the sum of their gradients.
         rule = self.rule.for_loss_only()._replace(eta=float(n_rows), batch_size=n_rows)
         state = self.point[None].copy()
-        losses = _run_kernel(rule, block, self.class_weight, np.arange(len(block.target)), state)
+        losses = _run_kernel(
+            rule, block, self.class_weight, order=np.arange(len(block.target)), state=state
+        )
         return float(losses[_WEIGHTED].sum()), self.point - state[0]
 
 
 @dataclass(frozen=True, eq=False)
-class SampleGram(Query[Any]):
+class SampleGram(Query[Array]):
     """Returns the Gram matrix of some rows of one block, with a last column for the intercept."""
 
     block: int
@@ -132,7 +147,8 @@ class SampleGram(Query[Any]):
         rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
         X = as_csr(block.X) if issparse(block.X) else block.X
         features = np.asarray(as_dense(expand_codes(X[rows])), np.float64)
-        design = np.column_stack([features, np.full(len(rows), float(self.has_intercept))])
+        intercept_column = np.full(len(rows), 1.0 if self.has_intercept else 0.0)
+        design = np.column_stack([features, intercept_column])
         # Unlike a matrix product, this does not depend on the BLAS library.
         return np.asarray(np.einsum("ij,ik->jk", design, design))
 
@@ -153,7 +169,7 @@ class LinearObjective:
 
     def evaluate(self, points: Sequence[Array]) -> Array:
         losses = self.run_query(SumLosses(self.rule, self.class_weight, points))
-        return np.array([*map(self._add_penalty, losses, points)])
+        return np.array(list(map(self._add_penalty, losses, points)))
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
         directions = [self._standardize(gradient)]
@@ -164,10 +180,13 @@ class LinearObjective:
 
     def _standardize(self, gradient: Array) -> Array:
         """Return the direction that the gradient would have if the features were standardized."""
-        center = self.summary.mean * self.rule.has_intercept
-        squares = self.summary.variance + (self.summary.mean - center) ** 2 + self.rule.strength
-        slopes = (gradient[:, :-1] - gradient[:, -1:] * center) / np.where(squares, squares, np.inf)
-        return np.column_stack([slopes, gradient[:, -1] - (slopes * center).sum(axis=1)])
+        mean = self.summary.mean
+        center = mean if self.rule.has_intercept else np.zeros_like(mean)
+        curvatures = self.summary.variance + (mean - center) ** 2 + self.rule.strength
+        centered_gradient = gradient[:, :-1] - gradient[:, -1:] * center
+        coef_step = centered_gradient / np.where(curvatures == 0.0, np.inf, curvatures)
+        intercept_step = gradient[:, -1] - (coef_step * center).sum(axis=1)
+        return np.column_stack([coef_step, intercept_step])
 
     def _add_penalty(self, loss: float, point: Array) -> float:
         return float(loss / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
@@ -177,12 +196,16 @@ def _run_kernel(
     rule: StepRule,
     block: EncodedBlock,
     class_weight: Array,
+    *,
     order: NDArray[np.int64],
     state: Array,
-    step: float = 1.0,
+    clock: float = 1.0,
     pace: float = 1.0,
 ) -> Array:
-    """Run SGD over the rows in `order`, updating `state` in place, and return the total losses."""
+    """Run SGD over the rows in `order`, updating `state` in place, and return the total losses.
+
+    The global step count starts at `clock`, and advances by `pace` with each mini-batch.
+    """
     from dask_dml.linear_model._kernels.steps import StepRows, stepper
 
     data, indices, indptr = _to_kernel_arrays(block.X)
@@ -190,12 +213,12 @@ def _run_kernel(
     weight = np.empty(0) if block.weight is None else block.weight
     losses = np.zeros((2, state.shape[1]))
     take_steps = stepper(data.dtype, indices.dtype)
-    rows = StepRows(data, indices, indptr, weight, order, target)
-    take_steps(rule, rows, class_weight, step, pace, state, losses)
+    rows = StepRows(data, indices, indptr, weight=weight, order=order, target=target)
+    take_steps(rule, rows, class_weight, clock, pace, state, losses)
     return losses
 
 
-def _to_kernel_arrays(X: Any) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
+def _to_kernel_arrays(X: BlockMatrix) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
     """Return the CSR arrays (data, indices, indptr); the last two are empty for dense input."""
     if isinstance(X, np.ndarray):
         values = np.ascontiguousarray(X, np.float32 if X.dtype == np.float32 else np.float64)

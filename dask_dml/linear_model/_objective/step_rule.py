@@ -60,17 +60,33 @@ class StepRule(NamedTuple):
     batch_size: int
     eta_factor: float = 1.0  # multiplies the rate; see `BlockSchedule.compute_rate_factor`
 
+    @property
+    def is_averaged(self) -> bool:
+        """Whether the model is the mean of the parameters since step `average_from`."""
+        return self.average_from > 0.0
+
     def initial_state(self, theta: Array, clock: float) -> Array:
-        """Build the SGD state at step `clock`, as if the parameters had always been `theta`."""
-        sums = theta * max(clock - self.average_from, 0.0)
-        n_zero = (self.absolute > 0.0) + (self.momentum > 0.0)
-        return np.stack([theta, *[sums] * (self.average_from > 0.0), *[0.0 * theta] * n_zero])
+        """Build the SGD state at step `clock`, as if the parameters had always been `theta`.
+
+        `LinearSteps` describes the layout.
+        """
+        arrays = [theta]
+        if self.is_averaged:
+            n_averaged = max(clock - self.average_from, 0.0)
+            arrays.append(theta * n_averaged)
+        if self.absolute > 0.0:
+            arrays.append(np.zeros_like(theta))  # the L1 penalty applied so far
+        if self.momentum > 0.0:
+            arrays.append(np.zeros_like(theta))  # the previous step
+        return np.stack(arrays)
 
     def average(self, state: Array, clock: float) -> Array:
         """Return the averaged parameters if averaging has started, otherwise the current ones."""
         n_averaged = clock - self.average_from
-        is_averaged = self.average_from > 0.0 and n_averaged > 0.0
-        return np.asarray(state[1] / n_averaged if is_averaged else state[0])
+        if self.is_averaged and n_averaged > 0.0:
+            theta_sum = state[1]
+            return np.asarray(theta_sum / n_averaged)
+        return np.asarray(state[0])
 
     def penalty(self, theta: Array) -> Array:
         """Compute the penalty of each output, shape (K,)."""
