@@ -25,6 +25,7 @@ from dask_dml._loss.losses import LossTerms
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     BlockMatrix,
+    ImplicitRows,
     design_blocks,
     implicit_rows,
     score_parts,
@@ -69,7 +70,8 @@ class CodedGram(SumRecord):
             pair: build_gram(table, self.n_numbers, self.sizes, self.center)
             for pair, table in self.tables.items()
         }
-        return join_outputs(pair_grams, *self.shape)
+        n_outputs, n_terms = self.shape
+        return join_outputs(pair_grams, n_outputs, n_terms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,29 +124,45 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
         drawn = sample_rows(len(target), request.share)
         return _sum_sample(replace(request, share=1.0), block, drawn)
     if request.order == 2 and request.columns is not None:
-        gram = _sum_columns(request, request.columns, block)
-        return replace(sum_block(replace(request, order=1), block), gram=gram)
-    if not isinstance(X, np.ndarray):
-        if request.order == 1 or request.gram_fraction == 1.0:
-            return _sum_implicit(request, block)
-        drawn = sample_rows(len(target), request.gram_fraction)
-        gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
-        return replace(sum_block(replace(request, order=1), block), gram=gram)
+        gram = _sum_gram_of_columns(request, request.columns, block)
+        return replace(_sum_without_gram(request, block), gram=gram)
+    if isinstance(X, np.ndarray):
+        return _sum_dense(request, block)
+    if request.order == 1 or request.gram_fraction == 1.0:
+        return _sum_implicit(request, block)
+    drawn = sample_rows(len(target), request.gram_fraction)
+    gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
+    return replace(_sum_without_gram(request, block), gram=gram)
+
+
+def _sum_without_gram(request: SumSpec, block: EncodedBlock) -> Statistics:
+    return sum_block(replace(request, order=1), block)
+
+
+def _sum_dense(request: SumSpec, block: EncodedBlock) -> Statistics:
+    """Sum with the compiled kernel, or with BLAS if there is none or the Gram matrix is large."""
     from dask_dml._linear_sums.kernels import sum_dense_rows
     from dask_dml._loss.kernels import compiled_loss, make_loss_evaluator
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS
 
+    assert isinstance(block.X, np.ndarray)
     loss = compiled_loss(request.loss)
-    if loss is None or (request.order == 2 and X.shape[1] > GRAM_COLUMNS):
+    has_large_gram = request.order == 2 and block.X.shape[1] > GRAM_COLUMNS
+    if loss is None or has_large_gram:
         return sum_by_blas(make_loss_evaluator(request.loss), request, block)
-    gram_fraction = request.gram_fraction if request.order == 2 else 0.0
-    arrays = X, target, block.weight
-    return Statistics(
-        len(target), *sum_dense_rows(loss, request.theta, request.center, gram_fraction, *arrays)
+    loss_sum, gradient, gram = sum_dense_rows(
+        loss,
+        theta=request.theta,
+        center=request.center,
+        gram_fraction=request.gram_fraction if request.order == 2 else 0.0,
+        X=block.X,
+        target=block.target,
+        weight=block.weight,
     )
+    return Statistics(len(block.target), loss_sum, gradient, gram)
 
 
-def take_encoded_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
+def take_encoded_rows(block: EncodedBlock, rows: slice | NDArray[np.intp]) -> EncodedBlock:
     """Select rows of a block by an array of indices or a slice."""
     X, target, weight, _ = block
     subset = X[rows] if isinstance(rows, slice) else take_rows(X, rows)
@@ -160,7 +178,9 @@ def _sum_sample(request: SumSpec, block: EncodedBlock, drawn: NDArray[np.intp]) 
     return Statistics(n_rows, factor * sums.loss, factor * sums.gradient, gram)
 
 
-def _sum_columns(request: SumSpec, columns: NDArray[np.intp], block: EncodedBlock) -> Array | None:
+def _sum_gram_of_columns(
+    request: SumSpec, columns: NDArray[np.intp], block: EncodedBlock
+) -> Array | None:
     """Compute the Gram matrix for the given columns only, plus the intercept if there is one."""
     terms = np.append(columns, np.arange(len(request.center), request.theta.shape[1]))
     if not len(terms):
@@ -190,14 +210,8 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     # Evaluate the loss on an empty array, only to learn which pairs of outputs need a Gram matrix.
     empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
     grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
-    # The Huber loss also fits a scale parameter, called its width. The derivatives for the width
-    # are obtained by treating `LossTerms.width_column` as an extra feature. For that feature:
-    # - `across` holds its off-diagonal Gram entries;
-    # - `square` holds its diagonal Gram entry;
-    # - `slope` holds its gradient entry.
-    across = np.zeros((n_columns + 1, 1))
-    square = 0.0
-    slope = 0.0
+    width_sums = _WidthSums(cross_terms=np.zeros((n_columns + 1, 1)))
+
     for span, part, raw_prediction in score_parts(rows, theta, shift, center):
         terms = evaluate(raw_prediction, target[span], request.order)
         if weight is not None:
@@ -206,27 +220,59 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
         part.add_gradient(shift, np.ascontiguousarray(terms.gradient), gradient)
         for k, j, pair_weight in iterate_pairs(terms):
             part.add_gram(shift, np.ascontiguousarray(pair_weight), grams[k, j])
-        if terms.width_column is not None:
-            slope += _sum_in_order(terms.gradient[:, 0] * terms.width_column)
-            if terms.hessian is not None:
-                factors = terms.hessian[:, 0] * terms.width_column
-                square += _sum_in_order(factors * terms.width_column)
-                part.add_gradient(shift, factors[:, None], across)
+        if has_width:
+            width_sums.add(part, shift, terms)
+
+    # Subtracting `center` from the rows would make them dense, so correct the sums instead.
     gradient[:-1] -= center[:, None] * gradient[-1]
-    sums = Statistics(n_rows, loss_sum, np.ascontiguousarray(gradient[:n_terms].T), None)
+    sums = Statistics(n_rows, loss_sum, np.ascontiguousarray(gradient[:n_terms].T), gram=None)
     if grams and isinstance(X, CategoricalBlock) and not has_width:
-        form = X.numbers.shape[1], X.sizes
-        return replace(sums, coded=CodedGram(grams, *form, request.center, theta.shape))
-    gram = None
+        coded = CodedGram(
+            tables=grams,
+            n_numbers=X.numbers.shape[1],
+            sizes=X.sizes,
+            center=request.center,
+            shape=theta.shape,
+        )
+        return replace(sums, coded=coded)
     if grams:
         pair_grams = {pair: rows.finish_gram(gram, shift, center) for pair, gram in grams.items()}
-        gram = join_outputs(pair_grams, n_outputs, n_terms)
-    if has_width:
-        sums = replace(sums, gradient=np.append(sums.gradient, [[slope]], axis=1))
-        if gram is not None:
-            across[:-1] -= center[:, None] * across[-1]
-            gram = np.block([[gram, across[:n_terms]], [across[:n_terms].T, np.array([[square]])]])
-    return replace(sums, gram=gram)
+        sums = replace(sums, gram=join_outputs(pair_grams, n_outputs, n_terms))
+    return width_sums.append_to(sums, center) if has_width else sums
+
+
+@dataclass
+class _WidthSums:
+    """The derivatives with respect to the width of the Huber loss, for sparse or categorical rows.
+
+    They are those of an extra feature, whose values are `LossTerms.width_column`.
+    """
+
+    cross_terms: Array  # its Gram entries with each feature and the intercept, shape (p + 1, 1)
+    diagonal: float = 0.0  # its Gram entry with itself
+    gradient: float = 0.0
+
+    def add(self, rows: ImplicitRows, shift: Array, terms: LossTerms) -> None:
+        """Add some rows; see `split_center` for `shift`."""
+        column = terms.width_column
+        if column is None:
+            return
+        self.gradient += _sum_in_order(terms.gradient[:, 0] * column)
+        if terms.hessian is not None:
+            weighted = terms.hessian[:, 0] * column
+            self.diagonal += _sum_in_order(weighted * column)
+            rows.add_gradient(shift, weighted[:, None], self.cross_terms)
+
+    def append_to(self, sums: Statistics, center: Array) -> Statistics:
+        """Add the width as the last term of the gradient and of any Gram matrix."""
+        gradient = np.append(sums.gradient, [[self.gradient]], axis=1)
+        if sums.gram is None:
+            return replace(sums, gradient=gradient)
+        centered = self.cross_terms.copy()
+        centered[:-1] -= center[:, None] * centered[-1]
+        border = centered[: len(sums.gram)]
+        gram = np.block([[sums.gram, border], [border.T, np.array([[self.diagonal]])]])
+        return replace(sums, gradient=gradient, gram=gram)
 
 
 def _sum_in_order(values: Array) -> float:
@@ -240,24 +286,22 @@ def sum_by_blas(
     block: EncodedBlock,
 ) -> Statistics:
     """Sum the loss and its derivatives with BLAS, which is fastest for large Gram matrices."""
-    from dask_dml._matrix.kernels.products import add_outer_products
-
     X, target, weight, _ = block
     n_outputs, n_terms = request.theta.shape
     loss_sum = 0.0
     gradient = np.zeros((n_outputs, n_terms))
-    size = n_outputs * n_terms if request.order == 2 else 0
-    gram = np.zeros((size, size), request.gram_dtype)
+    gram_size = n_outputs * n_terms if request.order == 2 else 0
+    gram = np.zeros((gram_size, gram_size), request.gram_dtype)
     # With a single output, each float64 chunk of rows is used only once, so it can be multiplied by
     # the row weights in place. Otherwise the product goes into `scratch`.
     is_in_place = n_outputs == 1 and request.gram_dtype == np.float64
     scratch = np.empty((0 if is_in_place else scratch_rows(n_terms), n_terms), request.gram_dtype)
     generator = np.random.default_rng(SAMPLE_SEED)
-    start = 0
+    n_done = 0
     with single_threaded_blas():
         for design in design_blocks(X, n_terms, request.center):
-            span = slice(start, start + len(design))
-            start = span.stop
+            span = slice(n_done, n_done + len(design))
+            n_done = span.stop
             terms = evaluate(design @ request.theta.T, target[span], request.order)
             if terms.width_column is not None:
                 design[:, -1] = terms.width_column
@@ -273,21 +317,34 @@ def sum_by_blas(
                 )
                 design = design[drawn]
                 terms = terms.take(drawn).apply_weight(factors)
-            for k, j, pair_weight in iterate_pairs(terms):
-                scaled = design if is_in_place else scratch[: len(design)]
-                np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
-                if n_outputs == 1:
-                    # BLAS updates only one triangle of `gram`, in place. This saves memory traffic
-                    # when the matrix is large.
-                    add_outer_products(gram, scaled)
-                else:
-                    # NumPy uses syrk for a matrix times its own transpose, which halves the work.
-                    add_pair(gram.reshape((n_outputs, n_terms) * 2), k, j, scaled.T @ scaled)
+            _add_gram_by_blas(
+                gram, design, terms, scaled=design if is_in_place else scratch[: len(design)]
+            )
     if request.order == 1:
-        return Statistics(start, loss_sum, gradient, None)
+        return Statistics(n_done, loss_sum, gradient, gram=None)
     if n_outputs == 1:
         _mirror(gram)
-    return Statistics(start, loss_sum, gradient, gram.astype(np.float64, copy=False))
+    return Statistics(n_done, loss_sum, gradient, gram.astype(np.float64, copy=False))
+
+
+def _add_gram_by_blas(
+    gram: NDArray[np.floating], design: Array, terms: LossTerms, scaled: NDArray[np.floating]
+) -> None:
+    """Add the Gram matrix of the rows `design`, overwriting the buffer `scaled` of their shape.
+
+    With one output, only the lower triangle is updated, which saves memory traffic.
+    """
+    from dask_dml._matrix.kernels.products import add_outer_products
+
+    n_outputs = terms.gradient.shape[1]
+    n_terms = design.shape[1]
+    for k, j, pair_weight in iterate_pairs(terms):
+        np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
+        if n_outputs == 1:
+            add_outer_products(gram, scaled)
+        else:
+            # NumPy uses syrk for a matrix times its own transpose, which halves the work.
+            add_pair(gram.reshape(n_outputs, n_terms, n_outputs, n_terms), k, j, scaled.T @ scaled)
 
 
 def _mirror(gram: NDArray[np.floating[Any]]) -> None:

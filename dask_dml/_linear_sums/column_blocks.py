@@ -91,24 +91,27 @@ class StatisticsPhases:
         center = self._center(column_block)
         return ScoresPhase(center, theta, self.request.share)
 
-    def target_phase(self) -> Any:
+    def target_phase(self) -> Phase:
         request = self.request
-        intercepts = np.ascontiguousarray(request.theta[:, self.edges[-1] :])
-        return LossPhase(request.loss, intercepts, request.share)
+        return LossPhase(request.loss, self._intercepts(request.theta), request.share)
 
-    def sums_phase(self, column_block: int) -> Any:
+    def sums_phase(self, column_block: int) -> Phase:
         center = self._center(column_block)
         return GradientPhase(center, self.request.share)
 
     def _columns(self, column_block: int) -> slice:
-        return slice(*self.edges[column_block : column_block + 2])
+        return slice(self.edges[column_block], self.edges[column_block + 1])
+
+    def _intercepts(self, theta: Array) -> Array:
+        """Return the intercepts in `theta`, shape (K, 1), or (K, 0) if there are none."""
+        return np.ascontiguousarray(theta[:, self.edges[-1] :])
 
     def _center(self, column_block: int) -> Array | None:
         """Return the values to subtract from a column block's columns, or None if all are zero."""
         center = self.request.center[self._columns(column_block)]
         return center if np.any(center) else None
 
-    def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> Any:
+    def merge(self, target_sums: Any, column_sums: Sequence[Array]) -> Any:
         gradient = np.hstack([*column_sums, target_sums.gradient])
         return replace(target_sums, gradient=gradient)
 
@@ -156,30 +159,35 @@ class LossPhase(Phase):
     def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
         target, weight, _ = rows.kept[TARGET]
         n_rows = len(target)
-        factor = 1.0
+        upscaling = 1.0
         if self.fraction < 1.0:
             drawn = sample_rows(n_rows, self.fraction)
             target = target[drawn]
-            factor = n_rows / max(len(drawn), 1)
+            upscaling = n_rows / max(len(drawn), 1)
             weight = None if weight is None else weight[drawn]
         weight = aligned_weight(weight)
+
         residual = np.empty((len(target), len(self.intercepts)))
         loss = 0.0
-        for span, terms in _iterate_terms(self.loss, raw_prediction, self.intercepts, target, 1):
+        batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=1)
+        for span, terms in batches:
             if weight is not None:
                 terms = terms.apply_weight(weight[span])
             loss += float(_sum_rows(terms.loss[:, None])[0])
             residual[span] = terms.gradient
+
         gradient = np.zeros(self.intercepts.shape)
         if gradient.size:
-            gradient[:, 0] = factor * _sum_rows(residual)
-        if factor != 1.0:
+            gradient[:, 0] = upscaling * _sum_rows(residual)
+        if upscaling != 1.0:
             # Scale up the subsample so that it estimates the sum over all rows.
-            residual *= factor
+            residual *= upscaling
         preconditioned = None
         if self.slope is not None and self.hessian is not None:
             preconditioned = (self.multiplier * gradient + n_rows * self.slope) / self.hessian
-        sums = Statistics(n_rows, factor * loss, gradient, None, preconditioned)
+        sums = Statistics(
+            n_rows, upscaling * loss, gradient, gram=None, preconditioned=preconditioned
+        )
         return TargetResult(sums, residual)
 
 
@@ -205,10 +213,11 @@ class GradientPhase(Phase):
             return compute_dense_gradient(X, center, residual)
         rows = implicit_rows(X)
         shift, implied = split_center(rows, center)
-        across = np.zeros((X.shape[1] + 1, residual.shape[1]))
+        # The extra row gets the sum of the residuals, which is needed to center the other sums.
+        sums = np.zeros((X.shape[1] + 1, residual.shape[1]))
         for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
-            part.add_gradient(shift, residual[span], across)
-        return np.ascontiguousarray((across[:-1] - implied[:, None] * across[-1]).T)
+            part.add_gradient(shift, residual[span], sums)
+        return np.ascontiguousarray((sums[:-1] - implied[:, None] * sums[-1]).T)
 
 
 def _iterate_terms(
@@ -222,11 +231,11 @@ def _iterate_terms(
     from dask_dml._loss.kernels import make_loss_evaluator
 
     evaluate = make_loss_evaluator(loss)
-    n_rows = subblock_rows(raw_prediction.shape[1])
-    scratch = np.empty((min(n_rows, len(raw_prediction)), raw_prediction.shape[1]))
-    constant = intercepts.sum(axis=1)
-    for start in range(0, len(raw_prediction), n_rows):
-        rows = slice(start, min(start + n_rows, len(raw_prediction)))
+    batch_rows = subblock_rows(raw_prediction.shape[1])
+    scratch = np.empty((min(batch_rows, len(raw_prediction)), raw_prediction.shape[1]))
+    constant = intercepts.sum(axis=1)  # zeros if there are no intercepts
+    for start in range(0, len(raw_prediction), batch_rows):
+        rows = slice(start, min(start + batch_rows, len(raw_prediction)))
         with_intercept = np.add(raw_prediction[rows], constant, out=scratch[: rows.stop - start])
         yield rows, evaluate(with_intercept, target[rows], order)
 
@@ -267,18 +276,16 @@ class HessianPhases(StatisticsPhases):
 
     def scores_phase(self, column_block: int) -> ScoresPhase:
         theta = _get_preconditioner(self.request).theta[:, self._columns(column_block)]
-        return ScoresPhase(self._center(column_block), np.ascontiguousarray(theta), 1.0)
+        return ScoresPhase(self._center(column_block), np.ascontiguousarray(theta), fraction=1.0)
 
-    def target_phase(self) -> Any:
+    def target_phase(self) -> Phase:
         theta = _get_preconditioner(self.request).theta
-        return PointwiseHessianPhase(
-            self.request.loss, np.ascontiguousarray(theta[:, self.edges[-1] :])
-        )
+        return PointwiseHessianPhase(self.request.loss, self._intercepts(theta))
 
-    def sums_phase(self, column_block: int) -> Any:
+    def sums_phase(self, column_block: int) -> Phase:
         return GramPhase(self._center(column_block))
 
-    def merge(self, target_sums: Array, column_sums: Sequence[Array]) -> Any:
+    def merge(self, target_sums: Array, column_sums: Sequence[Array]) -> HessianSums:
         return HessianSums(target_sums, tuple(column_sums))
 
 
@@ -297,7 +304,8 @@ class PointwiseHessianPhase(Phase):
     def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
         target, weight, _ = rows.kept[TARGET]
         hessian = np.empty((len(target), len(self.intercepts)))
-        for span, terms in _iterate_terms(self.loss, raw_prediction, self.intercepts, target, 2):
+        batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=2)
+        for span, terms in batches:
             assert terms.hessian is not None
             hessian[span] = terms.hessian
             if terms.coupling is not None:
@@ -320,28 +328,37 @@ class GramPhase(Phase):
     def __call__(self, number: int, X: BlockMatrix, hessian: Array, /) -> Array:
         # Arrays received over the network may be unaligned.
         hessian = np.require(hessian, np.float64, ["C", "A"])
+        if isinstance(X, np.ndarray):
+            return self._sum_dense(X, hessian)
+        return self._sum_implicit(X, hessian)
+
+    def _sum_dense(self, X: BlockMatrix, hessian: Array) -> Array:
         n_columns = X.shape[1]
-        n_outputs = hessian.shape[1]
-        gram = np.zeros((n_outputs, n_columns, n_columns))
-        if not isinstance(X, np.ndarray):
-            rows = implicit_rows(X)
-            center = np.zeros(n_columns) if self.center is None else self.center
-            shift, implied = split_center(rows, center)
-            for k in range(n_outputs):
-                sums = rows.start_gram()
-                for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
-                    part.add_gram(shift, np.ascontiguousarray(hessian[span, k]), sums)
-                gram[k] = rows.finish_gram(sums, shift, implied)[:-1, :-1]
-            return gram
+        grams = np.zeros((hessian.shape[1], n_columns, n_columns))
         root = np.sqrt(hessian)
         start = 0
         with single_threaded_blas():
             for design in design_blocks(X, n_columns, self.center):
-                for k in range(n_outputs):
+                for k in range(len(grams)):
                     scaled = design * root[start : start + len(design), k, None]
-                    gram[k] += scaled.T @ scaled
+                    grams[k] += scaled.T @ scaled
                 start += len(design)
-        return gram
+        return grams
+
+    def _sum_implicit(self, X: BlockMatrix, hessian: Array) -> Array:
+        """Sum over sparse or categorical rows, without making them dense."""
+        n_columns = X.shape[1]
+        grams = np.zeros((hessian.shape[1], n_columns, n_columns))
+        rows = implicit_rows(X)
+        center = np.zeros(n_columns) if self.center is None else self.center
+        shift, implied = split_center(rows, center)
+        for k in range(len(grams)):
+            sums = rows.start_gram()
+            for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
+                part.add_gram(shift, np.ascontiguousarray(hessian[span, k]), sums)
+            with_intercept = rows.finish_gram(sums, shift, implied)
+            grams[k] = with_intercept[:-1, :-1]
+        return grams
 
 
 def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
@@ -380,15 +397,21 @@ class PreconditionedPhases(StatisticsPhases):
     # column blocks.
     factors: tuple[Array, ...] = ()
 
-    def target_phase(self) -> Any:
+    def target_phase(self) -> Phase:
         preconditioner = _get_preconditioner(self.request)
-        slope = preconditioner.strength[-1] * self.request.theta[:, self.edges[-1] :] / self.n_rows
-        hessian = preconditioner.multiplier * self.intercept_hessian + preconditioner.strength[-1]
-        hessian = np.where(hessian > 0.0, hessian, 1.0)[:, None]
-        plain = super().target_phase()
-        return replace(plain, multiplier=preconditioner.multiplier, slope=slope, hessian=hessian)
+        intercepts = self._intercepts(self.request.theta)
+        strength = preconditioner.strength[-1]
+        hessian = preconditioner.multiplier * self.intercept_hessian + strength
+        return LossPhase(
+            loss=self.request.loss,
+            intercepts=intercepts,
+            fraction=self.request.share,
+            multiplier=preconditioner.multiplier,
+            slope=strength * intercepts / self.n_rows,
+            hessian=np.where(hessian > 0.0, hessian, 1.0)[:, None],
+        )
 
-    def sums_phase(self, column_block: int) -> Any:
+    def sums_phase(self, column_block: int) -> Phase:
         preconditioner = _get_preconditioner(self.request)
         columns = self._columns(column_block)
         slope = self.request.theta[:, columns] * preconditioner.strength[columns] / self.n_rows
@@ -396,7 +419,8 @@ class PreconditionedPhases(StatisticsPhases):
         center = self._center(column_block)
         return PreconditionedGradientPhase(center, slope, preconditioner.multiplier, factor)
 
-    def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> Any:
+    def merge(self, target_sums: Statistics, column_sums: Sequence[Array]) -> Statistics:
+        assert target_sums.preconditioned is not None
         intercept_sums = np.stack([target_sums.gradient, target_sums.preconditioned])
         gradient, preconditioned = np.concatenate([*column_sums, intercept_sums], axis=2)
         return replace(target_sums, gradient=gradient, preconditioned=preconditioned)

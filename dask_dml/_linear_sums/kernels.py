@@ -29,11 +29,11 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numba import types
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._linear_sums.output_pairs import join_outputs, output_pairs
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
@@ -62,13 +62,14 @@ _WIDE_TERMS = 128
 _WIDE_BYTES = 512 * 1024
 # Prefetch this many rows ahead, because reading from memory takes as long as the arithmetic.
 _ROWS_AHEAD = 64
+_KNUTH_MULTIPLIER = 2654435761  # a prime near 2**32 divided by the golden ratio
 
 
 class _DenseRows(NamedTuple):
     """A run of consecutive rows from a dense block, with their targets and sample weights."""
 
-    X: Any
-    target: Any
+    X: NDArray[np.floating]
+    target: NDArray[np.generic]
     weight: Array  # empty if the rows are not weighted
     # The kernel splits the whole block into cache-sized sub-blocks. This is the index of the
     # sub-block at which these rows start.
@@ -124,32 +125,54 @@ def sum_dense_rows(
     theta = _pad(theta)
     center = _pad(center)
     padded = theta.shape[1]
-    pairs = np.array(output_pairs(n_outputs, loss.is_coupled), np.int64)
-    grams = np.zeros((len(pairs) if gram_fraction else 0, padded, padded))
-    sums = _Sums(np.zeros(1), np.zeros_like(theta), grams)
+    plan = _plan_batches(loss, n_outputs, n_terms, gram_fraction)
+    n_grams = len(plan.pairs) if gram_fraction else 0
+    sums = _Sums(np.zeros(1), np.zeros_like(theta), np.zeros((n_grams, padded, padded)))
+
+    target_dtype = np.int32 if target.dtype == np.int32 else np.float64
+    target = np.require(target, target_dtype, ["C", "A"])
+    for span, piece in dense_pieces(X, plan.max_rows):
+        piece_weight = np.empty(0) if weight is None else weight[span]
+        rows = _DenseRows(piece, target[span], piece_weight, span.start // plan.max_rows)
+        kernel = _summing_kernel(piece.dtype, target.dtype)
+        kernel(loss.evaluate, loss.parameters, rows, theta, center, plan, sums)
+
+    gram = _assemble_gram(sums, plan, n_rows=len(X)) if gram_fraction else None
+    return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
+
+
+def _plan_batches(
+    loss: CompiledLoss, n_outputs: int, n_terms: int, gram_fraction: float
+) -> _Batching:
+    """Choose the size of the sub-blocks, and whether they are copied."""
+    padded = _pad_length(n_terms)
     # Rows with many columns are read in place if they are needed only for one raw prediction and
     # one gradient. Copying them first would cost more than it saves.
-    is_wide = not gram_fraction and n_outputs == 1 and not loss.has_width and padded > _WIDE_TERMS
-    fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // (8 * (padded + 3 * n_outputs))
-    max_rows = min(max(fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
-    gram_rows = math.ceil(gram_fraction * max_rows)
-    values = np.require(target, np.int32 if target.dtype == np.int32 else np.float64, ["C", "A"])
-    plan = _Batching(n_terms, loss.has_width, is_wide, max_rows, gram_rows, pairs)
-    for rows, piece in dense_pieces(X, max_rows):
-        piece_weight = np.empty(0) if weight is None else weight[rows]
-        given = _DenseRows(piece, values[rows], piece_weight, rows.start // max_rows)
-        kernel = _summing_kernel(piece.dtype, values.dtype)
-        kernel(loss.evaluate, loss.parameters, given, theta, center, plan, sums)
-    gram = None
-    if gram_fraction:
-        n_whole, n_left = divmod(len(X), max_rows)
-        n_used = n_whole * gram_rows + min(n_left, gram_rows)
-        whole = {
-            (k, j): np.triu(upper) + np.triu(upper, 1).T
-            for (k, j), upper in zip(pairs, grams, strict=True)
-        }
-        gram = join_outputs(whole, n_outputs, n_terms) * (len(X) / max(n_used, 1))
-    return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
+    needs_copy = gram_fraction > 0.0 or n_outputs > 1 or loss.has_width
+    is_wide = padded > _WIDE_TERMS and not needs_copy
+    # Besides its values, a row has a score, a residual and a curvature for each output.
+    row_bytes = 8 * (padded + 3 * n_outputs)
+    n_fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // row_bytes
+    max_rows = min(max(n_fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
+    return _Batching(
+        n_terms=n_terms,
+        has_width=loss.has_width,
+        is_wide=is_wide,
+        max_rows=max_rows,
+        gram_rows=math.ceil(gram_fraction * max_rows),
+        pairs=np.array(output_pairs(n_outputs, loss.is_coupled), np.int64),
+    )
+
+
+def _assemble_gram(sums: _Sums, plan: _Batching, n_rows: int) -> Array:
+    """Join the kernel's upper triangles into one Gram matrix, scaled up to all `n_rows` rows."""
+    pair_grams = {
+        (k, j): np.triu(upper) + np.triu(upper, 1).T
+        for (k, j), upper in zip(plan.pairs, sums.grams, strict=True)
+    }
+    n_full_subblocks, n_last_rows = divmod(n_rows, plan.max_rows)
+    n_used = n_full_subblocks * plan.gram_rows + min(n_last_rows, plan.gram_rows)
+    return join_outputs(pair_grams, len(sums.gradient), plan.n_terms) * (n_rows / max(n_used, 1))
 
 
 def compute_dense_scores(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
@@ -174,30 +197,43 @@ def compute_dense_gradient(X: NDArray[np.generic], center: Array, residual: Arra
 def _pad(rows: Array) -> Array:
     """Pad the last axis with zeros to a multiple of the SIMD vector length, eight."""
     length = rows.shape[-1]
-    padded = np.zeros((*rows.shape[:-1], -(-length // LANES) * LANES))
+    padded = np.zeros((*rows.shape[:-1], _pad_length(length)))
     padded[..., :length] = rows
     return padded
 
 
+def _pad_length(length: int) -> int:
+    return math.ceil(length / LANES) * LANES
+
+
 @functools.cache
-def _summing_kernel(dtype: Any, target_dtype: Any) -> Any:
-    loss = types.FunctionType(SIGNATURE), writable(1)
+def _summing_kernel(dtype: DTypeLike, target_dtype: DTypeLike) -> Callable[..., None]:
     rows = record(
         _DenseRows, X=read_only(2, dtype), target=read_only(1, target_dtype), weight=read_only(1)
     )
     plan = record(_Batching, pairs=read_only(2, np.int64))
     sums = record(_Sums, loss=writable(1), gradient=writable(2), grams=writable(3))
-    return compiled(_add_sums, types.void(*loss, rows, writable(2), writable(1), plan, sums))
+    signature = types.void(
+        types.FunctionType(SIGNATURE),  # evaluate
+        writable(1),  # parameters
+        rows,
+        writable(2),  # theta
+        writable(1),  # center
+        plan,
+        sums,
+    )
+    return compiled(_add_sums, signature)
 
 
 @functools.cache
-def _column_kernel(function: Callable[..., None], dtype: Any) -> Any:
-    arguments = read_only(2, dtype), writable(1), read_only(2), writable(2)
-    return compiled(function, types.void(*arguments))
+def _column_kernel(function: Callable[..., None], dtype: DTypeLike) -> Callable[..., None]:
+    """Compile `_write_scores` or `_sum_columns`, which take X, center, an input and an output."""
+    signature = types.void(read_only(2, dtype), writable(1), read_only(2), writable(2))
+    return compiled(function, signature)
 
 
 def _add_sums(
-    evaluate: Any,
+    evaluate: Callable[..., None],
     parameters: Array,
     rows: _DenseRows,
     theta: Array,
@@ -205,6 +241,10 @@ def _add_sums(
     plan: _Batching,
     sums: _Sums,
 ) -> None:
+    """Add the loss, gradient and Gram matrices of `rows` to `sums`, m rows at a time.
+
+    `evaluate` and `parameters` are those of a `CompiledLoss`.
+    """
     X = rows.X
     target = rows.target
     weight = rows.weight
@@ -224,11 +264,15 @@ def _add_sums(
     # residuals, so neither adds to the sums.
     panels = _panels(1 if is_wide else n_panels, max_rows)
     scaled = _panels(n_panels if len(grams) else 0, max_rows)
-    last = np.zeros(LANES)
-    if n_terms - int(has_width) > n_columns:
-        last[n_columns % LANES] = 1.0
-        panels[min(n_columns // LANES, len(panels) - 1), :, n_columns % LANES] = 1.0
-    part = np.zeros((1, padded))
+    tail_padding = np.zeros(LANES)
+    width_panel, width_lane = divmod(n_terms - 1, LANES)
+    n_without_width = n_terms - 1 if has_width else n_terms
+    has_intercept = n_without_width > n_columns
+    if has_intercept:
+        intercept_panel = 0 if is_wide else n_columns // LANES
+        tail_padding[n_columns % LANES] = 1.0
+        panels[intercept_panel, :, n_columns % LANES] = 1.0
+    subblock_gradient = np.zeros((1, padded))
     targets = np.zeros(max_rows)
     losses = np.zeros(max_rows)
     factors = np.zeros(max_rows)
@@ -238,51 +282,58 @@ def _add_sums(
     terms = TermArrays(losses, residuals, curvatures)
     for start in range(0, n_rows, max_rows):
         m = min(max_rows, n_rows - start)
-        whole = (m + LANES - 1) // LANES * LANES
+        m_padded = (m + LANES - 1) // LANES * LANES
+
+        # 1. Compute the raw predictions.
         if is_wide:
-            _fill_tails(X, start, m, center, last, panels)
+            _fill_tails(X, start, m, center, tail_padding, panels)
             _score_rows(X, start, m, theta, center, panels, scores)
         else:
             if has_width:
-                panels[(n_terms - 1) // LANES, :, (n_terms - 1) % LANES] = 0.0
-            _fill_and_score(X, start, m, center, last, theta, panels, scores)
+                panels[width_panel, :, width_lane] = 0.0
+            _fill_and_score(X, start, m, center, tail_padding, theta, panels, scores)
+
+        # 2. Evaluate the loss and its derivatives, and apply the sample weights.
         # Convert only the current rows' targets to float64, to avoid copying all of y on each call.
         targets[:m] = target[start : start + m]
         evaluate(scores, targets[:m], parameters, terms)
         if has_width:
+            # The loss has replaced the scores with its `width_column`.
             for i in range(m):
-                is_in = len(weight) == 0 or weight[start + i] > 0.0
-                panels[(n_terms - 1) // LANES, i, (n_terms - 1) % LANES] = (
-                    scores[0, i] if is_in else 0.0
-                )
+                has_weight = len(weight) == 0 or weight[start + i] > 0.0
+                panels[width_panel, i, width_lane] = scores[0, i] if has_weight else 0.0
         if len(weight):
             _weigh(losses, weight, start, m)
             for k in range(n_outputs):
                 _weigh(residuals[k], weight, start, m)
-        losses[m:whole] = 0.0
-        residuals[:, m:whole] = 0.0
+
+        # 3. Add up the loss and the gradient.
+        losses[m:m_padded] = 0.0
+        residuals[:, m:m_padded] = 0.0
         subtotal = splat(0.0)
-        for i in range(0, whole, LANES):
+        for i in range(0, m_padded, LANES):
             subtotal += load(losses, i)
         loss_sum[0] += total(subtotal)
         if is_wide:
-            part[:] = 0.0
-            _add_gradient_of_rows(X, start, m, center, panels, residuals, part)
-            gradient += part
+            subblock_gradient[:] = 0.0
+            _add_gradient_of_rows(X, start, m, center, panels, residuals, subblock_gradient)
+            gradient += subblock_gradient
         else:
-            _add_gradient(panels, residuals, whole, gradient)
+            _add_gradient(panels, residuals, m_padded, gradient)
+
+        # 4. Add up the Gram matrices.
         n_in_gram = min(plan.gram_rows, m)
         # The Gram matrix uses `n_in_gram` consecutive rows of this sub-block. The first of them is
         # chosen pseudo-randomly, by a multiplicative hash of the sub-block's index.
-        draw = (rows.first_subblock + start // max_rows) * 2654435761 % 4294967296 // 65536
+        draw = (rows.first_subblock + start // max_rows) * _KNUTH_MULTIPLIER % 2**32 // 2**16
         first = draw % (m - n_in_gram + 1)
-        for number in range(len(grams)):
-            k, j = pairs[number]
+        for pair in range(len(grams)):
+            k, j = pairs[pair]
             for i in range(m):
                 factors[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
             if len(weight):
                 _weigh(factors, weight, start, m)
-            _add_gram(panels, factors, first, n_in_gram, scaled, grams[number])
+            _add_gram(panels, factors, first, n_in_gram, scaled, grams[pair])
 
 
 @inlined
@@ -305,115 +356,135 @@ def _panels(n_panels: int, n_rows: int) -> Array:
     capacity = n_rows + LANES
     size = n_panels * capacity * LANES
     buffer = np.zeros(size + LANES)
-    skipped = -buffer.ctypes.data % 64 // 8
+    skipped = -buffer.ctypes.data % LINE_BYTES // buffer.itemsize
     return buffer[skipped : skipped + size].reshape(n_panels, capacity, LANES)
 
 
 @inlined
 def _fill_and_score(
-    X: Any,
+    X: NDArray[np.floating],
     start: int,
     m: int,
     center: Array,
-    last: Array,
+    tail_padding: Array,
     theta: Array,
     panels: Array,
     scores: Array,
 ) -> None:
     """Center m rows of X, copy them into ``panels``, and write their raw predictions to ``scores``.
 
-    The rows are processed eight at a time.
+    The rows are processed eight at a time, with one accumulator each, `s0` to `s7`. The first
+    output is scored while the rows are copied, and the other outputs from the copy. See
+    `_fill_tails` for `tail_padding`.
+
     This is one long function because Numba updates array reference counts on every nested call.
     """
     n_columns = X.shape[1]
     capacity = panels.shape[1]
     n_panels = len(panels)
     n_outputs = len(theta)
-    n_of_columns = (n_columns + LANES - 1) // LANES
+    n_feature_panels = (n_columns + LANES - 1) // LANES
     n_fast = _n_fast(X, start, m)
     n_ahead = _ROWS_AHEAD * n_columns
-    line = LINE_BYTES // X.itemsize
-    n_lines = LANES * n_columns // line + 1
-    padding = load(last, 0)
+    line_values = LINE_BYTES // X.itemsize
+    n_lines = LANES * n_columns // line_values + 1
+    padding = load(tail_padding, 0)
     for i in range(0, m, LANES):
         row = (start + i) * n_columns
-        s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
+        s0 = splat(0.0)
+        s1 = splat(0.0)
+        s2 = splat(0.0)
+        s3 = splat(0.0)
+        s4 = splat(0.0)
+        s5 = splat(0.0)
+        s6 = splat(0.0)
+        s7 = splat(0.0)
         n_scored = 0
         if i < n_fast:
-            n_scored = n_of_columns
+            n_scored = n_feature_panels
             offset = row + n_ahead
             for _ in range(n_lines):
                 prefetch(X, offset)
-                offset += line
-            for g in range(n_of_columns):
-                t = load(theta, g * LANES)
-                shift = load(center, g * LANES)
-                at = row + g * LANES
-                put = (g * capacity + i) * LANES
+                offset += line_values
+            for panel in range(n_feature_panels):
+                coef = load(theta, panel * LANES)
+                shift = load(center, panel * LANES)
+                at = row + panel * LANES
+                to = (panel * capacity + i) * LANES
                 # A SIMD load that passes the last column reads into the next row. Keep this row's
-                # `n_own` values, and replace the rest with padding.
-                n_own = n_columns - g * LANES
-                x = blend(load(X, at) - shift, padding, n_own)
-                store(panels, put, x)
-                s0 += x * t
-                x = blend(load(X, at + n_columns) - shift, padding, n_own)
-                store(panels, put + 8, x)
-                s1 += x * t
-                x = blend(load(X, at + 2 * n_columns) - shift, padding, n_own)
-                store(panels, put + 16, x)
-                s2 += x * t
-                x = blend(load(X, at + 3 * n_columns) - shift, padding, n_own)
-                store(panels, put + 24, x)
-                s3 += x * t
-                x = blend(load(X, at + 4 * n_columns) - shift, padding, n_own)
-                store(panels, put + 32, x)
-                s4 += x * t
-                x = blend(load(X, at + 5 * n_columns) - shift, padding, n_own)
-                store(panels, put + 40, x)
-                s5 += x * t
-                x = blend(load(X, at + 6 * n_columns) - shift, padding, n_own)
-                store(panels, put + 48, x)
-                s6 += x * t
-                x = blend(load(X, at + 7 * n_columns) - shift, padding, n_own)
-                store(panels, put + 56, x)
-                s7 += x * t
+                # `n_valid` values, and replace the rest with padding.
+                n_valid = n_columns - panel * LANES
+                x = blend(load(X, at) - shift, padding, n_valid)
+                store(panels, to, x)
+                s0 += x * coef
+                x = blend(load(X, at + n_columns) - shift, padding, n_valid)
+                store(panels, to + 8, x)
+                s1 += x * coef
+                x = blend(load(X, at + 2 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 16, x)
+                s2 += x * coef
+                x = blend(load(X, at + 3 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 24, x)
+                s3 += x * coef
+                x = blend(load(X, at + 4 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 32, x)
+                s4 += x * coef
+                x = blend(load(X, at + 5 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 40, x)
+                s5 += x * coef
+                x = blend(load(X, at + 6 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 48, x)
+                s6 += x * coef
+                x = blend(load(X, at + 7 * n_columns) - shift, padding, n_valid)
+                store(panels, to + 56, x)
+                s7 += x * coef
         else:
             for k in range(i, min(i + LANES, m)):
                 for j in range(n_columns):
                     panels[j // LANES, k, j % LANES] = X[start + k, j] - center[j]
         for k in range(n_outputs):
-            for g in range(n_scored, n_panels):
-                t = load(theta, (k * n_panels + g) * LANES)
-                at = (g * capacity + i) * LANES
-                s0 += load(panels, at) * t
-                s1 += load(panels, at + 8) * t
-                s2 += load(panels, at + 16) * t
-                s3 += load(panels, at + 24) * t
-                s4 += load(panels, at + 32) * t
-                s5 += load(panels, at + 40) * t
-                s6 += load(panels, at + 48) * t
-                s7 += load(panels, at + 56) * t
+            for panel in range(n_scored, n_panels):
+                coef = load(theta, (k * n_panels + panel) * LANES)
+                at = (panel * capacity + i) * LANES
+                s0 += load(panels, at) * coef
+                s1 += load(panels, at + 8) * coef
+                s2 += load(panels, at + 16) * coef
+                s3 += load(panels, at + 24) * coef
+                s4 += load(panels, at + 32) * coef
+                s5 += load(panels, at + 40) * coef
+                s6 += load(panels, at + 48) * coef
+                s7 += load(panels, at + 56) * coef
             store(scores, k * scores.shape[1] + i, totals(s0, s1, s2, s3, s4, s5, s6, s7))
-            s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
+            s0 = splat(0.0)
+            s1 = splat(0.0)
+            s2 = splat(0.0)
+            s3 = splat(0.0)
+            s4 = splat(0.0)
+            s5 = splat(0.0)
+            s6 = splat(0.0)
+            s7 = splat(0.0)
             n_scored = 0
 
 
 @inlined
-def _n_fast(X: Any, start: int, m: int) -> int:
+def _n_fast(X: NDArray[np.floating], start: int, m: int) -> int:
     """Return how many of the m rows from `start` can be read by SIMD loads without overrunning `X`.
 
     The count is rounded down to a multiple of eight.
     """
     n_columns = X.shape[1]
-    return int(min(m, (X.size - LANES) // n_columns - start) // LANES * LANES)
+    n_safe_rows = (X.size - LANES) // n_columns
+    return int(min(m, n_safe_rows - start) // LANES * LANES)
 
 
 @inlined
-def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: Array) -> None:
+def _fill_tails(
+    X: NDArray[np.floating], start: int, m: int, center: Array, tail_padding: Array, tails: Array
+) -> None:
     """Copy the columns that do not fill a SIMD vector of eight into the buffer ``tails``.
 
     These are the last ``n_columns % 8`` columns of the m rows from `start`. They are centered, and
-    padded to eight with the values in ``last``: a 1 for any intercept, and zeros.
+    padded to eight with the values in ``tail_padding``: a 1 for any intercept, and zeros.
     """
     n_columns = X.shape[1]
     first = n_columns // LANES * LANES
@@ -421,7 +492,7 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
     n_fast = _n_fast(X, start, m) if n_left else 0
     if n_fast > 0:
         shift = load(center, first)
-        padding = load(last, 0)
+        padding = load(tail_padding, 0)
         for i in range(n_fast):
             # The SIMD load passes the last column and reads into the next row. Keep this row's
             # `n_left` values, and replace the rest with padding.
@@ -433,7 +504,7 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
 
 
 @inlined
-def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
+def _four_rows(start: int, i: int, m: int, n_columns: int) -> tuple[int, int, int, int]:
     """Return the flat offsets of four consecutive rows, the first of which is ``start + i``.
 
     Only m rows from ``start`` are valid. Any row beyond them gets the last valid row's offset.
@@ -450,7 +521,13 @@ def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
 
 @inlined
 def _score_rows(
-    X: Any, start: int, m: int, theta: Array, center: Array, tails: Array, scores: Array
+    X: NDArray[np.floating],
+    start: int,
+    m: int,
+    theta: Array,
+    center: Array,
+    tails: Array,
+    scores: Array,
 ) -> None:
     """Write the raw predictions of the m rows from `start` to ``scores``, reading `X` in place.
 
@@ -463,27 +540,38 @@ def _score_rows(
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(theta)):
             at = k * padded
-            s0 = s1 = s2 = s3 = splat(0.0)
+            s0 = splat(0.0)
+            s1 = splat(0.0)
+            s2 = splat(0.0)
+            s3 = splat(0.0)
             for j in range(0, n_whole, LANES):
-                t = load(theta, at + j)
+                coef = load(theta, at + j)
                 shift = load(center, j)
-                s0 += (load(X, r0 + j) - shift) * t
-                s1 += (load(X, r1 + j) - shift) * t
-                s2 += (load(X, r2 + j) - shift) * t
-                s3 += (load(X, r3 + j) - shift) * t
+                s0 += (load(X, r0 + j) - shift) * coef
+                s1 += (load(X, r1 + j) - shift) * coef
+                s2 += (load(X, r2 + j) - shift) * coef
+                s3 += (load(X, r3 + j) - shift) * coef
             if padded > n_whole:
-                t = load(theta, at + n_whole)
-                s0 += load(tails, i * LANES) * t
-                s1 += load(tails, (i + 1) * LANES) * t
-                s2 += load(tails, (i + 2) * LANES) * t
-                s3 += load(tails, (i + 3) * LANES) * t
-            scores[k, i], scores[k, i + 1] = total(s0), total(s1)
-            scores[k, i + 2], scores[k, i + 3] = total(s2), total(s3)
+                coef = load(theta, at + n_whole)
+                s0 += load(tails, i * LANES) * coef
+                s1 += load(tails, (i + 1) * LANES) * coef
+                s2 += load(tails, (i + 2) * LANES) * coef
+                s3 += load(tails, (i + 3) * LANES) * coef
+            scores[k, i] = total(s0)
+            scores[k, i + 1] = total(s1)
+            scores[k, i + 2] = total(s2)
+            scores[k, i + 3] = total(s3)
 
 
 @inlined
 def _add_gradient_of_rows(
-    X: Any, start: int, m: int, center: Array, tails: Array, residuals: Array, sums: Array
+    X: NDArray[np.floating],
+    start: int,
+    m: int,
+    center: Array,
+    tails: Array,
+    residuals: Array,
+    sums: Array,
 ) -> None:
     """Add each row times its residual to `sums`, in row order and without copying the rows.
 
@@ -517,24 +605,32 @@ def _add_gradient_of_rows(
 
 
 @inlined
-def _add_gradient(panels: Array, residuals: Array, whole: int, gradient: Array) -> None:
+def _add_gradient(panels: Array, residuals: Array, m_padded: int, gradient: Array) -> None:
+    """Add ``residuals @ rows`` to `gradient`, for the first `m_padded` rows in `panels`.
+
+    Outputs are processed eight at a time as far as possible, and then one at a time. `at` and `to`
+    are flat offsets into `panels` and `gradient`.
+    """
     n_panels = panels.shape[0]
     capacity = panels.shape[1]
-    n_outputs, width = residuals.shape
+    n_outputs, stride = residuals.shape
     n_tiled = n_outputs // LANES * LANES
-    for g in range(n_panels):
-        at = g * capacity * LANES
+    for panel in range(n_panels):
+        at = panel * capacity * LANES
         for k in range(0, n_tiled, LANES):
-            to = (k * n_panels + g) * LANES
-            add_tile(residuals, k * width, width, 1, panels, at, whole, gradient, to, n_panels)
+            to = (k * n_panels + panel) * LANES
+            add_tile(residuals, k * stride, stride, 1, panels, at, m_padded, gradient, to, n_panels)
         for k in range(n_tiled, n_outputs):
-            s0 = s1 = s2 = s3 = splat(0.0)
-            for i in range(0, whole, 4):
+            s0 = splat(0.0)
+            s1 = splat(0.0)
+            s2 = splat(0.0)
+            s3 = splat(0.0)
+            for i in range(0, m_padded, 4):
                 s0 += splat(residuals[k, i]) * load(panels, at + i * LANES)
                 s1 += splat(residuals[k, i + 1]) * load(panels, at + (i + 1) * LANES)
                 s2 += splat(residuals[k, i + 2]) * load(panels, at + (i + 2) * LANES)
                 s3 += splat(residuals[k, i + 3]) * load(panels, at + (i + 3) * LANES)
-            to = (k * n_panels + g) * LANES
+            to = (k * n_panels + panel) * LANES
             store(gradient, to, load(gradient, to) + ((s0 + s1) + (s2 + s3)))
 
 
@@ -542,27 +638,27 @@ def _add_gradient(panels: Array, residuals: Array, whole: int, gradient: Array) 
 def _add_gram(
     panels: Array, factors: Array, first: int, m: int, scaled: Array, gram: Array
 ) -> None:
-    """Add weighted rows to the upper triangle of the Gram matrix.
+    """Add the m rows from `first`, weighted by `factors`, to the Gram matrix's upper triangle.
 
     The diagonal 8 x 8 tiles are written in full, but their entries below the diagonal are unused.
     """
     n_panels = panels.shape[0]
     capacity = panels.shape[1]
-    for g in range(n_panels):
+    for panel in range(n_panels):
         for i in range(first, first + m):
-            at = (g * capacity + i) * LANES
+            at = (panel * capacity + i) * LANES
             store(scaled, at, splat(factors[i]) * load(panels, at))
-    size = capacity * LANES
-    skipped = first * LANES
-    for g in range(n_panels):
-        for a in range(g + 1):
-            to = (a * LANES * n_panels + g) * LANES
-            at = a * size + skipped
-            panel = g * size + skipped
-            add_tile(scaled, at, 1, LANES, panels, panel, m, gram, to, n_panels)
+    for column in range(n_panels):
+        for row in range(column + 1):
+            # The tile at (row, column) is the product of these two panels. Offsets are flat.
+            left = (row * capacity + first) * LANES
+            right = (column * capacity + first) * LANES
+            to = (row * LANES * n_panels + column) * LANES
+            add_tile(scaled, left, 1, LANES, panels, right, m, gram, to, n_panels)
 
 
-def _write_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
+def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: Array) -> None:
+    """Write ``(X - center) @ theta.T`` to `scores`."""
     no_intercept = np.zeros(LANES)
     tails = _panels(1, _MAX_ROWS)
     part = np.zeros((len(theta), _MAX_ROWS))
@@ -573,7 +669,8 @@ def _write_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
         scores[start : start + m] = part[:, :m].T
 
 
-def _sum_columns(X: Any, center: Array, residual: Array, gradient: Array) -> None:
+def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradient: Array) -> None:
+    """Add ``residual.T @ (X - center)`` to `gradient`."""
     no_intercept = np.zeros(LANES)
     tails = _panels(1, _MAX_ROWS)
     residuals = np.zeros((len(gradient), _MAX_ROWS))

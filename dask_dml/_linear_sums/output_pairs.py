@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,7 +36,7 @@ def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
         yield k, j, pair_weight
 
 
-def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> None:
+def add_pair(gram: NDArray[np.floating], k: int, j: int, pair_gram: NDArray[np.floating]) -> None:
     """Add the Gram matrix of outputs k and j to the full Gram matrix, shape (K, q, K, q).
 
     For a loss that couples its outputs, such as the multinomial, one sample's Hessian is

@@ -38,5 +38,5 @@ class Request(SumSpec, EncodedQuery[Statistics]):
 
     @property
     def result_nbytes(self) -> int:
-        n_keys = self.theta.size
-        return 8 * n_keys * (n_keys if self.order == 2 else 1)
+        n_values = self.theta.size**2 if self.order == 2 else self.theta.size
+        return 8 * n_values

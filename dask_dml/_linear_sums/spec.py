@@ -21,7 +21,7 @@ class Preconditioner:
     the objective with respect to that output's coefficients for those columns.
     """
 
-    # The coefficients at which the Hessian is evaluated, laid out as in `Request.theta`.
+    # The coefficients at which the Hessian is evaluated, laid out as in `SumSpec.theta`.
     theta: Array
     multiplier: float  # factor applied to the summed loss
     strength: Array  # second derivatives of the penalty, shape (q,)
@@ -42,9 +42,10 @@ class SumSpec:
     # (`loss.has_width`), the row ends with a 0 as a placeholder for that parameter.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)
-    # See `EvaluationSpec` for `order`, `share` and `gram_fraction`. Sums over a subsample are
-    # scaled up to estimate the sums over all rows. Multiplying such an estimate of the Gram matrix
-    # by `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram matrix.
+    # See `EvaluationSpec` for `order`, `share` (its `fraction`) and `gram_fraction`. Sums over a
+    # subsample are scaled up to estimate the sums over all rows. Multiplying such an estimate of
+    # the Gram matrix by `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram
+    # matrix.
     order: int
     share: float = 1.0
     gram_fraction: float = 1.0

@@ -74,20 +74,21 @@ class JointMoments(Moments):
         n_columns = len(request.center)
         n_terms = request.theta.shape[1]
         coef = request.theta[0, :n_columns]
-        constant = request.theta[0, n_columns:].sum()
-        delta = self.mean[:-1] - request.center
-        mean_residual = float(coef @ delta + constant - self.mean[-1])
-        along = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
-        square = float(along[:-1] @ coef - along[-1])
+        intercept = request.theta[0, n_columns:].sum()  # 0 if there is none
+        feature_means = self.mean[:-1] - request.center
+        mean_residual = float(coef @ feature_means + intercept - self.mean[-1])
+        # The centered residuals times each centered feature and, last, times the centered target.
+        residual_products = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
+        residual_scatter = float(residual_products[:-1] @ coef - residual_products[-1])
         # The intercept acts as a column of ones, which has mean one and no scatter.
-        mean = np.append(delta, np.ones(n_terms - n_columns))
+        mean = np.append(feature_means, np.ones(n_terms - n_columns))
         gradient = (self.weight * mean_residual) * mean
-        gradient[:n_columns] += along[:-1]
+        gradient[:n_columns] += residual_products[:-1]
         gram = None
         if request.order == 2:
             gram = self.weight * (mean[:, None] * mean)
             gram[:n_columns, :n_columns] += self.scatter[:-1, :-1]
-        loss = 0.5 * (square + self.weight * mean_residual**2)
+        loss = 0.5 * (residual_scatter + self.weight * mean_residual**2)
         return Statistics(self.n_rows, loss, gradient[None], gram)
 
 
@@ -103,34 +104,58 @@ def block_moments(
     targets = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
     n_targets = len(targets)
     size = n_columns + n_targets
-    first = np.arange(min(len(values), _PILOT_ROWS))
+    pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
     if weight is not None:
-        first = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
-    if not len(first):
-        return JointMoments(0.0, np.zeros(size), np.zeros((size, size)), len(values), n_targets)
-    # Reuse the squared-loss kernel to sum the columns. With zero coefficients and a target of -1,
-    # every residual is 1, so the gradient equals the column sums.
-    ones = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), 1)
-    center = block_statistics(ones, X[first], -np.ones(len(first)), None).gradient[0] / len(first)
-    shifts = np.array([math.fsum(each[first]) / len(first) for each in targets])
+        pilot_rows = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
+    if not len(pilot_rows):
+        return JointMoments(
+            weight=0.0,
+            mean=np.zeros(size),
+            scatter=np.zeros((size, size)),
+            n_rows=len(values),
+            n_targets=n_targets,
+        )
+
+    # Sum the products around the means of the first rows, and then correct for the true means.
+    center = _compute_column_means(X[pilot_rows])
+    shifts = np.array([math.fsum(y[pilot_rows]) / len(pilot_rows) for y in targets])
     products = np.zeros((size, size))
     column_sums = np.zeros(size)
-    total = 0.0
-    for number, (each, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
+    total_weight = 0.0
+    for column, (y, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
         # With `shift` as the intercept, the residual is ``shift - y``, which centers the target
         # without copying it.
         theta = np.append(np.zeros(n_columns), shift)[None]
-        request = Request(SquaredLoss(), theta, center, 2 if number == n_columns else 1)
-        sums = block_statistics(request, X, each, weight)
+        is_first_target = column == n_columns  # All targets have the same Gram matrix.
+        request = Request(SquaredLoss(), theta, center, order=2 if is_first_target else 1)
+        sums = block_statistics(request, X, y, weight)
         if sums.gram is not None:
-            total = float(sums.gram[-1, -1])
+            total_weight = float(sums.gram[-1, -1])
             products[:n_columns, :n_columns] = sums.gram[:-1, :-1]
             column_sums[:n_columns] = sums.gram[-1, :-1]
-        products[number, :n_columns] = products[:n_columns, number] = -sums.gradient[0, :-1]
-        products[number, number], column_sums[number] = 2.0 * sums.loss, -sums.gradient[0, -1]
-    mean = column_sums / total
-    scatter = products - total * (mean[:, None] * mean)
-    return JointMoments(total, mean + np.append(center, shifts), scatter, len(values), n_targets)
+        with_features = -sums.gradient[0, :-1]
+        products[column, :n_columns] = with_features
+        products[:n_columns, column] = with_features
+        products[column, column] = 2.0 * sums.loss
+        column_sums[column] = -sums.gradient[0, -1]
+    mean = column_sums / total_weight
+    scatter = products - total_weight * (mean[:, None] * mean)
+    return JointMoments(
+        total_weight,
+        mean + np.append(center, shifts),
+        scatter,
+        n_rows=len(values),
+        n_targets=n_targets,
+    )
+
+
+def _compute_column_means(X: BlockMatrix) -> Array:
+    # This reuses the squared-loss kernel. With zero coefficients and a target of -1, every residual
+    # is 1, so the gradient equals the column sums.
+    n_rows, n_columns = X.shape
+    request = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), order=1)
+    sums = block_statistics(request, X, target=-np.ones(n_rows), weight=None)
+    return np.asarray(sums.gradient[0] / n_rows)
 
 
 @dataclass(frozen=True)
@@ -161,8 +186,8 @@ class LinearDataSummary(DataSummary):
         if self.moments is None or not self.targets:
             return summaries
         return [
-            replace(each, moments=self.moments.select_target(number))
-            for number, each in enumerate(summaries)
+            replace(summary, moments=self.moments.select_target(number))
+            for number, summary in enumerate(summaries)
         ]
 
     @property
