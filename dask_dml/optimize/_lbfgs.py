@@ -1,12 +1,12 @@
-"""L-BFGS for a custom loss, with the line search and the directions of the linear models."""
+"""L-BFGS for a custom loss, built from the line search and the directions of `_optimize`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 
+from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State, check_convergence
 from dask_dml._optimize.protocol import Evaluation
 from dask_dml._optimize.quasi_newton import PATIENCE, WolfeState, continue_line_search
@@ -41,35 +41,20 @@ class LBFGSSolver(Solver[LBFGSState]):
     def ask(self, state: LBFGSState) -> Evaluate:
         return Evaluate(self.objective, [state.search.trial])
 
-    def tell(self, state: LBFGSState, query: Any, answer: Array) -> LBFGSState:
+    def tell(self, state: LBFGSState, query: Query[Array], answer: Array) -> LBFGSState:
         search = state.search
-        value, gradient = self.objective.complete(search.trial, answer[0])
-        means = np.append(gradient, value)
-        if not np.isfinite(search.value):
-            check_finite_at_start(means)
-        trial = Evaluation(value if np.isfinite(means).all() else np.inf, gradient, None)
+        trial = self._complete_evaluation(search, answer[0])
         if (retry := continue_line_search(search, trial)) is not None:
-            # A loss that is computed in float32 stalls at its rounding error.
-            is_noise = -search.slope <= 1e-6 * search.size or search.size <= 1e-10 * abs(
-                search.initial
-            )
-            return replace(
-                state, search=retry, reason=CONVERGED if retry.reason and is_noise else retry.reason
-            )
+            reason = retry.reason
+            if reason and _is_within_float32_rounding(search):
+                reason = CONVERGED
+            return replace(state, search=retry, reason=reason)
+
         search = search.accept_pair(trial, search.step * search.direction)
-
-        def scale(_: Array, vector: Array) -> Array:
-            if not len(search.steps):
-                return vector / max(float(np.linalg.norm(vector)), 1.0)
-            step = search.steps[-1]
-            change = search.changes[-1]
-            return vector * float(step @ change) / float(change @ change)
-
-        search = search.start_line(search.compute_direction(scale))
-        n_below_tol = (
-            state.n_below_tol + 1 if search.predicted_decrease <= self.tol * search.size else 0
-        )
-        is_done = n_below_tol >= _STEPS_BELOW_TOL or search.n_idle > PATIENCE or not search.slope
+        search = search.start_line(_compute_direction(search))
+        is_below_tol = search.predicted_decrease <= self.tol * search.size
+        n_below_tol = state.n_below_tol + 1 if is_below_tol else 0
+        is_done = n_below_tol >= _STEPS_BELOW_TOL or search.n_idle > PATIENCE or search.slope == 0.0
         reason = check_convergence(n_iter=search.n_iter, max_iter=self.max_iter, is_exact=is_done)
         return LBFGSState(
             search=search,
@@ -78,3 +63,32 @@ class LBFGSSolver(Solver[LBFGSState]):
             n_iter=search.n_iter,
             reason=reason,
         )
+
+    def _complete_evaluation(self, search: WolfeState, sums: Array) -> Evaluation:
+        """Return the objective at the trial point, or inf, which rejects it, after an overflow."""
+        value, gradient = self.objective.complete(search.trial, sums)
+        numbers = np.append(gradient, value)
+        if not search.is_evaluated:
+            check_finite_at_start(numbers)
+        if not np.isfinite(numbers).all():
+            value = np.inf
+        return Evaluation(value, gradient, hessian=None)
+
+
+def _compute_direction(search: WolfeState) -> Array:
+    def apply_initial(alpha: Array, vector: Array) -> Array:
+        """Limit the first step to length 1, and scale later ones by the last step's curvature."""
+        if not len(search.steps):
+            return vector / max(float(np.linalg.norm(vector)), 1.0)
+        step = search.steps[-1]
+        change = search.changes[-1]
+        return vector * float(step @ change) / float(change @ change)
+
+    return search.compute_direction(apply_initial)
+
+
+def _is_within_float32_rounding(search: WolfeState) -> bool:
+    """Whether a line search may have stalled only because the loss is computed in float32."""
+    is_decrease_tiny = -search.slope <= 1e-6 * search.size
+    is_perfect_fit = search.size <= 1e-10 * abs(search.initial)
+    return is_decrease_tiny or is_perfect_fit

@@ -16,7 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import falls_without_end, measure_outcome
+from dask_dml._engine.sgd.shortfall import Outcome, falls_without_end, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
 from dask_dml._utils.param_validation import (
     Count,
@@ -49,7 +49,12 @@ _PATIENCE = 2
 _FINAL_FRACTION = 0.01
 # The default step size is half of 1 / curvature. It is capped, since a loss may have no curvature.
 _MAX_LEARNING_RATE = 0.5
+# The curvature is measured over a short and a long step. If the first result is this many times the
+# second, the short step has crossed a kink.
+_SHORT_STEP = 1e-4
+_LONG_STEP = 0.1
 _KINK_RATIO = 10.0
+_SGD_EXTRA_PASSES = 3.0  # for the data summary, and to measure the loss at the end
 # SGD has diverged if the loss has grown by this factor.
 _DIVERGENCE_FACTOR = 1e12
 _SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
@@ -64,7 +69,7 @@ class _Minimum(NamedTuple):
     value: float
     n_iter: int
     passes: float
-    problem: str  # the message of a `ConvergenceWarning`, or "" if none is due
+    warning: str  # the message of a `ConvergenceWarning`, or "" if none is due
 
 
 @with_parameters
@@ -170,7 +175,8 @@ class Minimizer(RunParameters, Estimator):
         self._check_arguments()
         start = np.array(self.start, np.float64)
         rows, form = open_samples(self, X, y, sample_weight)
-        if sample_weight is not None or getattr(rows.dataset, "sample_weight", None) is not None:
+        has_stored_weights = getattr(rows.dataset, "sample_weight", None) is not None
+        if sample_weight is not None or has_stored_weights:
             self._check_loss_takes_weights()
         seed = draw_seed(self.random_state)
         is_shuffled = self.solver == "sgd" and self.shuffle
@@ -188,19 +194,24 @@ class Minimizer(RunParameters, Estimator):
             )
             theta = start.ravel()
             block = _choose_inspected_block(run)
-            tol = self._tol
             check_penalty(objective, theta, self.check_loss)
             run.run_query(CheckLoss(objective, theta, block, self.check_loss))
+
+            tol = self._tol
             if self.learning_rate is None and _is_badly_scaled(summary.total):
                 scales = run.run_query(GradientScales(objective, theta, block))
                 objective = replace(objective, scales=scales)
                 theta = theta / scales
                 tol *= _BADLY_SCALED_TOL
             if self.solver == "lbfgs":
-                result = self._run_lbfgs(run, summary, objective, theta, tol)
+                result = self._run_lbfgs(run, summary, objective, start=theta, tol=tol)
             else:
-                result = self._run_sgd(run, summary, objective, theta, seed)
-            if result.problem or result.n_iter == 0 or result.value < _SUSPICIOUS_LOSS:
+                result = self._run_sgd(run, summary, objective, start=theta, seed=seed)
+
+            may_be_unbounded = (
+                bool(result.warning) or result.n_iter == 0 or result.value < _SUSPICIOUS_LOSS
+            )
+            if may_be_unbounded:
                 _check_lower_bound(
                     WholeObjective(run.run_query, objective, block), theta, result.theta
                 )
@@ -208,8 +219,8 @@ class Minimizer(RunParameters, Estimator):
         self.loss_ = result.value
         self.n_iter_ = result.n_iter
         self.n_passes_ = result.passes
-        if result.problem:
-            warnings.warn(result.problem, ConvergenceWarning, stacklevel=3)
+        if result.warning:
+            warnings.warn(result.warning, ConvergenceWarning, stacklevel=3)
         return self
 
     @property
@@ -219,20 +230,25 @@ class Minimizer(RunParameters, Estimator):
     def _run_lbfgs(
         self,
         run: Run,
-        summary: RoundResult[Any],
+        summary: RoundResult[DataSummary],
         objective: CustomObjective,
         start: Array,
         tol: float,
     ) -> _Minimum:
         solver = LBFGSSolver(objective, start, tol, self.max_iter)
         state, passes = run.train(solver, run.describe("lbfgs", "custom"), summary)
-        problem = _describe_early_stop(state.reason)
-        return _Minimum(state.search.point, float(state.value), state.n_iter, passes, problem)
+        return _Minimum(
+            theta=state.search.point,
+            value=float(state.value),
+            n_iter=state.n_iter,
+            passes=passes,
+            warning=_describe_early_stop(state.reason),
+        )
 
     def _run_sgd(
         self,
         run: Run,
-        summary: RoundResult[Any],
+        summary: RoundResult[DataSummary],
         objective: CustomObjective,
         start: Array,
         seed: int,
@@ -251,6 +267,7 @@ class Minimizer(RunParameters, Estimator):
             min_eta=_FINAL_FRACTION * eta,
         )
         query = MiniBatchSteps(schedule=schedule, state=start[None, None], objective=objective)
+
         why = explain_schedule(run, schedule)
         spec = run.describe("stochastic gradient descent", "custom", why)
         diverged = FitError(
@@ -262,6 +279,7 @@ class Minimizer(RunParameters, Estimator):
             state = run.descend(LocalSGD(query=query, progress=progress), spec, summary)
         except NotFiniteError:
             raise diverged from None
+
         theta = state.parameters.ravel()
         outcome = measure_outcome(
             WholeObjective(run.run_query, objective, _choose_inspected_block(run)),
@@ -272,30 +290,22 @@ class Minimizer(RunParameters, Estimator):
         )
         if not outcome.value < _DIVERGENCE_FACTOR * max(abs(outcome.start_value), 1.0):
             raise diverged
-        problem = _describe_early_stop(state.reason)
-        if outcome.is_worse_than_start:
-            problem = (
-                f"Minimizer's steps were too long: {outcome.compare_with_start()}. Pass a "
-                f"learning_rate below {eta:.3g} or a better start, or use solver='lbfgs'"
-            )
-        elif outcome.is_short_of_minimum and not problem:
-            problem = (
-                f"Minimizer's SGD has stopped making progress, but its loss of {outcome.value:.4g} "
-                "is clearly above the minimum. Fit again with start=theta_, "
-                f"try another learning_rate than {eta:.3g}, or use solver='lbfgs'"
-            )
-        return _Minimum(theta, outcome.value, state.n_iter, 3.0 + state.n_iter, problem)
+        return _Minimum(
+            theta=theta,
+            value=outcome.value,
+            n_iter=state.n_iter,
+            passes=_SGD_EXTRA_PASSES + state.n_iter,
+            warning=_describe_sgd_problem(outcome, state.reason, eta),
+        )
 
     def _choose_eta(
         self, run: Run, objective: CustomObjective, start: Array, batch_size: int
     ) -> float:
         block = _choose_inspected_block(run)
-        near, far = (
-            run.run_query(Curvature(objective, start, block, batch_size, step))
-            for step in (1e-4, 0.1)
-        )
-        # A short step across a kink suggests an enormous curvature.
-        curvature = far if near > _KINK_RATIO * far or not self.check_loss else near
+        over_short = run.run_query(Curvature(objective, start, block, batch_size, step=_SHORT_STEP))
+        over_long = run.run_query(Curvature(objective, start, block, batch_size, step=_LONG_STEP))
+        may_have_kinks = over_short > _KINK_RATIO * over_long or not self.check_loss
+        curvature = over_long if may_have_kinks else over_short
         return float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
 
     def _check_loss_takes_weights(self) -> None:
@@ -318,7 +328,8 @@ class Minimizer(RunParameters, Estimator):
         if not (self.penalty is None or callable(self.penalty)):
             raise wrong_argument(self, "penalty", "a function of theta, or None", TypeError)
         start = np.asarray(self.start)
-        if start.dtype.kind not in "biuf" or not start.size or not np.isfinite(start).all():
+        has_numbers = start.dtype.kind in "biuf" and start.size > 0
+        if not (has_numbers and np.isfinite(start).all()):
             raise wrong_argument(self, "start", "an array of finite numbers")
         if self.solver == "lbfgs" and self.learning_rate is not None:
             raise IncompatibleError(
@@ -337,6 +348,7 @@ class Minimizer(RunParameters, Estimator):
 
 
 def _choose_inspected_block(run: Run) -> int:
+    """Return the largest block, on whose rows the loss function is examined."""
     return int(np.argmax(run.source.row_chunks))
 
 
@@ -349,10 +361,30 @@ def _describe_early_stop(reason: str) -> str:
     )
 
 
+def _describe_sgd_problem(outcome: Outcome, reason: str, eta: float) -> str:
+    """Return the warning that the end of SGD calls for, or an empty string."""
+    if outcome.is_worse_than_start:
+        return (
+            f"Minimizer's steps were too long: {outcome.compare_with_start()}. Pass a "
+            f"learning_rate below {eta:.3g} or a better start, or use solver='lbfgs'"
+        )
+    if outcome.is_short_of_minimum and reason == CONVERGED:
+        return (
+            f"Minimizer's SGD has stopped making progress, but its loss of {outcome.value:.4g} "
+            "is clearly above the minimum. Fit again with start=theta_, "
+            f"try another learning_rate than {eta:.3g}, or use solver='lbfgs'"
+        )
+    return _describe_early_stop(reason)
+
+
 def _check_lower_bound(objective: WholeObjective, start: Array, end: Array) -> None:
     """Raise an `IncompatibleError` if the objective falls without end in the fit's direction."""
-    # A line search that finds no minimum leaves the parameters where they were.
-    direction = end - start if np.any(end != start) else -objective.differentiate(start)[1]
+    if np.any(end != start):
+        direction = end - start
+    else:
+        # A line search that finds no minimum leaves the parameters where they were.
+        _, gradient = objective.differentiate(start)
+        direction = -gradient
     if falls_without_end(objective.evaluate, start, direction):
         raise IncompatibleError(
             "Minimizer's loss has no lower bound: it keeps falling in the direction that the fit "

@@ -9,6 +9,7 @@ from functools import partial, update_wrapper
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import aligned_weight
@@ -26,6 +27,7 @@ _CHECKED_COORDINATES = 64
 _CHECKED_GROUPS = 16  # The more groups, the more often a penalty inside the loss is counted.
 # The best step for a finite difference depends on the scale of the data, so several are tried.
 _DIFFERENCE_STEPS = (1e-5, 1e-3, 1e-7, 1e-2, 1e-9, 1e-11)
+_GRADIENT_RTOL = 5e-3  # how far a derivative may be from its finite difference
 _POWER_ITERATIONS = 8
 
 
@@ -37,7 +39,7 @@ class CustomObjective:
     """
 
     loss: Callable[..., Any]
-    penalty: Callable[[Any], Any] | None = None
+    penalty: Callable[[Array], Any] | None = None
     shape: tuple[int, ...]  # the shape of theta
     form: BlockFormat
     n_rows: int
@@ -45,13 +47,17 @@ class CustomObjective:
     # The solvers work on theta divided by these, which makes up for badly scaled features.
     scales: Array | float = 1.0
 
-    def sum_loss(self, theta: Array, block: Block, rows: Any = None) -> tuple[float, Array]:
+    def sum_loss(
+        self, theta: Array, block: Block, rows: NDArray[np.intp] | None = None
+    ) -> tuple[float, Array]:
         """Return the total loss of the given rows, by default all, and its gradient."""
-        X, y = (block.X, block.y) if rows is None else (block.X[rows], block.y[rows])
+        X = block.X if rows is None else block.X[rows]
+        y = block.y if rows is None else block.y[rows]
         X = self.form.features(expand_codes(X))
         y = make_read_only(y) if self.form.has_target else None
         loss = self.loss
-        if (weight := block.sample_weight) is not None:
+        weight = block.sample_weight
+        if weight is not None:
             weight = aligned_weight(weight if rows is None else weight[rows])
             loss = update_wrapper(partial(loss, sample_weight=make_read_only(weight)), loss)
         return self._call("loss", loss, theta, X, y)
@@ -63,32 +69,36 @@ class CustomObjective:
         value, gradient = self._call("penalty", self.penalty, theta)
         return value / self.total_weight, gradient / self.total_weight
 
-    def estimate(self, theta: Array, block: Block, rows: Any) -> tuple[float, Array]:
+    def estimate(self, theta: Array, block: Block, rows: NDArray[np.intp]) -> tuple[float, Array]:
         """Estimate the mean loss, and the gradient of the whole objective, from some rows."""
         value, gradient = self.sum_loss(theta, block, rows)
         expected_weight = len(rows) * self.total_weight / self.n_rows
-        return value / expected_weight, gradient / expected_weight + self.compute_penalty(theta)[1]
+        _, penalty_gradient = self.compute_penalty(theta)
+        return value / expected_weight, gradient / expected_weight + penalty_gradient
 
     def complete(self, theta: Array, sums: Array) -> tuple[float, Array]:
         """Return the objective and its gradient, given the total of `Evaluate` at one point."""
-        value, gradient = self.compute_penalty(theta)
+        penalty, penalty_gradient = self.compute_penalty(theta)
         means = sums / self.total_weight
-        return float(means[-1]) + value, means[:-1] + gradient
+        return float(means[-1]) + penalty, means[:-1] + penalty_gradient
 
     def _call(
-        self, name: str, function: Callable[..., Any], theta: Array, *rows: Any
+        self, name: str, function: Callable[..., Any], theta: Array, *rows: object
     ) -> tuple[float, Array]:
+        """Call the user's loss or penalty, as `name` says, and validate what it returns."""
         # A trial step may overflow. The solvers notice that, and take a shorter one.
         with np.errstate(all="ignore"):
             result = call_guarded(function, (theta * self.scales).reshape(self.shape), *rows)
         if not (isinstance(result, tuple | list) and len(result) == 2):
-            found = type(result).__name__
-            raise _invalid(f"returned {found}: return the pair ({name}, gradient)", name)
-        value, gradient = (np.asarray(each, np.float64) for each in result)
+            type_name = type(result).__name__
+            raise _invalid(f"returned {type_name}: return the pair ({name}, gradient)", name)
+        value = np.asarray(result[0], np.float64)
+        gradient = np.asarray(result[1], np.float64)
         if value.size != 1:
             remedy = "its sum over the rows" if rows else "one number"
             raise _invalid(f"returned a {name} of shape {value.shape}: return {remedy}", name)
-        if gradient.shape != self.shape and not gradient.size == theta.size == 1:
+        is_scalar = gradient.size == 1 and theta.size == 1
+        if gradient.shape != self.shape and not is_scalar:
             raise _invalid(
                 f"returned a gradient of shape {gradient.shape}, but start has shape {self.shape}: "
                 "return one derivative for each entry of theta",
@@ -102,7 +112,7 @@ def _invalid(problem: str, function: str = "loss") -> IncompatibleError:
 
 
 @dataclass(frozen=True, eq=False)
-class Evaluate(Query[Any]):
+class Evaluate(Query[Array]):
     """Returns a row for each point, with the gradient of a block's loss and then the loss."""
 
     objective: CustomObjective
@@ -129,7 +139,8 @@ class WholeObjective:
     inspected_block: int
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
-        return self.objective.complete(point, self.run_query(Evaluate(self.objective, [point]))[0])
+        (sums,) = self.run_query(Evaluate(self.objective, [point]))
+        return self.objective.complete(point, sums)
 
     def evaluate(self, points: Sequence[Array]) -> Array:
         sums = self.run_query(Evaluate(self.objective, points))
@@ -153,17 +164,19 @@ class MiniBatchSteps(LocalSteps):
     is_aggregate = True
 
     def penalty(self, parameters: Array) -> Array:
-        return np.array([self.objective.compute_penalty(parameters[0])[0]])
+        value, _ = self.objective.compute_penalty(parameters[0])
+        return np.array([value])
 
     def __call__(self, block: Block) -> StepSums:
         n_rows = len(block.y)
         rows = self.schedule.select_rows(block.number, n_rows, self.part)
         n_batches = math.ceil(len(rows) / self.schedule.batch_size)
+        batches = np.array_split(rows, n_batches) if n_batches else []
         eta = self.eta * self.schedule.compute_rate_factor(n_rows, self.part)
         theta = self.state[0, 0]
         mean_loss = 0.0
         with single_threaded_blas(), np.errstate(all="ignore"):
-            for batch in np.array_split(rows, n_batches) if n_batches else ():
+            for batch in batches:
                 value, gradient = self.objective.estimate(theta, block, batch)
                 theta = theta - eta * gradient
                 mean_loss += value * len(batch) / len(rows)
@@ -190,11 +203,11 @@ class Inspect(Query[Any]):
         with single_threaded_blas():
             return self.examine(block, rows, rng)
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> Any:
+    def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> Any:
         """Compute the result from the given rows."""
         raise NotImplementedError
 
-    def _list_group_gradients(self, block: Block, rows: Any) -> list[Array]:
+    def _list_group_gradients(self, block: Block, rows: NDArray[np.intp]) -> list[Array]:
         """Return the gradients of groups that are just large enough not to reveal their rows."""
         groups = np.array_split(rows, max(len(rows) // MIN_GROUP_ROWS, 1))
         return [self.objective.sum_loss(self.theta, block, group)[1] for group in groups]
@@ -205,7 +218,7 @@ class GradientScales(Inspect):
 
     is_aggregate = True
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> Array:
+    def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> Array:
         squares = sum(gradient**2 for gradient in self._list_group_gradients(block, rows))
         sizes = np.sqrt(np.asarray(squares) / len(rows))
         typical = np.median(sizes[sizes > 0.0]) if sizes.any() else 1.0
@@ -217,7 +230,7 @@ class GradientMoments(Inspect):
 
     is_aggregate = True
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> Array:
+    def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> Array:
         gradients = np.array(self._list_group_gradients(block, rows))
         with np.errstate(all="ignore"):
             return np.asarray(gradients.T @ gradients)
@@ -232,13 +245,14 @@ class Curvature(Inspect):
 
     is_aggregate = True
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> float:
+    def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> float:
         rows = rows[: self.batch_size]
         direction = rng.normal(size=len(self.theta))
-        gradient = self.objective.estimate(self.theta, block, rows)[1]
+        _, gradient = self.objective.estimate(self.theta, block, rows)
         for _ in range(_POWER_ITERATIONS):
             theta = self.theta + self.step * direction / (np.linalg.norm(direction) or 1.0)
-            direction = (self.objective.estimate(theta, block, rows)[1] - gradient) / self.step
+            _, moved_gradient = self.objective.estimate(theta, block, rows)
+            direction = (moved_gradient - gradient) / self.step
         return float(np.linalg.norm(direction))
 
 
@@ -263,12 +277,12 @@ class CheckLoss(Inspect):
             error.add_note(f"The loss was checked on block {self.block}, by worker {worker}.")
             raise
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> int:
+    def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> int:
         if block.sample_weight is not None:
             # Equal weights, or zeros, would hide a mistake in their use.
             block = block._replace(sample_weight=rng.uniform(0.5, 2.0, len(block.y)))
         loss = partial(self.objective.sum_loss, block=block, rows=rows)
-        check_finite_at_start(np.append(*loss(self.theta)))
+        check_finite_at_start(self._sum_as_vector(self.theta, block, rows))
         if self.is_smooth:
             # A penalty inside the loss usually vanishes at a start such as zero.
             for distance in (0.0, 0.01, 1.0):
@@ -277,11 +291,16 @@ class CheckLoss(Inspect):
             _check_gradient("loss", loss, self.theta, rng)
         return len(rows)
 
-    def _check_sum(self, theta: Array, block: Block, rows: Any) -> None:
-        groups = np.array_split(rows, min(max(len(rows) // MIN_GROUP_ROWS, 1), _CHECKED_GROUPS))
-        whole, *parts = (
-            np.append(*self.objective.sum_loss(theta, block, group)) for group in (rows, *groups)
-        )
+    def _sum_as_vector(self, theta: Array, block: Block, rows: NDArray[np.intp]) -> Array:
+        """Return the loss of the rows, followed by its gradient."""
+        value, gradient = self.objective.sum_loss(theta, block, rows)
+        return np.append(value, gradient)
+
+    def _check_sum(self, theta: Array, block: Block, rows: NDArray[np.intp]) -> None:
+        n_groups = min(max(len(rows) // MIN_GROUP_ROWS, 1), _CHECKED_GROUPS)
+        groups = np.array_split(rows, n_groups)
+        whole = self._sum_as_vector(theta, block, rows)
+        parts = [self._sum_as_vector(theta, block, group) for group in groups]
         if np.isfinite([whole, *parts]).all() and not _adds_up(parts, whole):
             raise _invalid(
                 f"does not add up over rows: it is {whole[0]:.6g} for {len(rows)} rows, but "
@@ -290,13 +309,12 @@ class CheckLoss(Inspect):
                 "does not depend on the rows as Minimizer(penalty=...)"
             )
 
-    def _check_weights(self, block: Block, rows: Any) -> None:
+    def _check_weights(self, block: Block, rows: NDArray[np.intp]) -> None:
         if block.sample_weight is None:
             return
         doubled = block._replace(sample_weight=2.0 * block.sample_weight)
-        once, twice = (
-            np.append(*self.objective.sum_loss(self.theta, each, rows)) for each in (block, doubled)
-        )
+        once = self._sum_as_vector(self.theta, block, rows)
+        twice = self._sum_as_vector(self.theta, doubled, rows)
         if not _adds_up([once, once], twice):
             raise _invalid(
                 f"is {once[0]:.6g}, and {twice[0]:.6g} if sample_weight is doubled: multiply each "
@@ -309,15 +327,18 @@ def check_penalty(objective: CustomObjective, theta: Array, is_smooth: bool) -> 
     if objective.penalty is None:
         return
     penalty = replace(objective, total_weight=1.0).compute_penalty
-    if not np.isfinite(np.append(*penalty(theta))).all():
+    value, gradient = penalty(theta)
+    if not np.isfinite(np.append(value, gradient)).all():
         raise _invalid("or its gradient is NaN or infinite at start: choose another", "penalty")
     if is_smooth:
         _check_gradient("penalty", penalty, theta, np.random.default_rng(0))
 
 
 def _adds_up(parts: Sequence[Array], whole: Array) -> bool:
-    size = np.abs(parts).sum(axis=0)
-    return bool(np.all(np.abs(np.sum(parts, axis=0) - whole) <= 1e-4 * size + 1e-6 * size.max()))
+    """Whether the parts sum to `whole`, up to the rounding errors of a float32 loss."""
+    magnitude = np.abs(parts).sum(axis=0)
+    error = np.abs(np.sum(parts, axis=0) - whole)
+    return bool(np.all(error <= 1e-4 * magnitude + 1e-6 * magnitude.max()))
 
 
 def _move_away(theta: Array, distance: float, rng: np.random.Generator) -> Array:
@@ -330,23 +351,24 @@ def _check_gradient(
     start: Array,
     rng: np.random.Generator,
 ) -> None:
+    """Raise an `IncompatibleError` if a derivative differs from all its finite differences."""
     # Terms that are missing from a gradient often vanish at a start such as zero.
     for theta in (start, _move_away(start, 0.01, rng)):
         value, gradient = function(theta)
         if not np.isfinite(np.append(gradient, value)).all():
             continue
-        floor = 1e-5 * np.abs(gradient).max() + 1e-8 * abs(value)
+        rounding_error = 1e-5 * np.abs(gradient).max() + 1e-8 * abs(value)
         for j in sorted(rng.permutation(len(theta))[:_CHECKED_COORDINATES]):
             estimates = []
             for step in _DIFFERENCE_STEPS:
                 move = np.zeros(len(theta))
                 move[j] = step * max(abs(theta[j]), 1.0)
-                up, down = (function(theta + sign * move)[0] for sign in (1, -1))
+                up, _ = function(theta + move)
+                down, _ = function(theta - move)
                 estimates.append((up - down) / (2 * move[j]))
-                # The last term matters only where the function and its gradient are zero.
-                allowed = (
-                    5e-3 * abs(gradient[j]) + floor + 1e-6 * abs(up + down - 2 * value) / move[j]
-                )
+                # This term matters only where the function and its gradient are zero.
+                curvature_error = 1e-6 * abs(up + down - 2 * value) / move[j]
+                allowed = _GRADIENT_RTOL * abs(gradient[j]) + rounding_error + curvature_error
                 if abs(estimates[-1] - gradient[j]) <= allowed:
                     break
             else:
