@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 import scipy.linalg
@@ -72,26 +71,26 @@ class Projection(Query[ProjectedSums]):
         n_vectors = len(self.vectors)
         n_rows = block.X.shape[0]
         total = ProjectedSums(np.zeros(self.vectors.shape), np.zeros((n_vectors, n_vectors)))
-        step = _SCORES_BYTES // (8 * n_vectors)
-        for start in range(0, n_rows, step):
-            rows = RowRange(start, min(start + step, n_rows))
+        batch_rows = _SCORES_BYTES // (8 * n_vectors)
+        for start in range(0, n_rows, batch_rows):
+            rows = RowRange(start, min(start + batch_rows, n_rows))
             X, _, weight = slice_block(RawBlock(block.X, None, block.sample_weight), rows)
             X = X if self.columns is None else take_columns(X, self.columns)
-            part = Block(block.number, ColumnBlocks((X,)), sample_weight=weight)
-            total += evaluate_in_phases(self, part)
+            batch = Block(block.number, ColumnBlocks((X,)), sample_weight=weight)
+            total += evaluate_in_phases(self, batch)
         return total
 
     def phases(self, edges: tuple[int, ...]) -> ProjectionPhases:
-        return ProjectionPhases(Request(SquaredLoss(), self.vectors, self.mean, 1), edges)
+        return ProjectionPhases(Request(SquaredLoss(), self.vectors, self.mean, order=1), edges)
 
 
 class ProjectionPhases(StatisticsPhases):
     """Evaluates a `Projection` on data that is partitioned by columns."""
 
-    def target_phase(self) -> Any:
+    def target_phase(self) -> ScoresGram:
         return ScoresGram()
 
-    def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> Any:
+    def merge(self, target_sums: Array, column_sums: Sequence[Array]) -> ProjectedSums:
         return ProjectedSums(np.hstack(column_sums), target_sums)
 
 
@@ -147,49 +146,73 @@ class Eigensolver(Solver[EigensolverState]):
 
     def start(self) -> EigensolverState:
         n_columns = len(self.mean)
-        none = np.empty((0, n_columns))
-        empty = np.empty(0)
+        no_vectors = np.empty((0, n_columns))
         if self.n_vectors < n_columns:
             drawn = np.random.default_rng(self.seed).normal(size=(n_columns, self.n_vectors))
             first = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
         else:
             first = np.eye(n_columns)
-        return EigensolverState(basis=none, products=none, asked=first, vectors=none, squares=empty)
+        return EigensolverState(
+            basis=no_vectors,
+            products=no_vectors,
+            asked=first,
+            vectors=no_vectors,
+            squares=np.empty(0),
+        )
 
     def ask(self, state: EigensolverState) -> Query[ProjectedSums]:
         return Projection(state.asked, self.mean, self.columns)
 
-    def tell(self, state: EigensolverState, query: Any, result: ProjectedSums) -> EigensolverState:
-        along = state.asked @ self.offset
-        n_iter = state.n_iter + 1
+    def tell(
+        self, state: EigensolverState, query: Query[ProjectedSums], result: ProjectedSums
+    ) -> EigensolverState:
+        state = replace(state, n_iter=state.n_iter + 1)
+        projected_offset = state.asked @ self.offset
         if state.ending:
-            gram = self.scale * result.gram + np.outer(along, along)
-            return replace(_refine(state, gram), n_iter=n_iter, reason=state.ending)
-        new = self.scale * result.products + np.outer(along, self.offset)
+            gram = self.scale * result.gram + np.outer(projected_offset, projected_offset)
+            return replace(_refine(state, gram), reason=state.ending)
+
+        products = self.scale * result.products + np.outer(projected_offset, self.offset)
+        state = self._iterate(state, products)
+        if not state.ending:
+            return state
+        is_accurate = state.squares[: self.n_wanted] >= _MIN_ACCURATE_EIGENVALUE * state.squares[0]
+        if is_accurate.all():
+            return replace(state, reason=state.ending)
+
+        # One more pass refines the small eigenvalues, with projections of about unit norm.
+        singular_values = np.sqrt(state.squares)
+        divisors = np.maximum(singular_values, _MIN_SINGULAR_VALUE * singular_values[0])
+        return replace(state, asked=state.vectors / divisors[:, None])
+
+    def _iterate(self, state: EigensolverState, new_products: Array) -> EigensolverState:
+        """Add `state.asked` to the basis, given its products with the scatter matrix.
+
+        The best eigenvectors in the span of the basis are those of the matrix restricted to that
+        span (the Rayleigh-Ritz method).
+        """
         basis = np.concatenate([state.basis, state.asked])
-        products = np.concatenate([state.products, new])
-        inner = basis @ products.T
-        squares, rotation = np.linalg.eigh(0.5 * (inner + inner.T))
-        squares = np.maximum(squares[::-1][: self.n_vectors], 0.0)
-        rotation = rotation.T[::-1][: self.n_vectors]
+        products = np.concatenate([state.products, new_products])
+        restricted = basis @ products.T
+        eigenvalues, eigenvectors = np.linalg.eigh(0.5 * (restricted + restricted.T))
+        squares = np.maximum(eigenvalues[::-1][: self.n_vectors], 0.0)
+        rotation = eigenvectors.T[::-1][: self.n_vectors]
         vectors = rotation @ basis
+
         largest = squares[0] or 1.0
         wanted = slice(self.n_wanted)
-        errors = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
-        residual = np.linalg.norm(errors, axis=1).max(initial=0.0) / largest
-        asked = _extend_basis(new / largest, basis)
-        threshold = max(self.tol, _ROUNDING)
+        residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
+        asked = _extend_basis(new_products / largest, basis)
         ending = check_convergence(
-            residual, threshold, n_iter, self.max_iter, is_exact=not len(asked)
+            left=np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest,
+            enough=max(self.tol, _ROUNDING),
+            n_iter=state.n_iter,
+            max_iter=self.max_iter,
+            is_exact=not len(asked),
         )
-        is_exact = bool((squares[wanted] >= _MIN_ACCURATE_EIGENVALUE * squares[0]).all())
-        if ending and not is_exact:
-            lengths = np.sqrt(squares)
-            asked = vectors / np.maximum(lengths, _MIN_SINGULAR_VALUE * lengths[0])[:, None]
-        return EigensolverState(
+        return replace(
+            state,
             value=max(self.total - float(squares[wanted].sum()), 0.0),
-            n_iter=n_iter,
-            reason=ending if is_exact else "",
             basis=basis,
             products=products,
             asked=asked,
@@ -201,11 +224,13 @@ class Eigensolver(Solver[EigensolverState]):
 
 def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
     """Refine the eigenvectors and eigenvalues using the Gram matrix of the scaled projections."""
-    lengths = 1.0 / np.linalg.norm(state.asked, axis=1)
-    squares, rotation = np.linalg.eigh(gram)
-    root = np.sqrt(np.maximum(squares, 0.0))[:, None] * rotation.T * lengths
-    _, norms, rotation = np.linalg.svd(root)
-    return replace(state, vectors=rotation @ state.vectors, squares=norms**2)
+    divisors = 1.0 / np.linalg.norm(state.asked, axis=1)
+    eigenvalues, eigenvectors = np.linalg.eigh(gram)
+    # ``root.T @ root`` is the Gram matrix of the unscaled projections. Decomposing `root` instead
+    # of that product keeps the digits of the small singular values.
+    root = np.sqrt(np.maximum(eigenvalues, 0.0))[:, None] * eigenvectors.T * divisors
+    _, singular_values, rotation = np.linalg.svd(root)
+    return replace(state, vectors=rotation @ state.vectors, squares=singular_values**2)
 
 
 def _extend_basis(vectors: Array, basis: Array) -> Array:
@@ -219,8 +244,8 @@ def _extend_basis(vectors: Array, basis: Array) -> Array:
     # almost in the span of the basis.
     for _ in range(2):
         vectors = vectors - (vectors @ basis.T) @ basis
-    directions, sizes, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
-    n_new = int(np.count_nonzero(np.abs(np.diag(sizes)) > _ROUNDING))
+    directions, triangle, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
+    n_new = int(np.count_nonzero(np.abs(np.diag(triangle)) > _ROUNDING))
     directions = directions[:, :n_new].T
     directions = directions - (directions @ basis.T) @ basis
     return np.ascontiguousarray(directions / np.linalg.norm(directions, axis=1, keepdims=True))

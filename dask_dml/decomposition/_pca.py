@@ -12,6 +12,7 @@ import numpy as np
 import sklearn.decomposition
 from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin
+from sklearn.utils import Tags
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
@@ -30,7 +31,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
-from dask_dml._linear_sums.summary import LinearDataSummaryQuery
+from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -60,6 +61,7 @@ from dask_dml.errors import DataError, IncompatibleError
 
 # Minimum number of power iterations, not counting the first multiplication by the scatter matrix.
 _MIN_POWER_ITERATIONS = 4
+_AUTO_POWER_ITERATIONS = 7  # for iterated_power="auto"
 _NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are rounding error.
 
 
@@ -150,7 +152,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 setattr(self, f"{name}_", getattr(self, f"{name}_").astype(np.float32))
         return self
 
-    def __sklearn_tags__(self) -> Any:
+    def __sklearn_tags__(self) -> Tags:
         tags = super().__sklearn_tags__()
         if self._keeps_float32:
             tags.transformer_tags.preserves_dtype = ["float64", "float32"]
@@ -236,70 +238,105 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         self._check_arguments()
         name = type(self).__name__
         is_federated = isinstance(rows.dataset, OwnedDataset)
-        width = sum(getattr(rows.X, "shape", ())[1:])
+        shape = getattr(rows.X, "shape", ())
+        width = sum(shape[1:])  # 0 if it is not known yet
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
         may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
         request = ColumnRequest(Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, name)
-        with self._open_run(rows, request) as opened:
-            n_columns = len(names := opened.source.feature_names)
+        with self._open_run(rows, request) as run:
+            names = run.source.feature_names
             if n_known:
-                self._feature_schema.check_width(n_columns)
-            has_scatter = n_columns <= MAX_GRAM_FEATURES
-            query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
-            summarized = opened.summarize(query)
-            summary = summarized.total
-            n_rows = summary.n_rows
-            scale = summary.n_rows / summary.weight
-            n_wanted = min(n_known, n_rows) or self._resolve_n_components(n_rows, n_columns)
-            n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
-            mean = summary.mean
-            scatters = n_rows * summary.variance
+                self._feature_schema.check_width(len(names))
+            has_scatter = len(names) <= MAX_GRAM_FEATURES
+            first_pass = run.summarize(
+                LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
+            )
+            summary = first_pass.total
+            moments = _compute_feature_moments(summary)
+            solver = self._build_solver(summary, moments, n_known)
             if summary.moments is not None:
+                # The solver first projects onto the identity, which gives the scatter matrix.
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
-                mean = summary.moments.mean[:-1]
-                scatters = scale * scatter.diagonal()
-                n_vectors = n_columns
-                known = ProjectedSums(scatter, scatter)
-                # A float `n_components` keeps only the leading components, which are already
-                # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
-                if isinstance(self.n_components, float):
-                    n_wanted = 0
-                executor = PrecomputedSums(opened.executor, Projection, known, summarized)
-                opened = replace(opened, executor=executor)
-            elif n_vectors > MAX_GRAM_FEATURES:
-                raise IncompatibleError(
-                    f"{name} would need {n_wanted:,} components of {n_columns:,} features, but "
-                    f"computes at most {MAX_GRAM_FEATURES:,}: set n_components to a lower number"
-                )
-            offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
-            total = float(scatters.sum() + offset @ offset)
-            seed = draw_seed(self.random_state)
-            used = None if has_scatter else _select_used_columns(summary, n_vectors)
-            kept = slice(None) if used is None else used
-            limits = n_wanted, n_vectors, self._max_iter, self.tol
-            solver = Eigensolver(mean[kept], total, scale, offset[kept], *limits, seed, used)
-            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarized)
+                first_sums = ProjectedSums(products=scatter, gram=scatter)
+                executor = PrecomputedSums(run.executor, Projection, first_sums, first_pass)
+                run = replace(run, executor=executor)
+            state, self.n_passes_ = run.train(solver, run.describe(name), first_pass)
+
         self.n_iter_ = state.n_iter
-        columns = Moments(n_rows, mean, scatters)
-        vectors = np.zeros((len(state.vectors), n_columns))
-        vectors[:, kept] = state.vectors
-        return Decomposed(columns, vectors, state.squares)
+        vectors = np.zeros((len(state.vectors), len(names)))
+        used = slice(None) if solver.columns is None else solver.columns
+        vectors[:, used] = state.vectors
+        return Decomposed(moments, vectors, state.squares)
+
+    def _build_solver(
+        self, summary: LinearDataSummary, moments: Moments, n_known: int
+    ) -> Eigensolver:
+        """Decide how many eigenvectors to compute, and on which features; see `_decompose`."""
+        n_rows = summary.n_rows
+        n_columns = len(moments.mean)
+        n_wanted = (
+            min(n_known, n_rows) if n_known else self._resolve_n_components(n_rows, n_columns)
+        )
+        has_scatter = summary.moments is not None
+        if has_scatter:
+            n_vectors = n_columns
+            columns = None
+            # A float `n_components` keeps only the leading components, which are already
+            # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
+            if isinstance(self.n_components, float):
+                n_wanted = 0
+        else:
+            n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
+            if n_vectors > MAX_GRAM_FEATURES:
+                raise IncompatibleError(
+                    f"{type(self).__name__} would need {n_wanted:,} components of {n_columns:,} "
+                    f"features, but computes at most {MAX_GRAM_FEATURES:,}: set n_components to a "
+                    "lower number"
+                )
+            columns = _select_used_columns(summary, n_vectors)
+
+        offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * moments.mean
+        used = slice(None) if columns is None else columns
+        return Eigensolver(
+            mean=moments.mean[used],
+            total=float(moments.scatter.sum() + offset @ offset),
+            scale=n_rows / summary.weight,
+            offset=offset[used],
+            n_wanted=n_wanted,
+            n_vectors=n_vectors,
+            max_iter=self._max_iter,
+            tol=self.tol,
+            seed=draw_seed(self.random_state),
+            columns=columns,
+        )
 
     def _check_rank(self, n_rows: int) -> None:
         """Warn if the rank of the data is lower than the requested number of components."""
         wanted = self.n_components
-        norms = self.singular_values_
-        rank = np.count_nonzero(norms > _NO_VARIANCE * norms.max(initial=0.0))
+        if not isinstance(wanted, Integral):
+            return
+        singular_values = self.singular_values_
+        rank = np.count_nonzero(singular_values > _NO_VARIANCE * singular_values.max(initial=0.0))
         # Centered data has a rank of at most n_rows - 1.
-        most = n_rows - 1 if self._is_centered else wanted
-        if isinstance(wanted, Integral) and rank < min(int(wanted), most):
+        expected_rank = min(int(wanted), n_rows - 1) if self._is_centered else int(wanted)
+        if rank < expected_rank:
             warn_at_call_site(
                 f"{type(self).__name__}(n_components={wanted}) exceeds the rank of the data, so "
                 f"only the first {rank} components are meaningful: set n_components={rank}, "
                 "or use features that are not linearly dependent",
                 UserWarning,
             )
+
+
+def _compute_feature_moments(summary: LinearDataSummary) -> Moments:
+    """Return each feature's mean and scatter, with the sample weights scaled to a mean of 1."""
+    n_rows = summary.n_rows
+    joint = summary.moments
+    if joint is None:
+        return Moments(n_rows, summary.mean, n_rows * summary.variance)
+    # The last entries belong to a placeholder for the target.
+    return Moments(n_rows, joint.mean[:-1], n_rows / summary.weight * joint.scatter.diagonal()[:-1])
 
 
 def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.intp] | None:
@@ -310,13 +347,16 @@ def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.i
     columns are included as well.
     """
     is_used = (summary.lower != 0.0) | (summary.upper != 0.0)
-    is_used[:min_columns] |= np.count_nonzero(is_used) < min_columns
-    return np.flatnonzero(is_used) if summary.longest_row and not is_used.all() else None
+    if np.count_nonzero(is_used) < min_columns:
+        is_used[:min_columns] = True
+    is_sparse = summary.longest_row > 0
+    return np.flatnonzero(is_used) if is_sparse and not is_used.all() else None
 
 
 def _flip_signs(vectors: Array) -> Array:
     """Flip signs so that each vector's largest entry is positive, as in scikit-learn."""
-    return np.asarray(svd_flip(None, vectors, u_based_decision=False)[1])
+    _, flipped = svd_flip(None, vectors, u_based_decision=False)
+    return np.asarray(flipped)
 
 
 def _project(X: BlockMatrix, vectors: Array, mean: Array, dtype: DTypeLike = np.float64) -> Array:
@@ -404,32 +444,41 @@ class PCA(_Decomposition):
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
         columns = decomposed.columns
-        squares = decomposed.squares
-        n_rows = int(decomposed.columns.weight)
-        wanted = self.n_components if n_known is None else n_known
-        if wanted == "mle":
-            wanted = infer_dimension(squares / (n_rows - 1), n_rows)
-        elif wanted is None:
-            wanted = min(n_rows, len(squares)) - (self.svd_solver == "arpack")
-        elif not isinstance(wanted, Integral):
-            fractions = np.cumsum(squares) / (squares.sum() or 1.0)
-            wanted = min(np.searchsorted(fractions, wanted, side="right") + 1, len(fractions))
-        n_components = int(wanted)
-        squares, others = np.split(squares, [n_components])
+        n_rows = int(columns.weight)
+        n_components = self._count_components(decomposed) if n_known is None else n_known
+        squares, discarded = np.split(decomposed.squares, [n_components])
         total = float(columns.scatter.sum())
-        n_free = max(n_rows - 1, 1)
+        degrees_of_freedom = max(n_rows - 1, 1)
         self.components_ = _flip_signs(decomposed.vectors[:n_components])
         self.singular_values_ = np.sqrt(squares)
-        self.explained_variance_ = squares / n_free
+        self.explained_variance_ = squares / degrees_of_freedom
         self.explained_variance_ratio_ = squares / (total or 1.0)
         self.mean_ = columns.mean
         self.n_components_ = n_components
         self.n_samples_ = n_rows
-        n_left = min(n_rows, len(self.mean_)) - n_components
-        # If some discarded eigenvalues were never computed, we get the sum of the discarded ones by
-        # subtracting the kept ones from the total.
-        left = others.sum() if len(others) >= n_left else max(total - squares.sum(), 0.0)
-        self.noise_variance_ = float(left) / n_free / n_left if n_left > 0 else 0.0
+
+        n_discarded = min(n_rows, len(self.mean_)) - n_components
+        if n_discarded <= 0:
+            self.noise_variance_ = 0.0
+            return
+        are_all_computed = len(discarded) >= n_discarded
+        noise_scatter = discarded.sum() if are_all_computed else max(total - squares.sum(), 0.0)
+        self.noise_variance_ = float(noise_scatter) / degrees_of_freedom / n_discarded
+
+    def _count_components(self, decomposed: Decomposed) -> int:
+        """Return how many of the computed components `n_components` keeps."""
+        wanted = self.n_components
+        squares = decomposed.squares
+        n_rows = int(decomposed.columns.weight)
+        if isinstance(wanted, Integral):
+            return int(wanted)
+        if wanted == "mle":
+            return int(infer_dimension(squares / (n_rows - 1), n_rows))
+        if wanted is None:
+            n_available = min(n_rows, len(squares))
+            return n_available - 1 if self.svd_solver == "arpack" else n_available
+        explained = np.cumsum(squares) / (squares.sum() or 1.0)
+        return min(int(np.searchsorted(explained, wanted, side="right")) + 1, len(explained))
 
     def score_samples(self, X: Any) -> Any:
         """Return the log-likelihood of each sample under the probabilistic PCA model.
@@ -441,35 +490,38 @@ class PCA(_Decomposition):
         noise = self.noise_variance_
         explained = self.explained_variance_.astype(np.float64)
         variances = np.full(self.n_features_in_, noise)
-        n_known = len(explained)
+        n_components = len(explained)
         factor = explained if self.whiten else 1.0
-        variances[:n_known] += factor * np.maximum(explained - noise, 0.0)
+        variances[:n_components] += factor * np.maximum(explained - noise, 0.0)
         if variances.min() <= _NO_VARIANCE**2 * variances.max():
             raise IncompatibleError(
                 "PCA has no likelihood, as the data has zero variance in some directions: fit it "
                 "with a smaller n_components, or remove linearly dependent features"
             )
-        others = 1.0 / noise if n_known < len(variances) else 0.0
-        precisions = 1.0 / variances[:n_known]
+        noise_precision = 1.0 / noise if n_components < len(variances) else 0.0
+        precisions = 1.0 / variances[:n_components]
         dtype = self._result_dtype(open_rows(X))
         constant = np.log(2.0 * np.pi * variances).sum()
-        measure = ColumnSum(
+        log_likelihood = ColumnSum(
             contribution=_project_with_distances,
             parameters={"vectors": self.components_.astype(np.float64), "mean": self._center},
             names=self._feature_schema.display_names,
-            n_sums=n_known + 1,
-            finish=partial(_score_rows, np.append(precisions, others), constant, dtype),
+            n_sums=n_components + 1,
+            finish=partial(_score_rows, np.append(precisions, noise_precision), constant, dtype),
         )
-        return self._map_rows(measure, X, dtype)
+        return self._map_rows(log_likelihood, X, dtype)
 
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        return float(self._choose_mean(X)(self.score_samples(X), None))
+        mean = self._choose_mean(X)
+        return float(mean(self.score_samples(X), None))
 
     @property
     def _max_iter(self) -> int:
-        power = 7 if self.iterated_power == "auto" else int(self.iterated_power)
+        power = (
+            _AUTO_POWER_ITERATIONS if self.iterated_power == "auto" else int(self.iterated_power)
+        )
         return 1 + max(power, _MIN_POWER_ITERATIONS)
 
     def _check_arguments(self) -> None:
@@ -486,7 +538,7 @@ class PCA(_Decomposition):
 
     def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
         wanted = self.n_components
-        most = min(n_rows, n_columns)
+        max_components = min(n_rows, n_columns)
         name = type(self).__name__
         if n_rows < 2:
             raise DataError(f"{name} needs at least 2 samples, found n_samples={n_rows}")
@@ -495,12 +547,13 @@ class PCA(_Decomposition):
                 "n_components='mle' is only supported if n_samples >= n_features, found "
                 f"{n_rows} rows of {n_columns} columns: give {name} a number of components"
             )
-        if isinstance(wanted, Integral) and int(wanted) > most:
+        if isinstance(wanted, Integral) and int(wanted) > max_components:
             raise DataError(
                 f"n_components={wanted} is larger than the number of singular values, "
-                f"min(n_samples, n_features)={most}: give {name} a smaller number, or more rows"
+                f"min(n_samples, n_features)={max_components}: give {name} a smaller number, or "
+                "more rows"
             )
-        return int(wanted) if isinstance(wanted, Integral) else most
+        return int(wanted) if isinstance(wanted, Integral) else max_components
 
 
 def _project_with_distances(X: BlockMatrix, vectors: Array, mean: Array) -> Array:
@@ -515,19 +568,23 @@ def _score_rows(precisions: Array, constant: float, dtype: DTypeLike, sums: Arra
     ``sums`` is the result of `_project_with_distances`.
     """
     squares = sums[:, :-1] ** 2
-    left = np.maximum(sums[:, -1] - squares.sum(axis=1), 0.0)
-    return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant), dtype)
+    unexplained = np.maximum(sums[:, -1] - squares.sum(axis=1), 0.0)
+    mahalanobis2 = squares @ precisions[:-1] + precisions[-1] * unexplained
+    return np.asarray(-0.5 * (mahalanobis2 + constant), dtype)
 
 
-def _squared_distances(X: Any, mean: Array) -> Array:
+def _squared_distances(X: BlockMatrix, mean: Array) -> Array:
     """Return each sample's squared distance to the mean, without densifying sparse input."""
     if isinstance(X, np.ndarray):
         norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
         return np.concatenate([np.empty(0), *norms])
-    terms = as_csr(X, np.float64).copy()
-    _, center = split_center(implicit_rows(terms), mean)
-    terms.data = (terms.data - mean[terms.indices]) ** 2 - center[terms.indices] ** 2
-    return np.asarray(terms.sum(axis=1) + (center**2).sum())
+    # Start from the distance of a row of zeros, and correct it for each stored value.
+    corrections = as_csr(X, np.float64).copy()
+    _, center = split_center(implicit_rows(corrections), mean)
+    corrections.data = (corrections.data - mean[corrections.indices]) ** 2 - center[
+        corrections.indices
+    ] ** 2
+    return np.asarray(corrections.sum(axis=1) + (center**2).sum())
 
 
 @with_parameters
@@ -587,8 +644,8 @@ class IncrementalPCA(PCA):
             np.sqrt(weight) * (before.mean - decomposed.columns.mean)[None],
         )
         with single_threaded_blas():
-            _, norms, vectors = np.linalg.svd(np.concatenate(parts), full_matrices=False)
-        self._learn(Decomposed(together, vectors, norms**2), n_known)
+            _, singular_values, vectors = np.linalg.svd(np.concatenate(parts), full_matrices=False)
+        self._learn(Decomposed(together, vectors, singular_values**2), n_known)
         return self
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
@@ -642,7 +699,8 @@ class TruncatedSVD(_Decomposition):
         squares = decomposed.squares[kept]
         variance = np.maximum(squares / columns.weight - (vectors @ columns.mean) ** 2, 0.0)
         total = float(columns.scatter.sum()) / columns.weight
-        self.components_, self.singular_values_ = vectors, np.sqrt(squares)
+        self.components_ = vectors
+        self.singular_values_ = np.sqrt(squares)
         self.explained_variance_ = variance
         self.explained_variance_ratio_ = variance / (total or 1)
 

@@ -16,7 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sgd.shortfall import Outcome, falls_without_end, measure_outcome
+from dask_dml._engine.sgd.shortfall import ObjectiveCheck, falls_without_end, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
 from dask_dml._utils.param_validation import (
     Count,
@@ -361,7 +361,7 @@ def _describe_early_stop(reason: str) -> str:
     )
 
 
-def _describe_sgd_problem(outcome: Outcome, reason: str, eta: float) -> str:
+def _describe_sgd_problem(outcome: ObjectiveCheck, reason: str, eta: float) -> str:
     """Return the warning that the end of SGD calls for, or an empty string."""
     if outcome.is_worse_than_start:
         return (
