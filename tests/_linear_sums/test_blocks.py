@@ -41,7 +41,7 @@ def test_other_numeric_types_are_converted(dtype):
     assert same_bits(block_statistics(asked, X, y, None), plain)
 
 
-def test_the_bits_do_not_depend_on_the_threads_of_blas():
+def test_results_do_not_depend_on_the_threads_of_blas():
     rng = np.random.default_rng(1)
     X = rng.normal(size=(1000, 300))  # so wide that BLAS forms the Gram matrix
     y = rng.integers(0, 2, 1000).astype(np.int32)
@@ -53,7 +53,7 @@ def test_the_bits_do_not_depend_on_the_threads_of_blas():
     assert same_bits(*results)
 
 
-def test_bits_do_not_depend_on_blocks_that_are_evaluated_at_the_same_time():
+def test_results_do_not_depend_on_blocks_that_are_evaluated_at_the_same_time():
     blocks = [rows(seed=seed) for seed in range(8)]
     asked = request(LogisticLoss())
     alone = [block_statistics(asked, *block) for block in blocks]

@@ -85,7 +85,7 @@ def test_column_blocks_have_the_sums_of_whole_rows(
     assert_same_sums(found, reference_statistics(request, X, target, weight))
 
 
-def test_bits_do_not_depend_on_the_memory_layout_of_a_column_block():
+def test_results_do_not_depend_on_the_memory_layout_of_a_column_block():
     X, target, _, request = make_block(3000, 13, LogisticLoss(), np.float32)
     expected = ask_for_sums(request, ColumnBlocks((X[:, :6], X[:, 6:])), target, None)
     for other in (
@@ -99,7 +99,7 @@ def test_bits_do_not_depend_on_the_memory_layout_of_a_column_block():
             assert same_bits(found, expected)
 
 
-def test_a_share_of_the_rows_is_the_same_for_column_blocks_and_whole_rows():
+def test_a_subsample_is_the_same_for_column_blocks_and_whole_rows():
     X, target, weight, request = make_block(4000, 9, PoissonLoss())
     request = Request(request.loss, request.theta, request.center, 1, share=0.07)
     whole = block_statistics(request, X, target, weight)
@@ -121,7 +121,7 @@ def test_sparse_categorical_and_dense_column_blocks_can_be_mixed():
     np.testing.assert_allclose(found.gradient, whole.gradient, atol=1e-9)
 
 
-def test_each_owner_is_sent_only_its_own_coefficients():
+def test_each_party_is_sent_only_its_own_coefficients():
     request = make_block(10, 6, MultinomialLoss(3))[-1]
     phases = StatisticsPhases(request, (0, 2, 6))
     np.testing.assert_array_equal(phases.scores_phase(0).theta, request.theta[:, :2])
@@ -129,7 +129,7 @@ def test_each_owner_is_sent_only_its_own_coefficients():
     np.testing.assert_array_equal(phases.target_phase().intercepts, request.theta[:, 6:])
 
 
-def test_a_survey_sends_the_owners_of_columns_only_the_weights():
+def test_a_data_summary_sends_the_column_blocks_only_the_weights():
     phases = DataSummaryPhases(TargetKind.NUMBERS, tuple("abc"), (0, 1, 3))
     y = np.arange(3.0)
     weight = np.array([1.0, 0.0, 2.0])
@@ -140,7 +140,7 @@ def test_a_survey_sends_the_owners_of_columns_only_the_weights():
 
 
 @pytest.mark.parametrize("is_weighted", [False, True])
-def test_a_survey_of_column_blocks_is_that_of_whole_rows(is_weighted):
+def test_a_data_summary_of_column_blocks_is_that_of_whole_rows(is_weighted):
     rng = np.random.default_rng(6)
     X = rng.normal(size=(900, 5))
     y = rng.choice(["a", "b", "c"], 900)

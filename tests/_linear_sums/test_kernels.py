@@ -175,7 +175,7 @@ def test_rows_of_weight_0_add_nothing_whatever_their_values(loss):
 @pytest.mark.parametrize(
     "loss", [LogisticLoss(), MultinomialLoss(3), PoissonLoss(), LOSSES[-1]], ids=repr
 )
-def test_bits_do_not_depend_on_the_memory_layout(dtype, order, gram_fraction, loss):
+def test_results_do_not_depend_on_the_memory_layout(dtype, order, gram_fraction, loss):
     X, y, weight, theta = make_block(1500, 28, dtype, loss=loss)
     request = Request(
         loss, with_width(loss, theta), np.zeros(28), order, gram_fraction=gram_fraction
@@ -199,7 +199,7 @@ def test_bits_do_not_depend_on_the_memory_layout(dtype, order, gram_fraction, lo
     assert same_bits(found, expected)
 
 
-def test_values_behind_a_block_do_not_matter():
+def test_memory_after_the_end_of_a_block_does_not_matter():
     """Kernels read eight numbers at a time, also in the last columns of the last rows."""
     for n, p, with_intercept, loss in product(
         (1, 7, 8, 9, 64), (1, 5, 8, 13, 136, 139), (0, 1), (LogisticLoss(), LOSSES[-1])
@@ -290,7 +290,7 @@ def hash_sums(cpu=None):
 
 @pytest.mark.exhaustive  # every function is compiled anew
 @pytest.mark.parametrize("cpu", ["generic", pytest.param("haswell", marks=pytest.mark.exhaustive)])
-def test_bits_are_the_same_on_other_cpus(cpu):
+def test_results_are_identical_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 
 
@@ -299,7 +299,7 @@ METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score(0.3)]
 
 @pytest.mark.parametrize("metric", METRICS, ids=repr)
 @pytest.mark.parametrize("n_outputs", [1, 3])
-def test_scores_of_held_out_rows_are_those_of_numpy_for_every_memory_layout(metric, n_outputs):
+def test_scores_of_validation_rows_are_those_of_numpy_for_every_memory_layout(metric, n_outputs):
     loss = MultinomialLoss(3) if n_outputs == 3 else LogisticLoss()
     X, y, weight, _ = make_block(900, 12, loss=loss)
     theta = np.random.default_rng(1).normal(size=(2, 5, n_outputs, 13))

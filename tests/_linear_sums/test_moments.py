@@ -107,7 +107,7 @@ def test_blocks_without_weight_change_nothing():
     assert block_moments(X[:0], y[:0], None).weight == 0.0
 
 
-def test_a_survey_returns_moments_if_asked():
+def test_a_data_summary_returns_moments_if_asked():
     X, y, weight = rows()
     names = tuple("abcd")
     found = survey_rows(TargetKind.NUMBERS, names, 0, X, y, weight, with_moments=True)

@@ -100,7 +100,7 @@ def test_gradients_are_multiplied_by_the_inverse_of_each_diagonal_block(loss, fi
     np.testing.assert_allclose(found.preconditioned, expected, rtol=1e-6, atol=1e-9)
 
 
-def test_bits_do_not_depend_on_the_memory_order():
+def test_results_do_not_depend_on_the_memory_order():
     X, y, weight, problem, point, there = make_case(LogisticLoss(), True, 1.0)
     first = evaluate(problem, X, y, weight, point, there, 4)
     again = evaluate(problem, X.copy(order="F"), y, weight, point, there, 4)

@@ -71,7 +71,7 @@ def solve_both(owners, tol=1e-10):
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize("sizes", [(10, 10, 10), (40, 25, 60)])
-def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):
+def test_similar_columns_of_a_party_take_fewer_rounds_than_lbfgs(loss, sizes):
     owners = Owners(loss, sizes, alike=0.98)
     plain, n_plain, state, n_rounds = solve_both(owners)
     assert all(spec.order == 1 and spec.fraction == 1.0 for spec in owners.asked)

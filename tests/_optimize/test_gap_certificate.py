@@ -53,7 +53,7 @@ def test_the_gap_with_several_intercepts_is_not_below_the_true_one(seed, n_class
         assert state.gap <= 1e-9
 
 
-def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits():
+def test_a_state_that_is_stored_in_each_round_leads_to_an_identical_result():
     whole, stored = (solve_from(0, 5, 1e-3, is_stored)[0] for is_stored in (False, True))
     assert whole.gap == stored.gap
     np.testing.assert_array_equal(whole.offsets, stored.offsets)

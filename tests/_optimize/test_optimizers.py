@@ -121,7 +121,7 @@ BY_GRADIENTS = {"lbfgs", "block-newton", "proximal-lbfgs", "gd"}
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS)
-def test_every_solver_reaches_the_optimum(name, loss, intercept):
+def test_every_optimizer_reaches_the_optimum(name, loss, intercept):
     case = RandomCase(loss, intercept=intercept, spread=2)
     state = case.solve(SOLVERS[name](case.goal(tol=1e-10, max_iter=2_000)))
     optimum = case.optimum()
@@ -135,7 +135,7 @@ def test_every_solver_reaches_the_optimum(name, loss, intercept):
 @pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", sorted(BY_GRADIENTS - {"gd"}))
-def test_gradients_lead_on_where_rounding_hides_the_decrease(name, loss):
+def test_gradients_guide_the_search_where_rounding_hides_the_decrease(name, loss):
     case = RandomCase(loss, spread=2)
     state = case.solve(SOLVERS[name](case.goal(tol=1e-24, max_iter=2_000)))
     n_rounds = len(case.asked)
@@ -245,14 +245,14 @@ def test_the_objective_falls_and_earlier_states_stay_as_they_are(name):
 
 
 @pytest.mark.parametrize("name", SOLVERS)
-def test_a_solver_stops_at_max_iter(name):
+def test_an_optimizer_stops_at_max_iter(name):
     case = RandomCase(LogisticLoss(), spread=2)
     state = case.solve(SOLVERS[name](case.goal(tol=1e-14, max_iter=2)))
     assert (state.reason, state.n_iter) == (MAX_ITER, 2)
 
 
 @pytest.mark.parametrize("name", SOLVERS)
-def test_a_solver_stops_if_no_trial_goes_down(name):
+def test_an_optimizer_stops_if_no_trial_lowers_the_objective(name):
     case = RandomCase(LogisticLoss())
     solver = SOLVERS[name](case.goal())
     state = solver.start(case.problem.start() + 0.5)
@@ -269,7 +269,7 @@ def test_a_solver_stops_if_no_trial_goes_down(name):
 @pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS | SAMPLING)
-def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(name, loss):
+def test_a_state_that_is_stored_in_each_round_leads_to_an_identical_result(name, loss):
     case = RandomCase(loss, spread=2)
     solver = (SOLVERS | SAMPLING)[name](case.goal(max_iter=500))
     whole, stored = (case.solve(solver, is_stored=is_stored) for is_stored in (False, True))
@@ -278,7 +278,7 @@ def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(name, loss)
     np.testing.assert_equal((stored.value, stored.gap), (whole.value, whole.gap))
 
 
-def test_a_chain_starts_the_second_solver_where_the_first_has_converged():
+def test_a_chain_starts_the_second_optimizer_where_the_first_has_converged():
     case = RandomCase(LogisticLoss(), spread=2)
     goal = case.goal()
     alone = case.solve(LBFGS(goal))
@@ -289,7 +289,7 @@ def test_a_chain_starts_the_second_solver_where_the_first_has_converged():
     assert case.objective(state.point) < case.objective(alone.point)
 
 
-def test_a_chain_stops_with_a_first_solver_that_has_not_converged():
+def test_a_chain_stops_with_a_first_optimizer_that_has_not_converged():
     case = RandomCase(LogisticLoss(), spread=2)
     goal = case.goal(tol=1e-14, max_iter=1)
     state = case.solve(OptimizerChain(LBFGS(goal), Newton(goal), goal.tol))

@@ -61,7 +61,7 @@ def test_a_gap_by_the_hessian_of_some_columns_is_not_below_the_true_one(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_logistic", [False, True])
-def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(is_logistic):
+def test_a_state_that_is_stored_in_each_round_leads_to_an_identical_result(is_logistic):
     X, y, label = made(30_000, 170)
     loss, target = (LogisticLoss(), label) if is_logistic else (SquaredLoss(), y)
     case = Case(loss, X, target, penalty=ElasticNetPenalty(0.0, 300.0))

@@ -128,7 +128,7 @@ def test_all_kinds_of_rows_have_the_same_components(rows, tmp_path):
         np.testing.assert_allclose(found.transform(X), expected.transform(rows), err_msg=name)
 
 
-def test_categories_are_components_of_their_indicators():
+def test_categories_have_the_components_of_their_one_hot_encoding():
     rng = np.random.default_rng(3)
     frame = pd.DataFrame({"a": rng.choice([*"xyz"], 500), "b": rng.choice([*"uvw"], 500)})
     lazy = dd.from_pandas(frame, npartitions=3)
@@ -155,7 +155,7 @@ def test_a_fitted_model_does_what_scikit_learns_does(rows, whiten, tmp_path):
     assert found.get_feature_names_out().tolist() == ["pca0", "pca1", "pca2", "pca3"]
 
 
-def test_rows_that_keep_coming_are_added_like_scikit_learn_does(rows):
+def test_partial_fit_agrees_with_scikit_learn(rows):
     found = IncrementalPCA(12)
     expected = sklearn.decomposition.IncrementalPCA(12)
     for part in np.split(rows, 4):
@@ -183,7 +183,7 @@ def test_weights_of_a_dataset_count_like_repeated_rows(rows, tmp_path):
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("last", range(3))
-def test_an_interrupted_fit_goes_on_to_the_same_bits(wide, last, tmp_path):
+def test_an_interrupted_fit_resumes_to_an_identical_result(wide, last, tmp_path):
     def interrupt(event):
         if isinstance(event, RoundEnded) and event.round == last:
             raise InterruptedError
@@ -218,7 +218,7 @@ def test_a_warning_names_the_rank_if_it_is_too_low(kind, n_columns):
     kind(3).fit(X)
 
 
-def test_fewer_rows_than_singular_vectors_give_fewer(rows):
+def test_fewer_rows_than_requested_components_give_fewer_components(rows):
     with pytest.warns(UserWarning, match="set n_components=3"):
         assert TruncatedSVD(5).fit(rows[:3]).transform(rows).shape == (2_000, 3)
 
@@ -241,7 +241,7 @@ def test_too_many_components_are_refused(rows, model, n_rows, error, said):
         model.fit(rows[:n_rows])
 
 
-def test_odd_rows_are_named(rows, wide):
+def test_errors_describe_invalid_input(rows, wide):
     odd = pd.DataFrame(rows[:100], columns=[*"abcdefghijkl"])
     odd.loc[7, "c"] = np.nan
     model = make_pipeline(StandardScaler(), PCA(2))

@@ -141,7 +141,7 @@ def test_fits_that_do_not_converge_say_so():
 
 @pytest.mark.parametrize("solver", ["lbfgs", "sgd"])
 @pytest.mark.slow(quick_cases=1)
-def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_path):
+def test_an_interrupted_fit_resumes_to_an_identical_result_and_is_saved(solver, tmp_path):
     def interrupt(event):
         if getattr(event, "round", -1) == 3:
             raise KeyboardInterrupt

@@ -19,7 +19,7 @@ from dask_dml.optimize._objective import CustomObjective, MiniBatchSteps
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize(("strikes", "seed"), [(0, 0), *((3, seed) for seed in range(6))])
 @pytest.mark.parametrize("mixing", [None, "metropolis"])
-def test_peers_with_unlike_rows_get_close_to_the_optimum(mixing, strikes, seed):
+def test_peers_with_heterogeneous_rows_get_close_to_the_optimum(mixing, strikes, seed):
     X, y = make_survival(2_000)
     order = np.argsort(X[:, 1])
     parts = np.split(order, [100, 300, 400, 900, 1_200, 1_700])

@@ -137,7 +137,7 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
         )
 
 
-def test_score_weights_are_those_given_without_those_of_classes():
+def test_validation_uses_sample_weights_but_no_class_weights():
     target = EncodeTarget(np.array([0, 1]), np.array([2.0, 3.0]))
     y = np.array([0, 1])
     weight = np.array([1.0, 10.0])

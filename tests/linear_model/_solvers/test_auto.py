@@ -43,7 +43,7 @@ def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
         ((30, 2_000), 2_100, BlockNewton),
     ],
 )
-def test_column_parts_get_hessians_where_those_pay(part_terms, n_rows, expected):
+def test_column_blocks_get_hessians_where_those_pay(part_terms, n_rows, expected):
     found = choose_for_grid("auto", problem(sum(part_terms), n_rows=n_rows), 1e-8, 100, part_terms)
     assert type(found.optimizer) is expected
     for number in (n_rows, sum(part_terms), len(part_terms), max(part_terms)):
@@ -62,7 +62,7 @@ def test_the_outputs_of_several_classes_have_a_hessian_each():
     ("name", "expected"),
     [("lbfgs", LBFGS), ("gd", GradientDescent), ("block-newton", BlockNewton)],
 )
-def test_what_is_asked_for_is_what_one_gets(name, expected):
+def test_a_solver_that_is_requested_by_name_is_used(name, expected):
     found = choose_for_grid(name, problem(20), 1e-8, 100, (10, 10))
     assert type(found.optimizer) is expected
     assert found.optimizer.name == name
@@ -70,7 +70,7 @@ def test_what_is_asked_for_is_what_one_gets(name, expected):
 
 
 @pytest.mark.parametrize("name", ["auto", "lbfgs", "gd", "block-newton"])
-def test_absolute_values_need_a_proximal_step(name):
+def test_an_l1_penalty_needs_a_proximal_step(name):
     penalty = ElasticNetPenalty(0.1, 0.1)
     found = choose_for_grid(name, problem(20, penalty=penalty), 1e-8, 100, (10, 10))
     assert type(found.optimizer) is ProximalLBFGS
@@ -86,7 +86,7 @@ def test_free_intercepts_get_a_gap_certificate(penalty, loss):
     assert type(found.optimizer.second) is GapCertificate
 
 
-def test_nothing_certifies_columns_that_are_free_too():
+def test_unpenalized_features_get_no_gap_certificate():
     free = problem(20, penalty=L2Penalty(0.0), intercept=True)
     assert type(choose_for_grid("auto", free, 1e-8, 100, (10, 10)).optimizer) is BlockNewton
 
@@ -118,7 +118,7 @@ def orders_case(strength, n_rows=12_000, size=60):
 
 @pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("strength", [1e-3, 1.0, 100.0, 1e6])
-def test_tables_with_rare_levels_take_few_hessians_at_any_strength(strength, monkeypatch):
+def test_tables_with_rare_categories_take_few_hessians_at_any_strength(strength, monkeypatch):
     monkeypatch.setattr(choice, "_LARGE", 50_000)
     case = orders_case(strength)
     found = choose_optimizer("auto", case.problem, 1e-8, 100, 0.0)
@@ -135,7 +135,7 @@ def test_tables_with_rare_levels_take_few_hessians_at_any_strength(strength, mon
     np.testing.assert_array_equal(case.solve(found.optimizer, is_stored=True).point, state.point)
 
 
-def test_many_values_a_row_or_few_rows_are_solved_as_before():
+def test_long_rows_or_few_rows_do_not_get_the_solver_for_short_rows():
     assert "with up to" not in choose_optimizer("auto", problem(20), 1e-8, 100, 0.0).why
     few = orders_case(1.0, n_rows=600)
     assert "with up to" not in choose_optimizer("auto", few.problem, 1e-8, 100, 0.0).why

@@ -88,7 +88,7 @@ class Folds:
     [SQUARES, [L2Penalty(1.0), ElasticNetPenalty(0.5, 0.5), ElasticNetPenalty(0.0, 1.0)]],
     ids=["squares", "absolute"],
 )
-def test_every_member_is_within_its_gap(name, tol, penalties):
+def test_every_model_is_within_its_gap(name, tol, penalties):
     folds = Folds(name, [1e-3, 0.1, 10.0], penalties)
     joint, state = folds.solve(tol)
     solved = np.flatnonzero(~state.get_unsolved_mask(tol))
@@ -100,13 +100,13 @@ def test_every_member_is_within_its_gap(name, tol, penalties):
             assert not state.trial[number][:, :-1].any()
 
 
-def test_a_quadratic_takes_one_point_for_all():
+def test_a_quadratic_takes_one_evaluation_point_for_all_models():
     folds = Folds("squared", np.logspace(-3, 3, 20))
     folds.solve(1e-10)
     assert [len(asked) for asked in folds.requests] == [1]
 
 
-def test_members_share_points():
+def test_models_share_evaluation_points():
     folds = Folds("logistic", np.logspace(1, 3, 20))
     folds.solve(1e-4)
     # There are 80 members, and each would take four or five points by itself.
@@ -117,7 +117,7 @@ def test_steps_that_overshoot_are_shortened():
     Folds("logistic", [1e6], spread=40.0).solve(1e-10)
 
 
-def test_with_many_rows_the_hessian_of_a_share_is_enough():
+def test_with_many_rows_the_hessian_of_a_subsample_is_enough():
     folds = Folds("logistic", [1e-3, 1.0], n=40_000)
     joint, state = folds.solve(1e-7)
     assert 0.0 < min(asked.gram_fraction for (asked, *_) in folds.requests) < 0.5
