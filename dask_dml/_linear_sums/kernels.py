@@ -68,7 +68,7 @@ _KNUTH_MULTIPLIER = 2654435761  # a prime near 2**32 divided by the golden ratio
 class _DenseRows(NamedTuple):
     """A run of consecutive rows from a dense block, with their targets and sample weights."""
 
-    X: NDArray[np.floating]
+    X: NDArray[np.generic]
     target: NDArray[np.generic]
     weight: Array  # empty if the rows are not weighted
     # The kernel splits the whole block into cache-sized sub-blocks. This is the index of the
@@ -222,14 +222,16 @@ def _summing_kernel(dtype: DTypeLike, target_dtype: DTypeLike) -> Callable[..., 
         plan,
         sums,
     )
-    return compiled(_add_sums, signature)
+    kernel: Callable[..., None] = compiled(_add_sums, signature)
+    return kernel
 
 
 @functools.cache
 def _column_kernel(function: Callable[..., None], dtype: DTypeLike) -> Callable[..., None]:
     """Compile `_write_scores` or `_sum_columns`, which take X, center, an input and an output."""
     signature = types.void(read_only(2, dtype), writable(1), read_only(2), writable(2))
-    return compiled(function, signature)
+    kernel: Callable[..., None] = compiled(function, signature)
+    return kernel
 
 
 def _add_sums(
