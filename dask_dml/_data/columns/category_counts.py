@@ -22,6 +22,9 @@ _SKETCH_KEYS = 2**14
 # A category takes this much for its key, its count and the offset of its name.
 _CATEGORY_BYTES = 24
 
+# `CategoryCounts.target` ends with a set for the uncounted rows, and one for the missing values.
+N_EXTRA_SETS = 2
+
 
 @dataclass(frozen=True, eq=False)
 class CategoryCounts:
@@ -44,23 +47,24 @@ class CategoryCounts:
 
     @classmethod
     def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
-        """Collect the categories of some rows. ``target`` has a set for each row."""
+        """Collect the categories of some rows. ``target`` has one set of sums for each row."""
         codes, names, keys, counts = categories
         order = np.argsort(keys)
         if target is not None:
-            positions = np.empty(len(keys) + 1, np.int32)
-            positions[order] = np.arange(len(keys))
-            positions[-1] = len(keys) + 1
-            target = target.pool(positions.take(codes), len(keys) + 2)
+            n_sets = len(keys) + N_EXTRA_SETS
+            set_of_code = np.empty(len(keys) + 1, np.int32)
+            set_of_code[order] = np.arange(len(keys))
+            set_of_code[-1] = n_sets - 1  # A missing value has the code -1.
+            target = target.pool(set_of_code.take(codes), n_sets)
         return cls(keys[order], names.take(order), counts[order], target)
 
     @classmethod
     def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
         """Convert a few counts by name."""
-        names = pa.array([*counts], pa.large_string())
+        names = pa.array(list(counts), pa.large_string())
         keys = hash_names(names)
         order = np.argsort(keys)
-        return cls(keys[order], names.take(order), np.array([*counts.values()], np.int64)[order])
+        return cls(keys[order], names.take(order), np.array(list(counts.values()), np.int64)[order])
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -72,6 +76,8 @@ class CategoryCounts:
         is_first = np.ones(len(keys), bool)
         is_first[1:] = keys[1:] != keys[:-1]
         firsts = np.flatnonzero(is_first)
+
+        # Where each category of `self`, and then of `other`, is in the result.
         positions = np.empty(len(keys), np.intp)
         positions[order] = np.cumsum(is_first) - 1
         counts = np.zeros(len(firsts), np.int64)
@@ -89,12 +95,14 @@ class CategoryCounts:
     def _add_targets(
         self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
     ) -> TargetSums | None:
-        rest = [n_categories, n_categories + 1]
-        terms = [
-            part.target.spread(np.append(own, rest), n_categories + 2)
-            for part, own in zip((self, other), np.split(positions, [len(self)]), strict=True)
-            if part.target is not None
-        ]
+        """Add the target sums, given the new position of each category of both terms."""
+        n_sets = n_categories + N_EXTRA_SETS
+        extra_sets = np.arange(n_categories, n_sets)
+        terms = []
+        if self.target is not None:
+            terms.append(self.target.spread(np.append(positions[: len(self)], extra_sets), n_sets))
+        if other.target is not None:
+            terms.append(other.target.spread(np.append(positions[len(self) :], extra_sets), n_sets))
         return reduce(add, terms) if terms else None
 
     @property
@@ -110,20 +118,21 @@ class CategoryCounts:
         smallest = _merge_smallest(self.keys, self.evicted_keys)
         if len(smallest) < _SKETCH_KEYS:
             return len(smallest)
+        # Keys are uniform below 2**64, so the k-th smallest of n is near k / n of that range.
         estimate = round((_SKETCH_KEYS - 1) * 2.0**64 / float(smallest[-1]))
         return min(max(estimate, len(self)), len(self) + self.n_uncounted)
 
     @property
     def nbytes(self) -> int:
         """The size in memory. Unlike Arrow's own figure, it depends on the content alone."""
-        name_nbytes = get_buffers(self.names)[0].nbytes
+        name_nbytes = get_buffers(self.names).data.nbytes
         target_nbytes = 0 if self.target is None else self.target.nbytes
         return _CATEGORY_BYTES * len(self) + name_nbytes + target_nbytes + self.evicted_keys.nbytes
 
     def locate(self, names: Iterable[str]) -> NDArray[np.intp]:
         """Return the positions of those of the names that are counted."""
-        at = locate_keys(self.keys, hash_names(pa.array([*names], pa.large_string())))
-        return at.compress(at != ABSENT)
+        positions = locate_keys(self.keys, hash_names(pa.array(list(names), pa.large_string())))
+        return positions.compress(positions != ABSENT)
 
     def count_rows(self, names: Iterable[str]) -> int:
         """Return the number of rows that have one of the names."""
@@ -158,26 +167,31 @@ class CategoryCounts:
         is_kept = self.select_frequent(n_categories)
         kept = np.flatnonzero(is_kept)
         evicted = np.flatnonzero(~is_kept)
-        destinations = np.full(len(self) + 2, n_categories)
-        destinations[kept] = np.arange(n_categories)
-        destinations[-1] = n_categories + 1
+        target = self.target
+        if target is not None:
+            uncounted_set = n_categories
+            missing_set = n_categories + 1
+            destinations = np.full(len(self) + N_EXTRA_SETS, uncounted_set)
+            destinations[kept] = np.arange(n_categories)
+            destinations[-1] = missing_set
+            target = target.pool(destinations, n_categories + N_EXTRA_SETS)
         return replace(
             self,
             keys=self.keys[kept],
             names=self.names.take(kept),
             counts=self.counts[kept],
-            target=self.target and self.target.pool(destinations, n_categories + 2),
+            target=target,
             n_uncounted=self.n_uncounted + int(self.counts[evicted].sum()),
             evicted_keys=_merge_smallest(self.evicted_keys, self.keys[evicted]),
         )
 
     def count_fitting(self, limit_bytes: float) -> int:
         """Return how many of the most frequent categories fit in a size."""
-        sizes = _CATEGORY_BYTES + np.diff(get_buffers(self.names)[1])
+        sizes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
         if self.target is not None:
             sizes += self.target.set_nbytes[: len(self)]
         # NumPy sorts 16-bit integers in linear time, and larger counts are too few to matter.
-        rarity = -np.minimum(self.counts, 2**15 - 1).astype(np.int16)
+        rarity = -np.minimum(self.counts, np.iinfo(np.int16).max).astype(np.int16)
         totals = np.cumsum(sizes[np.argsort(rarity, kind="stable")])
         return int(np.searchsorted(totals, limit_bytes, side="right"))
 
@@ -185,15 +199,17 @@ class CategoryCounts:
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
     """Return the smallest distinct keys of two sorted arrays."""
     keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
-    return np.append(keys[:1], keys[1:][keys[1:] != keys[:-1]][: _SKETCH_KEYS - 1])
+    is_first = np.ones(len(keys), bool)
+    is_first[1:] = keys[1:] != keys[:-1]
+    return keys[is_first][:_SKETCH_KEYS].copy()
 
 
 def compute_fair_share(sizes: Iterable[int], budget: int) -> float:
     """Return the largest limit for which the sizes, each cut to that limit, fit in a budget."""
     ascending = sorted(sizes)
     for n_smaller, size in enumerate(ascending):
-        share = budget / (len(ascending) - n_smaller)
-        if size > share:
-            return share
+        equal_share = budget / (len(ascending) - n_smaller)
+        if size > equal_share:
+            return equal_share
         budget -= size
     return np.inf

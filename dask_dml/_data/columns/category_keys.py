@@ -9,7 +9,7 @@ function must never change.
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +28,13 @@ _BYTE_MASKS = np.array([2 ** (8 * n) - 1 for n in range(_WORD_BYTES + 1)], np.ui
 _PIECE_BYTES = 2**16
 
 
+class StringBuffers(NamedTuple):
+    """The UTF-8 bytes of n strings, and the n + 1 offsets at which they start and end."""
+
+    data: NDArray[np.uint8]
+    offsets: NDArray[np.int64]
+
+
 def hash_name(name: str) -> int:
     """Return the key of one name: a sum over its words of 8 bytes, each salted by its position."""
     data = name.encode(errors="replace")
@@ -35,7 +42,8 @@ def hash_name(name: str) -> int:
     for start in range(0, max(len(data), 1), _WORD_BYTES):
         word = int.from_bytes(data[start : start + _WORD_BYTES], "little")
         n_bytes_left = len(data) - start
-        key += scramble(word ^ ((n_bytes_left + 1) * GOLDEN_RATIO & ALL_BITS))
+        salt = ((n_bytes_left + 1) * GOLDEN_RATIO) & ALL_BITS
+        key += scramble(word ^ salt)
     return key & ALL_BITS
 
 
@@ -45,37 +53,42 @@ def hash_names(names: pa.LargeStringArray) -> Keys:
     keys = np.empty(len(names), np.uint64)
     cuts = np.searchsorted(offsets, np.arange(_PIECE_BYTES, len(data), _PIECE_BYTES))
     for start, stop in pairwise(sorted({0, *cuts.tolist(), len(names)})):
-        own = offsets[start : stop + 1]
-        keys[start:stop] = _hash_piece(data[own[0] : own[-1]], own - own[0])
+        piece = data[offsets[start] : offsets[stop]]
+        keys[start:stop] = _hash_piece(piece, offsets[start : stop + 1] - offsets[start])
     return keys
 
 
 def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
+    """Compute `hash_name` for all words of all names at once; see `StringBuffers`."""
     padded = np.concatenate([data, np.zeros(_WORD_BYTES, np.uint8)])
+    # An overlapping view, whose entry i is the word that starts at byte i.
     word_at_byte: Keys = np.ndarray(len(data) + 1, "<u8", padded, strides=(1,))
     n_words = np.maximum((np.diff(offsets) + _WORD_BYTES - 1) // _WORD_BYTES, 1)
     first_words = np.cumsum(n_words) - n_words
-    owners = np.repeat(np.arange(len(n_words)), n_words)
-    starts = offsets[owners] + _WORD_BYTES * (np.arange(len(owners)) - first_words[owners])
-    n_bytes_left = offsets[1:][owners] - starts
+
+    # From here on, the arrays have an entry for each word.
+    name_of_word = np.repeat(np.arange(len(n_words)), n_words)
+    index_in_name = np.arange(len(name_of_word)) - first_words[name_of_word]
+    starts = offsets[name_of_word] + _WORD_BYTES * index_in_name
+    n_bytes_left = offsets[1:][name_of_word] - starts
     words = word_at_byte[starts] & _BYTE_MASKS.take(n_bytes_left, mode="clip")
     salts = (n_bytes_left + 1).view(np.uint64) * GOLDEN_RATIO
     return np.add.reduceat(scramble(words ^ salts), first_words)
 
 
-def get_buffers(names: pa.LargeStringArray) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
-    """Return the bytes of n names, and the n + 1 offsets at which they start and end."""
+def get_buffers(names: pa.LargeStringArray) -> StringBuffers:
+    """Return the buffers of an Arrow array, which may be a slice of a larger one."""
     if not len(names):
-        return np.empty(0, np.uint8), np.zeros(1, np.int64)
+        return StringBuffers(np.empty(0, np.uint8), np.zeros(1, np.int64))
     _, offset_buffer, data_buffer = names.buffers()
     offsets = np.frombuffer(offset_buffer, np.int64)[names.offset : names.offset + len(names) + 1]
     data = np.frombuffer(data_buffer or b"", np.uint8)
-    return data[offsets[0] : offsets[-1]], offsets - offsets[0]
+    return StringBuffers(data[offsets[0] : offsets[-1]], offsets - offsets[0])
 
 
-def locate_keys(known: Keys, keys: Keys) -> NDArray[np.intp]:
-    """Return the index of each key in the sorted array ``known``, or `ABSENT`."""
-    if not len(known):
+def locate_keys(sorted_keys: Keys, keys: Keys) -> NDArray[np.intp]:
+    """Return the index of each key in ``sorted_keys``, or `ABSENT`."""
+    if not len(sorted_keys):
         return np.full(len(keys), ABSENT)
-    at = known.searchsorted(keys)
-    return np.where(known.take(at, mode="clip") == keys, at, ABSENT)
+    positions = sorted_keys.searchsorted(keys)
+    return np.where(sorted_keys.take(positions, mode="clip") == keys, positions, ABSENT)

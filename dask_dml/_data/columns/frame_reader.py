@@ -64,18 +64,20 @@ class FrameReader:
         self._series: dict[int, pd.Series[Any]] = {}
         self._categories: dict[int, FactorizedColumn] = {}
         self.names = tuple(map(str, frame.columns.tolist()))
+
+        # NumPy's numeric dtypes tell the type by themselves. Other columns have to be inspected.
         dtypes: list[Any] = frame.dtypes.tolist()
-        plain_types = {
-            dtype: type_of(pd.Series(dtype=dtype))
-            for dtype in {dtype for dtype in dtypes if dtype.kind in "biuf"}
-            if isinstance(dtype, np.dtype)
+        numeric_dtypes = {
+            dtype for dtype in dtypes if isinstance(dtype, np.dtype) and dtype.kind in "biuf"
         }
-        self.types = np.array([*map(plain_types.get, dtypes)], object)
+        type_of_dtype = {dtype: type_of(pd.Series(dtype=dtype)) for dtype in numeric_dtypes}
+        self.types = np.array([type_of_dtype.get(dtype) for dtype in dtypes], object)
         self.kinds = np.full(len(dtypes), NUMBER, object)
-        for j in np.flatnonzero(pd.isna(self.types)).tolist():
+        other_columns = np.flatnonzero(pd.isna(self.types)).tolist()
+        for j in other_columns:
             self.types[j] = type_of(self.read_series(j))
             self.kinds[j] = kind_of(self.read_series(j))
-        self._is_matrix = len(plain_types) == 1 and not self._series
+        self._is_matrix = len(numeric_dtypes) == 1 and not other_columns
 
     def list_columns(self, kind: str) -> list[int]:
         """Return the columns of one kind."""
@@ -92,6 +94,7 @@ class FrameReader:
         """Read a column of any kind as categories."""
         if j not in self._categories:
             codes, names = read_categories(self.read_series(j))
+            # The shift gives missing values, whose code is -1, a bin that is then dropped.
             counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
             self._categories[j] = FactorizedColumn(codes, names, hash_names(names), counts)
         return self._categories[j]
@@ -101,7 +104,10 @@ class FrameReader:
         del self._categories[j]
 
     def read_numbers(self) -> Iterator[tuple[NDArray[np.intp], Array]]:
-        """Yield the numeric columns in at least one tile: p positions and (p, n_rows) values."""
+        """Yield the numeric columns in tiles, of which there is at least one.
+
+        A tile is the positions of p columns, and their values in the shape (p, n_rows).
+        """
         columns = np.flatnonzero(self.kinds == NUMBER)
         width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
         for tile in np.split(columns, range(width, len(columns), width)):
@@ -127,9 +133,13 @@ class FrameReader:
         return column_arrays(self._frame)
 
     def hash_rows(self) -> RowHashes:
-        """Hash each row's values, regardless of their dtypes and of the order of the columns."""
+        """Hash each row's values, regardless of their dtypes and of the order of the columns.
+
+        A hash is a sum over the columns: the bits of the value times an odd factor, which comes
+        from the column's name. Missing values are masked, and so add nothing.
+        """
         factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
-        hashes = np.zeros(len(self._frame), np.uint64)  # A missing value adds nothing.
+        hashes = np.zeros(len(self._frame), np.uint64)
         for j in self.list_columns(CATEGORY):
             categories = self.read_categories(j)
             hashes += np.append(categories.keys * factors[j], np.uint64(0)).take(categories.codes)

@@ -44,15 +44,17 @@ class NumberCounts(NamedTuple):
         is_leading = self.ranks < n_values
         if is_leading.all():
             return self
+        by_column_and_frequency = np.lexsort((-self.counts, self.columns))
         is_kept = np.empty_like(is_leading)
-        is_kept[np.lexsort((-self.counts, self.columns))] = is_leading
+        is_kept[by_column_and_frequency] = is_leading
         return self._filter(is_kept)
 
     @property
     def ranks(self) -> NDArray[np.intp]:
         """The position of each entry among those of its column."""
         sizes = np.bincount(self.columns)
-        return np.arange(len(self.columns)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+        starts = np.cumsum(sizes) - sizes
+        return np.arange(len(self.columns)) - np.repeat(starts, sizes)
 
     def _filter(self, is_kept: NDArray[np.bool_]) -> NumberCounts:
         return NumberCounts(self.columns[is_kept], self.values[is_kept], self.counts[is_kept])
@@ -82,16 +84,23 @@ class NumberSummary:
     ) -> NumberSummary:
         """Summarize values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
         statistics = value_statistics(values)
-        probe = np.sort(values[:, :: max(values.shape[1] // _PROBE_ROWS, 1)])
-        is_counted, is_id_like = _classify(probe, limit)
+
+        # A subsample rules out most columns. Only the remaining ones are sorted in full.
+        stride = max(values.shape[1] // _PROBE_ROWS, 1)
+        is_counted, is_id_like = _classify(np.sort(values[:, ::stride]), limit)
         candidates = np.flatnonzero(is_counted | is_id_like | limit.keeps_frequent)
         ordered = np.sort(values[candidates])
         is_counted[candidates], is_id_like[candidates] = _classify(ordered, limit)
+
         is_listed = is_counted | limit.keeps_frequent
         counts = _count_runs(np.flatnonzero(is_listed), ordered[is_listed[candidates]])
-        counts = counts.keep_frequent(limit.n_values)
         return cls(
-            columns, statistics, is_id_like, is_counted, counts, values.take(sampled, axis=1)
+            columns=columns,
+            statistics=statistics,
+            is_id_like=is_id_like,
+            is_counted=is_counted,
+            counts=counts.keep_frequent(limit.n_values),
+            sample=values.take(sampled, axis=1),
         )
 
     @classmethod
@@ -126,6 +135,7 @@ class NumberSummary:
         counts = add_counts(_concatenate([first.counts, second.counts]))
         has_few = np.bincount(counts.columns, minlength=len(columns)) <= limit.n_values
         is_counted = first.is_counted & second.is_counted & has_few
+
         n_first = first.sample.shape[1]
         split = np.searchsorted(kept, n_first)
         sample = np.empty((len(columns), len(kept)))
@@ -144,58 +154,66 @@ class NumberSummary:
         """Add empty entries for the columns that are numeric only in other partitions."""
         if len(columns) == len(self.columns):
             return self
-        own = np.searchsorted(columns, self.columns)
-        sources = np.full(len(columns), -1)
-        sources[own] = np.arange(len(own))
+        positions = np.searchsorted(columns, self.columns)
+        sources = np.full(len(columns), -1)  # -1 selects the empty entry that is appended below.
+        sources[positions] = np.arange(len(positions))
         no_values = value_statistics(np.empty((1, 0)))
         return NumberSummary(
             columns=columns,
             statistics=ColumnStatistics.concatenate([self.statistics, no_values]).take(sources),
             is_id_like=np.append(self.is_id_like, True)[sources],
             is_counted=np.append(self.is_counted, True)[sources],
-            counts=self.counts._replace(columns=own[self.counts.columns]),
+            counts=self.counts._replace(columns=positions[self.counts.columns]),
             sample=np.vstack([self.sample, np.full(self.sample.shape[1], np.nan)])[sources],
         )
 
     def get_counts(self, index: int) -> dict[float, int]:
         """Return the value counts of a column, which are incomplete unless it `is_counted`."""
-        own = slice(*self.counts.columns.searchsorted([index, index + 1]))
-        values = self.counts.values[own].tolist()
-        return dict(zip(values, self.counts.counts[own].tolist(), strict=True))
+        start, stop = self.counts.columns.searchsorted([index, index + 1])
+        values = self.counts.values[start:stop].tolist()
+        counts = self.counts.counts[start:stop].tolist()
+        return dict(zip(values, counts, strict=True))
 
 
 def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-    """Return which sorted columns have few distinct values, and which only distinct integers."""
+    """Return `is_counted` and `is_id_like` for sorted values of shape (p, n_rows)."""
     is_finite = np.isfinite(ordered)
     n_finite = is_finite.sum(axis=1)
     n_repeated = ((ordered[:, 1:] == ordered[:, :-1]) & is_finite[:, 1:]).sum(axis=1)
     has_fractions = (np.floor(ordered) < ordered).any(axis=1)
-    return n_finite - n_repeated <= limit.n_values, (n_repeated == 0) & ~has_fractions
+    is_counted = n_finite - n_repeated <= limit.n_values
+    is_id_like = (n_repeated == 0) & ~has_fractions
+    return is_counted, is_id_like
 
 
 def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
+    """Count the runs of equal values in ``ordered``, which has a sorted row for each column."""
     is_start = np.ones(ordered.shape, bool)
     is_start[:, 1:] = (ordered[:, 1:] != ordered[:, :-1]) & ~np.isnan(ordered[:, :-1])
     starts = np.flatnonzero(is_start)
     values = ordered.ravel()[starts] + 0.0  # Adding zero turns -0.0 into 0.0.
     counts = np.diff(starts, append=ordered.size)
-    owners = columns[starts // max(ordered.shape[1], 1)]
+    run_columns = columns[starts // max(ordered.shape[1], 1)]
     is_finite = np.isfinite(values)
-    return NumberCounts(owners[is_finite], values[is_finite], counts[is_finite])
+    return NumberCounts(run_columns[is_finite], values[is_finite], counts[is_finite])
 
 
 def _concatenate(parts: Sequence[NumberCounts]) -> NumberCounts:
-    return NumberCounts(*map(np.concatenate, zip(*parts, strict=True)))
+    return NumberCounts(
+        columns=np.concatenate([part.columns for part in parts]),
+        values=np.concatenate([part.values for part in parts]),
+        counts=np.concatenate([part.counts for part in parts]),
+    )
 
 
-def add_counts(given: NumberCounts) -> NumberCounts:
+def add_counts(entries: NumberCounts) -> NumberCounts:
     """Sort the entries, and add up those for the same column and value."""
     # Complex numbers sort like pairs. Unlike `lexsort`, this merges sorted runs in linear time.
-    order = np.argsort(given.columns + 1j * given.values, kind="stable")
-    columns = given.columns[order]
-    values = given.values[order]
+    order = np.argsort(entries.columns + 1j * entries.values, kind="stable")
+    columns = entries.columns[order]
+    values = entries.values[order]
     is_start = np.ones(len(order), bool)
     is_start[1:] = (columns[1:] != columns[:-1]) | (values[1:] != values[:-1])
     starts = np.flatnonzero(is_start)
-    counts = np.add.reduceat(given.counts[order], starts)
+    counts = np.add.reduceat(entries.counts[order], starts)
     return NumberCounts(columns[starts], values[starts], counts)

@@ -15,13 +15,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
-from itertools import product
-from typing import Any
+from itertools import compress, product
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-Times = NDArray[np.datetime64]
+from dask_dml._data.columns.dates import Times
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 # Strings that mean "missing" in a numeric or datetime column: pandas' defaults, plus a few that are
 # common in statistics. In a text column they are ordinary categories, since "NA" may be Namibia.
@@ -48,7 +51,7 @@ _PATTERN_OF[ord("0") : ord("9")] = ord("9")
 _MINUS = "\N{MINUS SIGN}"
 # For each byte, whether a leading zero in front of it is kept in the value's pattern. This is true
 # for a digit (already replaced by 9), a point and a comma, as in "01067" and "0.5".
-_AFTER_ZERO = np.isin(np.arange(256), [*b"9.,"])
+_AFTER_ZERO = np.isin(np.arange(256), list(b"9.,"))
 # A number's first digit may be preceded by at most this many bytes, for a sign and a unit.
 _BYTES_BEFORE_DIGITS = 5
 # The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
@@ -115,13 +118,16 @@ _PATTERN_BYTES = 220
 
 @cache
 def _time_patterns() -> dict[str, re.Pattern[str]]:
-    forms = {
-        date + clock: re.sub(
-            r"%\w", lambda part: _DIGITS.get(part[0], r"\d{1,2}"), re.escape(date + clock)
-        )
-        for date, clock in product(_DATES, _CLOCKS)
-    }
-    return {ISO: _ISO_TIME} | {form: re.compile(p, re.ASCII) for form, p in forms.items()}
+    """Return a regular expression for each datetime format, such as "%d.%m.%Y"."""
+
+    def translate(directive: re.Match[str]) -> str:
+        return _DIGITS.get(directive[0], r"\d{1,2}")
+
+    patterns = {ISO: _ISO_TIME}
+    for date, clock in product(_DATES, _CLOCKS):
+        form = date + clock
+        patterns[form] = re.compile(re.sub(r"%\w", translate, re.escape(form)), re.ASCII)
+    return patterns
 
 
 @cache
@@ -165,7 +171,9 @@ class TextSummary:
     @property
     def known(self) -> Counter[str]:
         """Row counts per pattern, excluding missing-value markers."""
-        return Counter({p: n for p, n in self.patterns.items() if p not in MISSING_MARKS})
+        return Counter(
+            {pattern: n for pattern, n in self.patterns.items() if pattern not in MISSING_MARKS}
+        )
 
     @property
     def n_known(self) -> int:
@@ -176,23 +184,33 @@ class TextSummary:
     def nbytes(self) -> int:
         return _PATTERN_BYTES * len(self.patterns)
 
+    def count_times(self, form: str) -> int:
+        """Count the rows that parse in a datetime format, or else as ISO 8601."""
+        if form == ISO:
+            return self.times[ISO]
+        return self.times[form] + self.times[ISO]
+
     def __add__(self, other: TextSummary) -> TextSummary:
         patterns = self.patterns + other.patterns
         # Only the most frequent patterns are kept, which bounds the size of the summary.
-        kept = sorted(patterns, key=lambda each: (-patterns[each], each))[:_MAX_PATTERNS]
+        kept = sorted(patterns, key=lambda pattern: (-patterns[pattern], pattern))[:_MAX_PATTERNS]
         counted = Counter({pattern: patterns[pattern] for pattern in kept})
         examples = other.examples | self.examples
-        ends = {f: self.ends.get(f, []) + other.ends.get(f, []) for f in self.ends | other.ends}
+        n_dropped = patterns.total() - counted.total()
+        ends = {}
+        for form in self.ends | other.ends:
+            extremes = self.ends.get(form, []) + other.ends.get(form, [])
+            ends[form] = [min(extremes), max(extremes)]
         return TextSummary(
-            counted,
-            {pattern: examples[pattern] for pattern in counted},
-            self.n_uncounted + other.n_uncounted + patterns.total() - counted.total(),
-            self.times + other.times,
-            {form: [min(extremes), max(extremes)] for form, extremes in ends.items()},
+            patterns=counted,
+            examples={pattern: examples[pattern] for pattern in counted},
+            n_uncounted=self.n_uncounted + other.n_uncounted + n_dropped,
+            times=self.times + other.times,
+            ends=ends,
         )
 
 
-def may_parse(text: Any) -> NDArray[np.bool_]:
+def may_parse(text: pa.Array) -> NDArray[np.bool_]:
     """Return which strings may be a number, a time, a boolean or a missing-value marker.
 
     This rules out most words and ids much faster than their patterns could be counted. ``text``
@@ -203,14 +221,14 @@ def may_parse(text: Any) -> NDArray[np.bool_]:
     is_candidate: NDArray[np.bool_] = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
     short = text if is_candidate.all() else text.filter(is_candidate)
     if len(short) <= _FEW_STRINGS:
-        matches = [*map(bool, map(_PARSABLE_BY_PYTHON.match, short.to_pylist()))]
+        matches = [bool(_PARSABLE_BY_PYTHON.match(value)) for value in short.to_pylist()]
     else:
         matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
     is_candidate[is_candidate] = matches
     return is_candidate
 
 
-def summarize_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
+def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> TextSummary:
     """Count the digit patterns and datetime formats in an Arrow string array, ignoring nulls.
 
     ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
@@ -219,37 +237,53 @@ def summarize_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
     codes, patterns = _dictionary_encode(_replace_digits(text))
     if rows is not None:
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
-    counts = np.bincount(codes + 1, rows, len(patterns) + 1)[1:].astype(np.int64)
-    # Find the first row of each pattern. Null rows (code -1) write to an unused extra last entry.
-    first = np.zeros(len(patterns) + 1, np.intp)
-    first[codes[::-1]] = np.arange(len(codes))[::-1]
-    # Keep only the most frequent patterns, since free text may have as many patterns as rows.
-    counted = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
-    pattern_counts: Counter[str] = Counter()
-    examples: dict[str, str] = {}
-    counted = counted[counts[counted] > 0]
-    for pattern, count, example in zip(
-        map(str.strip, patterns.take(counted).to_pylist()),
-        counts[counted].tolist(),
-        text.take(first[counted]).to_pylist(),
-        strict=True,
-    ):
-        pattern_counts[pattern] += count
-        examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
-    date_patterns = [*filter(_any_time_pattern().match, pattern_counts)]
-    times = Counter[str]()
-    ends = {}
+    summary = _count_patterns(text, codes, patterns, rows)
+
+    date_patterns = list(filter(_any_time_pattern().match, summary.patterns))
     for form, regex in _time_patterns().items():
-        if any(map(regex.fullmatch, date_patterns)):
-            read = parse_times(text, form)
-            known = np.flatnonzero(~np.isnat(read) & (codes >= 0))
-            times[form] = len(known) if rows is None else int(rows[known].sum())
-            if len(known):
-                extremes = known[[read[known].argmin(), read[known].argmax()]].tolist()
-                ends[form] = [(int(read[at].astype(np.int64)), text[at].as_py()) for at in extremes]
-    return TextSummary(
-        pattern_counts, examples, int(counts.sum()) - pattern_counts.total(), times, ends
-    )
+        if not any(map(regex.fullmatch, date_patterns)):
+            continue
+        times = parse_times(text, form)
+        parsed = np.flatnonzero(~np.isnat(times) & (codes >= 0))
+        summary.times[form] = len(parsed) if rows is None else int(rows[parsed].sum())
+        if len(parsed):
+            earliest = int(parsed[times[parsed].argmin()])
+            latest = int(parsed[times[parsed].argmax()])
+            summary.ends[form] = [
+                (int(times[i].astype(np.int64)), text[i].as_py()) for i in (earliest, latest)
+            ]
+    return summary
+
+
+def _count_patterns(
+    text: pa.Array, codes: NDArray[np.intp], patterns: pa.Array, rows: NDArray[np.int64] | None
+) -> TextSummary:
+    """Summarize text without its times. ``codes`` index ``patterns``, and are -1 for nulls."""
+    counts = np.bincount(codes + 1, weights=rows, minlength=len(patterns) + 1)[1:].astype(np.int64)
+    # Writing backwards leaves the first row of each pattern. Nulls go to an unused last entry.
+    first_rows = np.zeros(len(patterns) + 1, np.intp)
+    first_rows[codes[::-1]] = np.arange(len(codes))[::-1]
+    # Keep only the most frequent patterns, since free text may have as many patterns as rows.
+    kept = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
+    kept = kept[counts[kept] > 0]
+
+    summary = TextSummary()
+    stripped = [pattern.strip() for pattern in patterns.take(kept).to_pylist()]
+    examples = text.take(first_rows[kept]).to_pylist()
+    for pattern, count, example in zip(stripped, counts[kept].tolist(), examples, strict=True):
+        summary.patterns[pattern] += count
+        summary.examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
+    summary.n_uncounted = int(counts.sum()) - summary.patterns.total()
+    return summary
+
+
+def _infer_unit(patterns: Counter[str]) -> str:
+    """Return the text that is most often left once the number is removed."""
+    units: Counter[str] = Counter()
+    for pattern, n_rows in patterns.items():
+        unit = "" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)
+        units[unit] += n_rows
+    return max(units, key=lambda unit: (units[unit], unit), default="")
 
 
 def infer_number_format(
@@ -263,24 +297,26 @@ def infer_number_format(
     candidate decimal separators. The separator in the result is "" if it is ambiguous, that is, if
     every point and comma could also be a thousands separator, as in "1,234".
     """
-    known = summary.known
-    units: Counter[str] = Counter()
-    for pattern, n in known.items():  # a unit is the text left once the number is removed
-        units["" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)] += n
-    unit = max(units, key=lambda each: (units[each], each), default="")
+    patterns = summary.known
+    unit = _infer_unit(patterns)
     if unit not in UNITS:
         return None
-    fitting = Counter(dict.fromkeys(decimals, 0))
+
+    rows_by_mark = dict.fromkeys(decimals, 0)
     numbers = []
-    for pattern, n in known.items():
-        possible = [mark for mark in _decimals_of(pattern, unit) if mark in decimals]
-        fitting.update(dict.fromkeys(possible, n))
-        numbers += [pattern] if possible else []
-    most = max(fitting, key=fitting.__getitem__)
-    if fitting[most] < max(1, min_fraction * summary.n_known):
+    for pattern, n_rows in patterns.items():
+        marks = [mark for mark in _decimals_of(pattern, unit) if mark in decimals]
+        for mark in marks:
+            rows_by_mark[mark] += n_rows
+        if marks:
+            numbers.append(pattern)
+
+    best_mark = max(rows_by_mark, key=lambda mark: rows_by_mark[mark])
+    if rows_by_mark[best_mark] < max(1, min_fraction * summary.n_known):
         return None
-    if len({*fitting.values()}) == len(fitting):  # one separator matches more rows than the other
-        return NumberFormat(most, unit)
+    is_tie = len(set(rows_by_mark.values())) < len(rows_by_mark)
+    if not is_tie:
+        return NumberFormat(best_mark, unit)
     if len(numbers) == 1 and re.search(r"\d[\s']\d", numbers[0]):
         return None  # this is a two-part identifier, such as the postcode "110 001"
     is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in numbers)
@@ -297,27 +333,37 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     - The result is None if the column is ambiguous. For example, the point in "$1.234" could be a
       decimal or a thousands separator, and "1,2" could be a list of two survey answers.
     """
-    if 2 * sum(n for p, n in summary.patterns.items() if _DURATION.fullmatch(p)) > summary.n_known:
+    n_durations = sum(n for pattern, n in summary.patterns.items() if _DURATION.fullmatch(pattern))
+    if 2 * n_durations > summary.n_known:
         return DURATION
     form = infer_number_format(summary, min_fraction=0.5)
     if form is None:
         return None
     numbers = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
     marked = [pattern for pattern in numbers if "." in pattern or "," in pattern]
-    others = [pattern for pattern in numbers if pattern not in marked]
     is_code = not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns)
     is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(numbers))
     if is_code or is_list:
         return None
     if form.decimal:
         return form
-    if all(len(_decimals_of(pattern, form.unit)) == 1 for pattern in marked):
-        return NumberFormat(".", form.unit)  # values like "1.5" and "2,5" are unambiguous
-    n_points = sum("." in pattern for pattern in marked)
-    if n_points and (n_points < len(marked) or (form.unit and not others)):
+    unmarked = [pattern for pattern in numbers if pattern not in marked]
+    return _guess_decimal(marked, unmarked, form.unit)
+
+
+def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberFormat | None:
+    """Choose a separator that the counts left open. ``marked`` patterns have a point or comma."""
+    if all(len(_decimals_of(pattern, unit)) == 1 for pattern in marked):
+        return NumberFormat(".", unit)  # values like "1.5" and "2,5" are unambiguous
+    n_with_point = sum("." in pattern for pattern in marked)
+    if not n_with_point:
+        return NumberFormat(".", unit)
+    mixes_marks = n_with_point < len(marked)
+    if mixes_marks or (unit and not unmarked):
         return None
-    is_grouped = n_points and others and not re.search("[09]{4}", " ".join(others))
-    return NumberFormat("," if is_grouped else ".", form.unit)
+    has_ungrouped_thousands = re.search("[09]{4}", " ".join(unmarked))
+    points_group_thousands = unmarked and not has_ungrouped_thousands
+    return NumberFormat("," if points_group_thousands else ".", unit)
 
 
 def count_numeric_rows(summary: TextSummary, form: NumberFormat) -> int:
@@ -344,7 +390,9 @@ def infer_time_format(summary: TextSummary, min_fraction: float = 1.0) -> str | 
     return best[0] if len(best) == 1 else ""
 
 
-def parse_numbers(text: Any, form: NumberFormat, is_strict: bool = False) -> NDArray[np.float64]:
+def parse_numbers(
+    text: pa.Array, form: NumberFormat, is_strict: bool = False
+) -> NDArray[np.float64]:
     """Parse an Arrow string array as numbers; values that cannot be parsed become NaN.
 
     Unless ``is_strict`` is set, an unambiguous value such as "0.5" is accepted even in a column
@@ -353,13 +401,13 @@ def parse_numbers(text: Any, form: NumberFormat, is_strict: bool = False) -> NDA
     if form == DURATION:
         return _read_durations(text)
     codes, patterns = _encode_patterns(text)
-    decimals = np.array([_decimal_of(pattern, form, is_strict) for pattern in patterns] + [""])
+    decimals = [_decimal_of(pattern, form, is_strict) for pattern in patterns]
     numbers = np.full(len(codes), np.nan)
-    for decimal in sorted({*decimals.tolist()} - {""}):
-        is_read = (decimals == decimal)[codes]
-        its_patterns = [p for p, its in zip(patterns, decimals, strict=False) if its == decimal]
+    for decimal in sorted(set(decimals) - {""}):
+        has_decimal = [mark == decimal for mark in decimals]
+        is_read = np.array([*has_decimal, False])[codes]  # nulls (code -1) select the final False
         part = text if is_read.all() else text.filter(is_read)
-        numbers[is_read] = _parse(part, its_patterns, decimal, form.unit)
+        numbers[is_read] = _parse(part, list(compress(patterns, has_decimal)), decimal, form.unit)
     return numbers
 
 
@@ -367,13 +415,13 @@ def _is_duration(text: str) -> bool:
     return bool(_DURATION.fullmatch(text) or _LOOSE_DURATION.fullmatch(text))
 
 
-def _read_durations(text: Any) -> NDArray[np.float64]:
+def _read_durations(text: pa.Array) -> NDArray[np.float64]:
     codes, values = _factorize(text)
-    seconds = np.array([*(parse_number(value, DURATION) for value in values), math.nan])
-    return seconds[codes]
+    seconds = [parse_number(value, DURATION) for value in values]
+    return np.array([*seconds, math.nan])[codes]  # nulls (code -1) select the final NaN
 
 
-def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
+def _parse(text: pa.Array, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
     """Convert an Arrow array of valid numeric strings to floats.
 
     ``patterns`` lists the digit patterns that occur in ``text``, such as "9,999.99". They show
@@ -385,7 +433,7 @@ def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[n
     if unit:
         text = compute.replace_substring(text, unit, "")
         patterns = [pattern.replace(unit, "") for pattern in patterns]
-    characters = {*"".join(patterns)}
+    characters = set("".join(patterns))
     for mark in sorted(characters - {*_KEPT, decimal, _MINUS}):
         text = compute.replace_substring(text, mark, "")
     for mark, plain in ((_MINUS, "-"), (decimal, ".")):
@@ -403,7 +451,9 @@ def parse_number(text: str, form: NumberFormat) -> float:
 
         with suppress(ValueError, OverflowError):
             return pd.Timedelta(re.sub("d(?![a-z])", "D", text)).total_seconds()
-    decimal = "" if len(text.encode()) > MAX_TEXT_BYTES else _decimal_of(text, form)
+    if len(text.encode()) > MAX_TEXT_BYTES:
+        return math.nan
+    decimal = _decimal_of(text, form)
     if not decimal:
         return math.nan
     plain = text.replace(form.unit, "").replace(_MINUS, "-")
@@ -415,17 +465,17 @@ def has_offset(text: str) -> bool:
     return _OFFSET.search(text) is not None
 
 
-def list_patterns(text: Any) -> list[str]:
+def list_patterns(text: pa.Array) -> list[str]:
     """Return the distinct digit patterns, such as "9,999.99", in an Arrow array of strings."""
-    return _encode_patterns(text)[1]
+    _, patterns = _encode_patterns(text)
+    return patterns
 
 
-def parse_times(text: Any, form: str, zone: str | None = None) -> Times:
+def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
     """Parse an Arrow string array as datetime64[us]; values that cannot be parsed become NaT.
 
     Times with a UTC offset are converted to ``zone``, which defaults to UTC.
     """
-    import pandas as pd
     import pyarrow as pa
     from pyarrow import compute
 
@@ -437,14 +487,21 @@ def parse_times(text: Any, form: str, zone: str | None = None) -> Times:
         text = compute.if_else(pa.array(fits), text, None)
     if form == ISO and not any(map(has_offset, fitting)):
         with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
-            quick: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
-            return quick
+            times: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
+            return times
+    return _parse_times_with_pandas(text, form, zone)
+
+
+def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Times:
+    """Parse each distinct value once. This is slower than Arrow, but takes any format."""
+    import pandas as pd
+
     codes, values = _factorize(text)
     texts = pd.Series([value.strip() for value in values], dtype=object)
     times = pd.to_datetime(texts, format=form, errors="coerce", utc=True)
     local = times.dt.tz_localize(None)
     if zone is not None:
-        is_absolute = np.array([*map(has_offset, values)], bool)
+        is_absolute = np.array(list(map(has_offset, values)), bool)
         local = local.mask(is_absolute, times.dt.tz_convert(zone).dt.tz_localize(None))
     parsed: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
     return parsed[codes]
@@ -457,16 +514,20 @@ def parse_time(text: str, form: str) -> datetime | None:
     """
     text = text.strip()
     parsed = {
-        each: _try_time_format(text, each)
-        for each, regex in _time_patterns().items()
+        candidate: _try_time_format(text, candidate)
+        for candidate, regex in _time_patterns().items()
         if regex.fullmatch(text)
     }
-    if known := parsed.get(ISO) or parsed.get(form):
-        return known
+    preferred = parsed.get(ISO) or parsed.get(form)
+    if preferred:
+        return preferred
     # Never swap day and month: "08/13/2024" is invalid in a column of dates like "13/08/2024".
-    contradicting = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH)
-    others = {time for each, time in parsed.items() if each.partition(" ")[0] != contradicting}
-    others.discard(None)
+    swapped_date = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH)
+    others = {
+        time
+        for candidate, time in parsed.items()
+        if time is not None and candidate.partition(" ")[0] != swapped_date
+    }
     return others.pop() if len(others) == 1 else None
 
 
@@ -478,13 +539,13 @@ def _try_time_format(text: str, form: str) -> datetime | None:
     return None
 
 
-def _factorize(text: Any) -> tuple[NDArray[np.intp], list[str]]:
+def _factorize(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
     """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
     codes, values = _dictionary_encode(text)
     return codes, values.to_pylist()
 
 
-def _dictionary_encode(text: Any) -> tuple[NDArray[np.intp], Any]:
+def _dictionary_encode(text: pa.Array) -> tuple[NDArray[np.intp], pa.Array]:
     encoded = text.dictionary_encode()
     if hasattr(encoded, "combine_chunks"):
         encoded = encoded.combine_chunks()
@@ -492,7 +553,7 @@ def _dictionary_encode(text: Any) -> tuple[NDArray[np.intp], Any]:
     return codes.astype(np.intp), encoded.dictionary
 
 
-def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
+def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
     """Replace the digits of each string by 9, and factorize the resulting patterns.
 
     Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
@@ -500,7 +561,8 @@ def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
     return _factorize(_replace_digits(text))
 
 
-def _replace_digits(text: Any) -> Any:
+def _replace_digits(text: pa.Array) -> pa.Array:
+    """Return the pattern of each string, by translating the bytes in Arrow's buffer."""
     import pyarrow as pa
     from pyarrow import compute
 
@@ -528,25 +590,31 @@ def _keep_leading_zeros(
     For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
     original bytes of all strings, and ``starts`` holds the offset of each string.
     """
-    at = starts[:-1]
+    # A cursor in each string moves past any sign and unit, and is dropped at the first digit.
+    cursors = starts[:-1]
     ends = starts[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
-        has_next = at + 1 < ends
-        at = at[has_next]
+        has_next = cursors + 1 < ends
+        cursors = cursors[has_next]
         ends = ends[has_next]
-        first = characters[at]
-        zeros = at[first == ord("0")]
-        patterns[zeros[_AFTER_ZERO[patterns[zeros + 1]]]] = ord("0")
-        is_before = _PATTERN_OF[first] != ord("9")
-        at = at[is_before] + 1
-        ends = ends[is_before]
+
+        current = characters[cursors]
+        zeros = cursors[current == ord("0")]
+        is_leading = _AFTER_ZERO[patterns[zeros + 1]]
+        patterns[zeros[is_leading]] = ord("0")
+
+        is_before_digits = _PATTERN_OF[current] != ord("9")
+        cursors = cursors[is_before_digits] + 1
+        ends = ends[is_before_digits]
 
 
 def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:
     """Choose the decimal separator for parsing a string, or return "" if it cannot be parsed."""
     decimals = _decimals_of(pattern, form.unit)
-    if form.decimal in decimals or (is_strict and form.decimal):
-        return form.decimal if form.decimal in decimals else ""
+    if form.decimal in decimals:
+        return form.decimal
+    if is_strict and form.decimal:
+        return ""
     is_certain = len(decimals) == 1 or "," not in pattern
     return decimals[0] if decimals and is_certain else ""
 
@@ -555,7 +623,8 @@ def _decimals_of(pattern: str, unit: str) -> list[str]:
     """Return the decimal separators ("." or "," or both) that make a string a valid number."""
     if unit:
         before, _, after = pattern.partition(unit)
-        if before.strip(f" +-{_MINUS}") and after.strip():
+        is_unit_inside_number = before.strip(f" +-{_MINUS}") and after.strip()
+        if is_unit_inside_number:
             return []
         pattern = before + after
     pattern = _AFTER_SIGN.sub(r"\1", pattern.replace(_MINUS, "-").strip())

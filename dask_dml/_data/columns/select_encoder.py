@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -70,6 +70,8 @@ _DOMINANT_FRACTION_FOR_TREES = 0.1
 # words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
 # option, such a column is either hashed or reported in a warning.
 _FREE_TEXT_FRACTION = 0.2
+# Values are "mostly distinct" if there are at least this many distinct ones for each row.
+_MOSTLY_DISTINCT = 0.8
 # Distinct integers are row numbers if there are at least this many, with at most this mean step.
 _MIN_ROW_NUMBERS = 1_000
 _MAX_ROW_NUMBER_STEP = 10
@@ -120,78 +122,112 @@ class EncoderChoice:
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
-    """Choose an encoder for each column of a table.
-
-    In a wide table, only the numeric columns with the most missing values get a missing-value
-    indicator.
-    """
-    choices = _relate_times([_choose(name, table, options) for name in table.columns], table)
+    """Choose an encoder for each column of a table."""
+    choices = [_choose(name, table, options) for name in table.columns]
+    choices = _relate_times(choices, table)
     choices = _drop_row_numbers(choices, table)
-    marked = {
-        each.column: table.numbers(each.column, each.encoder.form).n_finite
-        for each in choices
-        if isinstance(each.encoder, NumberEncoder)
-        if each.encoder.has_missing and not (each.encoder.categories or each.encoder.edges)
-    }
-    unmarked = {*sorted(marked, key=marked.__getitem__)[_MAX_MISSING_INDICATORS:]}
-    limited = []
-    for each in choices:
-        if each.column in unmarked and isinstance(each.encoder, NumberEncoder):
-            encoder = replace(each.encoder, has_missing=False)
-            each = EncoderChoice(each.column, encoder, f"{each.reason}, which have no feature")
-        limited.append(each)
-    return limited
+    return _limit_missing_indicators(choices, table)
+
+
+def _limit_missing_indicators(
+    choices: list[EncoderChoice], table: TableSummary
+) -> list[EncoderChoice]:
+    """Leave a missing-value indicator only to the numeric columns with the most missing values."""
+    # A column with categories or bins has codes anyway, so its indicator costs nothing.
+    candidates = []
+    for choice in choices:
+        encoder = choice.encoder
+        if not isinstance(encoder, NumberEncoder):
+            continue
+        if encoder.has_missing and not (encoder.categories or encoder.edges):
+            candidates.append(encoder)
+    candidates.sort(key=lambda encoder: table.numbers(encoder.column, encoder.form).n_finite)
+
+    by_column = {choice.column: choice for choice in choices}
+    for encoder in candidates[_MAX_MISSING_INDICATORS:]:
+        name = encoder.column
+        reason = f"{by_column[name].reason}, which have no feature"
+        by_column[name] = EncoderChoice(name, replace(encoder, has_missing=False), reason)
+    return list(by_column.values())
+
+
+def _leave_out(name: str, reason: str) -> EncoderChoice:
+    return EncoderChoice(name, encoder=None, reason=reason)
 
 
 def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Try to read a column as times, then as numbers, and otherwise as categories."""
     column = table.columns[name]
     n_known = table.n_rows - column.n_missing
     if n_known == column.n_infinite:
-        return EncoderChoice(name, None, f"no row has a {'finite ' if n_known else ''}value")
-    n_marks = column.text.patterns.total() - column.text.known.total()
-    n_given = n_known - n_marks - column.n_infinite
+        return _leave_out(name, "no row has a finite value" if n_known else "no row has a value")
+    n_marked_missing = column.text.patterns.total() - column.text.known.total()
+    n_given = n_known - n_marked_missing - column.n_infinite
+
     time_form = _select_time_format(column)
     times = table.times(name, time_form)
-    unread = _describe_unparsed(column, table.n_rows, n_given, times.days.n_finite, time_form)
+    unread = _describe_unparsed(
+        column, time_form, n_rows=table.n_rows, n_given=n_given, n_read=times.days.n_finite
+    )
     if unread is not None:
-        return _choose_time(name, column, table.n_rows, times, time_form, unread, options)
-    if 2 * column.text.times.total() > n_given and len(column.categories) > _FEW_NUMBERS:
-        dates = (x for x in column.text.examples.values() if parse_text.parse_time(x, ISO) is None)
-        example = next(dates, next(iter(column.categories.most_common(1))))
-        reason = (
-            f"dates like {example!r} have mixed formats, or the order of day and month is "
-            "ambiguous; convert them with pandas.to_datetime(..., format=...)"
-        )
-        return EncoderChoice(name, None, reason)
-    form = parse_text.guess_number_format(column.text) or ANY_FORM
-    form = parse_text.DURATION if column.type == "durations" else form
+        return _choose_time(name, table, options, times=times, form=time_form, unread=unread)
+    is_mostly_dates = 2 * column.text.times.total() > n_given
+    if is_mostly_dates and len(column.categories) > _FEW_NUMBERS:
+        return _leave_out(name, _describe_ambiguous_dates(column))
+
+    if column.type == "durations":
+        form = parse_text.DURATION
+    else:
+        form = parse_text.guess_number_format(column.text) or ANY_FORM
     numbers = table.numbers(name, form)
-    unread = _describe_unparsed(column, table.n_rows, n_given, numbers.n_finite, form)
+    unread = _describe_unparsed(
+        column, form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
+    )
     if unread is not None and numbers.minimum < numbers.maximum and not _has_long_digits(column):
-        return _choose_number(name, table, numbers, form, unread, options)
+        return _choose_number(name, table, options, numbers=numbers, form=form, unread=unread)
+
     return _choose_categories(name, column, table.n_rows, options)
 
 
+def _describe_ambiguous_dates(column: ColumnSummary) -> str:
+    (most_common,) = column.categories.most_common(1)
+    examples = column.text.examples.values()
+    ambiguous = (text for text in examples if parse_text.parse_time(text, ISO) is None)
+    example = next(ambiguous, most_common)
+    return (
+        f"dates like {example!r} have mixed formats, or the order of day and month is "
+        "ambiguous; convert them with pandas.to_datetime(..., format=...)"
+    )
+
+
 def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
-    """Leave out the columns that number the rows, unless they are floats or count time."""
-    times = [each.encoder for each in choices if isinstance(each.encoder, TimeEncoder)]
-    kept = []
+    times = [choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)]
+    adapted = []
     for choice in choices:
         encoder = choice.encoder
-        if isinstance(encoder, NumberEncoder) and resembles_row_numbers(encoder, table):
-            column = table.columns[choice.column]
-            # A missing value makes pandas store integer ids as floats.
-            is_float = column.type in ("float", "single") and not column.n_missing
-            sample = table.sampled(choice.column, encoder.form)
-            all_days = (table.sampled_days(each.column, each.form) for each in times)
-            has_id_name = _ROW_NUMBER_NAME.fullmatch(choice.column)
-            is_counter = not has_id_name and any(counts_time(sample, days) for days in all_days)
-            if not (is_float or is_counter):
-                first = table.numbers(choice.column, encoder.form).minimum
-                reason = f"an id: every row has its own integer, such as {first:.0f}"
-                choice = EncoderChoice(choice.column, None, reason)
-        kept.append(choice)
-    return kept
+        if isinstance(encoder, NumberEncoder) and _is_row_number(encoder, table, times):
+            first = table.numbers(choice.column, encoder.form).minimum
+            reason = f"an id: every row has its own integer, such as {first:.0f}"
+            choice = _leave_out(choice.column, reason)
+        adapted.append(choice)
+    return adapted
+
+
+def _is_row_number(
+    encoder: NumberEncoder, table: TableSummary, times: Sequence[TimeEncoder]
+) -> bool:
+    """Whether a column numbers the rows. Floats and counters of time are taken to be features."""
+    if not resembles_row_numbers(encoder, table):
+        return False
+    column = table.columns[encoder.column]
+    # A missing value makes pandas store integer ids as floats.
+    if column.type in ("float", "single") and not column.n_missing:
+        return False
+    if _ROW_NUMBER_NAME.fullmatch(encoder.column):
+        return True
+    sample = table.sampled(encoder.column, encoder.form)
+    all_days = (table.sampled_days(time.column, time.form) for time in times)
+    return not any(counts_time(sample, days) for days in all_days)
 
 
 def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
@@ -220,15 +256,18 @@ def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
     differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(values)
     if len(values) < _MIN_COUNTER_VALUES or differs_at_equal_times:
         return False
-    errors = numbers - np.polynomial.Polynomial.fit(days, numbers, deg=1)(days)
-    return bool(np.abs(errors).max() <= _COUNTER_TOLERANCE * np.diff(values).min())
+    line = np.polynomial.Polynomial.fit(days, numbers, deg=1)
+    step = np.diff(values).min()
+    return bool(np.abs(numbers - line(days)).max() <= _COUNTER_TOLERANCE * step)
 
 
 def _has_long_digits(column: ColumnSummary) -> bool:
     """Whether most of a column's text is integers that a float would round, and so are ids."""
-    patterns = column.text.patterns.items()
-    digits = ((pattern.removeprefix("-"), n_rows) for pattern, n_rows in patterns)
-    n_long = sum(n for text, n in digits if text.isdecimal() and len(text) > sys.float_info.dig)
+    n_long = 0
+    for pattern, n_rows in column.text.patterns.items():
+        digits = pattern.removeprefix("-")
+        if digits.isdecimal() and len(digits) > sys.float_info.dig:
+            n_long += n_rows
     return n_long > 0 and 2 * n_long > column.text.n_known
 
 
@@ -238,15 +277,15 @@ def _select_time_format(column: ColumnSummary) -> str:
     The result is ISO 8601 if the column is not text, and also if several formats tie, since the
     order of day and month is then ambiguous.
     """
-    times = column.text.times
-    counts = {form: sum(times[each] for each in {form, ISO}) for form, n in times.items() if n}
+    text = column.text
+    counts = {form: text.count_times(form) for form, n_rows in text.times.items() if n_rows}
     most = max(counts.values(), default=0)
     best = [form for form, n in counts.items() if n == most]
     return best[0] if len(best) == 1 else ISO
 
 
 def _describe_unparsed(
-    column: ColumnSummary, n_rows: int, n_given: int, n_read: int, form: str | NumberFormat
+    column: ColumnSummary, form: str | NumberFormat, *, n_rows: int, n_given: int, n_read: int
 ) -> str | None:
     """Return a warning message about the values that cannot be parsed in the format ``form``.
 
@@ -258,65 +297,75 @@ def _describe_unparsed(
         return None
     if n_read >= n_given:
         return ""
+
     categories = column.categories
     stripped = compute.utf8_trim_whitespace(categories.names)
-    is_given = ~np.asarray(compute.is_in(stripped, as_text([*MISSING_MARKS])))
+    is_given = ~np.asarray(compute.is_in(stripped, as_text(list(MISSING_MARKS))))
     text = categories.names.filter(is_given)
     if isinstance(form, NumberFormat):
         is_unread = ~np.isfinite(parse_text.parse_numbers(text, form))
     else:
         is_unread = np.isnat(parse_text.parse_times(text, form))
     unread = text.filter(is_unread)
+
     # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
     # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
     n_distinct = len(text) if categories.n_counted >= n_read else _FEW_TEXTS + len(text)
-    if n_read < NEARLY_ALL * n_given and len(unread) > (1.0 - NEARLY_ALL) * n_distinct:
+    do_many_rows_fail = n_read < NEARLY_ALL * n_given
+    do_many_values_fail = len(unread) > (1.0 - NEARLY_ALL) * n_distinct
+    if do_many_rows_fail and do_many_values_fail:
         return None
+
     counts = categories.counts[is_given][is_unread]
-    example = compute.min(unread.filter(counts == counts.max(initial=0))).as_py() or ""
+    most_frequent = unread.filter(counts == counts.max(initial=0))
+    example = compute.min(most_frequent).as_py() or ""
     n_values = 0 if categories.n_uncounted else len(unread)
     return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
 
 
 def _reason(first: str, others: Mapping[str, int]) -> str:
     """Join ``first`` and the non-zero counts in ``others``, as in "5 categories; 12 missing"."""
-    return "; ".join([first, *(f"{n:,} {what}" for what, n in others.items() if n)])
+    counts = [f"{count:,} {what}" for what, count in others.items() if count]
+    return "; ".join([first, *counts])
 
 
 def _choose_time(
     name: str,
-    column: ColumnSummary,
-    n_rows: int,
+    table: TableSummary,
+    options: EncoderOptions,
+    *,
     times: Calendar,
     form: str,
     unread: str,
-    options: EncoderOptions,
 ) -> EncoderChoice:
     days = times.days
     is_plain = options.for_trees
-    n_missing = n_rows - days.n_finite
+    n_missing = table.n_rows - days.n_finite
     first = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
-        return EncoderChoice(name, None, f"always {first}")
-    parts = times.varying_parts
-    center = np.floor(days.minimum) if is_plain else days.mean
+        return _leave_out(name, f"always {first}")
+
     periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
-    has_day_part = is_plain and training.repeats(DAY_OF_MONTH)
+    parts = times.varying_parts
+    slopes = training.choose_slopes(parts, has_periods=bool(periods))
+    if not (is_plain and training.repeats(DAY_OF_MONTH)):
+        parts.pop(DAY_OF_MONTH, None)
     encoder = TimeEncoder(
-        name,
-        column.zone,
-        first,
-        center,
-        days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
-        {part: values for part, values in parts.items() if part != DAY_OF_MONTH or has_day_part},
-        n_missing > 0,
-        form,
-        is_plain,
-        periods,
-        slopes=training.choose_slopes(parts, bool(periods)),
+        column=name,
+        zone=table.columns[name].zone,
+        first=first,
+        center=np.floor(days.minimum) if is_plain else days.mean,
+        scale=days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
+        parts=parts,
+        has_missing=n_missing > 0,
+        form=form,
+        is_plain=is_plain,
+        periods=periods,
+        slopes=slopes,
         training=None if is_plain else training,
     )
+
     last = np.datetime64(int(np.floor(days.maximum)), "D")
     reason = f"times from {first} to {last}"
     if periods:
@@ -326,6 +375,12 @@ def _choose_time(
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
 
+class _TimeColumn(NamedTuple):
+    encoder: TimeEncoder
+    training: TrainingPeriod
+    n_missing: int
+
+
 def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
     """Encode each datetime column that is correlated with another as the difference of the two.
 
@@ -333,41 +388,44 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
     date ranges. The column with the fewest missing values serves as the reference, and keeps all
     its calendar features. In a tie, the column with the shortest date range is the reference.
     """
-    by_column = {each.column: each for each in choices}
     times = [
-        (
-            table.columns[each.column].n_missing,
-            candidate.training.n_days,
-            j,
-            candidate,
-            candidate.training,
-        )
-        for j, each in enumerate(choices)
-        if isinstance(candidate := each.encoder, TimeEncoder) and candidate.training
+        _TimeColumn(choice.encoder, choice.encoder.training, table.columns[choice.column].n_missing)
+        for choice in choices
+        if isinstance(choice.encoder, TimeEncoder) and choice.encoder.training
     ]
     if len(times) < 2:
         return choices
-    starts: dict[str, NDArray[np.float64]] = {}
-    for *_, encoder, training in sorted(times):
-        name = encoder.column
-        days = table.sampled_days(encoder.column, encoder.form)
-        start = next((each for each in starts if _advance_together(starts[each], days)), None)
+    times.sort(key=lambda time: (time.n_missing, time.training.n_days))
+
+    by_column = {choice.column: choice for choice in choices}
+    references: dict[str, Days] = {}
+    for time in times:
+        name = time.encoder.column
+        days = table.sampled_days(name, time.encoder.form)
+        related = (other for other in references if _advance_together(references[other], days))
+        start = next(related, None)
         if start is None:
-            starts[name] = days
-            continue
-        lengths = days - starts[start]
-        center = float(np.nanmean(lengths))
-        scale = float(np.nanstd(lengths))
-        encoder = replace(
-            encoder,
-            parts=training.choose_cycles(encoder.parts),
-            periods=(),
-            slopes=(),
-            interval=encoders.Interval(start, center, scale if scale > _SECOND else 1.0),
-        )
-        reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
-        by_column[name] = replace(by_column[name], encoder=encoder, reason=reason)
-    return [*by_column.values()]
+            references[name] = days
+        else:
+            by_column[name] = _as_interval(by_column[name], time, start, days - references[start])
+    return list(by_column.values())
+
+
+def _as_interval(
+    choice: EncoderChoice, time: _TimeColumn, start: str, lengths: Days
+) -> EncoderChoice:
+    """Encode a column by the days since the column ``start``, of which ``lengths`` is a sample."""
+    center = float(np.nanmean(lengths))
+    scale = float(np.nanstd(lengths))
+    encoder = replace(
+        time.encoder,
+        parts=time.training.choose_cycles(time.encoder.parts),
+        periods=(),
+        slopes=(),
+        interval=encoders.Interval(start, center, scale if scale > _SECOND else 1.0),
+    )
+    reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
+    return replace(choice, encoder=encoder, reason=reason)
 
 
 def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
@@ -376,7 +434,8 @@ def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -
     We use the rank correlation because it is robust to placeholder dates such as 9999-12-31.
     """
     both = pd.DataFrame({"first": first, "second": second}).dropna()
-    return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _MIN_CORRELATION)
+    correlation = both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1]
+    return bool(correlation > _MIN_CORRELATION)
 
 
 def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list[int]:
@@ -388,47 +447,52 @@ def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list
     n_days = int(np.floor(days.maximum) - np.floor(days.minimum)) + 1
     max_periods = min(_MAX_PERIODS, days.n_finite // (_BIN_ROWS_FACTOR * options.min_frequency))
     periods = range(0, n_days, math.ceil(n_days / max(max_periods, 1)))
-    return [*periods] if len(periods) > 1 else []
+    return list(periods) if len(periods) > 1 else []
 
 
 def _choose_number(
     name: str,
     table: TableSummary,
+    options: EncoderOptions,
+    *,
     numbers: ColumnStatistics,
     form: NumberFormat,
     unread: str,
-    options: EncoderOptions,
 ) -> EncoderChoice:
     column = table.columns[name]
-    sample = table.sampled(name, form)
-    sample = sample[np.isfinite(sample)]
     n_missing = table.n_rows - numbers.n_finite
     n_text = n_missing - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
+    infinite = "infinite" if options.for_trees else "infinite count as missing"
     others = {
         "missing": column.n_missing,
-        f"infinite{'' if options.for_trees else ' count as missing'}": column.n_infinite,
+        infinite: column.n_infinite,
         "non-numeric values count as missing": n_text,
     }
     if options.for_trees:
         plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
         return EncoderChoice(name, plain, _reason(reason, others), unread)
+
     counts = _count_numbers(column, numbers.n_finite, form)
-    common = [x for x, n in sorted(counts.items()) if n >= options.min_frequency]
-    categories = common if len(counts) > 2 or options.interactions else []
+    categories = []
+    if len(counts) > 2 or options.interactions:
+        categories = [value for value in sorted(counts) if counts[value] >= options.min_frequency]
+    sample = table.sampled(name, form)
+    sample = sample[np.isfinite(sample)]
     edges = _compute_quantile_edges(sample, options) if options.splines and not categories else []
     is_skewed = not counts and abs(_skewness(sample)) > _SKEWNESS
     logarithm = _logarithm(sample) if is_skewed else None
     encoder = NumberEncoder(
-        name,
-        numbers.mean,
-        numbers.deviation,
-        logarithm,
-        n_missing > 0,
-        categories,
-        form,
+        column=name,
+        center=numbers.mean,
+        scale=numbers.deviation,
+        logarithm=logarithm,
+        has_missing=n_missing > 0,
+        categories=categories,
+        form=form,
         edges=edges,
     )
+
     if categories:
         reason += f"; {len(categories)} of them are also categories"
     if edges:
@@ -442,7 +506,8 @@ def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
     """Return a bin index for each ordered category, so that the bins have similar total counts."""
     middles = np.cumsum(counts) - counts / 2
     bins = np.floor(middles * (n_bins / counts.sum()))
-    return np.unique(bins, return_inverse=True)[1]
+    _, consecutive_bins = np.unique(bins, return_inverse=True)
+    return consecutive_bins
 
 
 def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions) -> list[float]:
@@ -452,7 +517,8 @@ def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions
     bins = assign_to_bins(counts, max(n_bins, 1))
     edges = values[1:][np.diff(bins) > 0]
     if len(edges) > 1:
-        edges = np.unique(np.round(edges, 2 - math.floor(math.log10(edges[-1] - edges[0]))))
+        n_decimals = 2 - math.floor(math.log10(edges[-1] - edges[0]))
+        edges = np.unique(np.round(edges, n_decimals))
     return [float(edge) for edge in edges if edge > values[0]]
 
 
@@ -462,7 +528,7 @@ def _count_numbers(column: ColumnSummary, n_numbers: int, form: NumberFormat) ->
     is_complete = names.n_counted + sum(column.number_counts.values()) >= n_numbers
     if not is_complete or len(names) + len(column.number_counts) > _FEW_TEXTS:
         return {}
-    counts = Counter[float]()
+    counts: Counter[float] = Counter()
     for number, n in column.number_counts.items():
         counts[float(category_name(number))] += n
     for number, n in zip(read_floats(names.names.to_pylist(), form), names.counts, strict=True):
@@ -475,8 +541,8 @@ def _logarithm(sample: NDArray[np.float64]) -> encoders.Logarithm:
     """Fit a `Logarithm` transform to a sample, which must not be constant."""
     origin = float(np.median(sample))
     spread = float(np.median(np.abs(sample[sample != origin] - origin)))
-    changed = encoders.Logarithm(origin, spread)(sample)
-    return encoders.Logarithm(origin, spread, float(changed.mean()), float(changed.std()))
+    transformed = encoders.Logarithm(origin, spread)(sample)
+    return encoders.Logarithm(origin, spread, float(transformed.mean()), float(transformed.std()))
 
 
 def _skewness(sample: NDArray[np.float64]) -> float:
@@ -493,9 +559,10 @@ def _sort_categories(names: list[str]) -> list[str]:
     """Put numeric categories first, in numeric order, and then text."""
     text = pa.array(names, pa.large_string())
     candidates = text.filter(parse_text.may_parse(text)).to_pylist()
-    numbers = zip(read_floats(candidates).tolist(), candidates, strict=True)
-    numeric = [name for _, name in sorted(pair for pair in numbers if not math.isnan(pair[0]))]
-    return [*numeric, *sorted({*names}.difference(numeric))]
+    parsed = zip(read_floats(candidates).tolist(), candidates, strict=True)
+    by_value = sorted((value, name) for value, name in parsed if not math.isnan(value))
+    numeric = [name for _, name in by_value]
+    return numeric + sorted(set(names).difference(numeric))
 
 
 def _choose_categories(
@@ -507,51 +574,64 @@ def _choose_categories(
     common = counts.most_common(options.max_categories)
     example = next(iter(common), "")
     if counts.n_distinct == 1 and not n_missing:
-        return EncoderChoice(name, None, f"always {example!r}")
+        return _leave_out(name, f"always {example!r}")
+
     # Values that are literally "other" or "missing" get no category of their own. They share the
     # categories of those names that the encoder uses for rare and for missing values.
-    kept = [
-        each
-        for each, n in common.items()
-        if n >= options.min_frequency and each not in (OTHER, MISSING)
-    ]
-    n_other = n_known - sum(common[each] for each in kept)
-    has_words = _count_rare_words(counts, kept) >= _FREE_TEXT_WORDS
-    n_rare = counts.n_distinct - len(kept)
-    are_distinct = n_rare >= 0.8 * n_other
-    has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT_FRACTION * n_known
-    if options.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
-        return EncoderChoice(
-            name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
-        )
-    do_rare_repeat = n_rare < _NEARLY_UNIQUE * n_other
-    is_covered = n_known - n_other >= _MIN_COVERAGE * n_known
+    frequent = {
+        category: count
+        for category, count in common.items()
+        if count >= options.min_frequency and category not in (OTHER, MISSING)
+    }
+    n_rare_values = counts.n_distinct - len(frequent)
+    n_rare_rows = n_known - sum(frequent.values())
+
+    # Is it free text?
+    has_words = _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
+    are_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
+    has_free_text = has_words and are_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
+    is_mostly_words = has_words and 2 * n_rare_rows > n_known
+    if options.text == "hash" and (has_free_text or is_mostly_words):
+        encoder = encoders.WordEncoder(name, _HASHED_WIDTH)
+        return EncoderChoice(name, encoder, "free text, as hashed words")
+
+    # Do its values repeat enough to learn from?
+    do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
+    is_covered = n_known - n_rare_rows >= _MIN_COVERAGE * n_known
     if not (is_covered or do_rare_repeat or column.is_categorical):
-        id_reason = f"an id: nearly every row has its own value, such as {example!r}"
-        text_reason = "free text; text='hash' turns its words into features"
-        return EncoderChoice(name, None, text_reason if has_words else id_reason)
-    unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
-    unread = f"{unread}; text='hash' turns them into features" if has_free_text else ""
-    n_usable_rare = n_rare if do_rare_repeat else 0
-    has_many = len(kept) + n_usable_rare > _MANY_CATEGORIES
-    is_mostly_rare = n_usable_rare >= _MANY_RARE and n_other >= _RARE_FRACTION * n_known
-    frequent = {each: common[each] for each in kept}
+        if has_words:
+            return _leave_out(name, "free text; text='hash' turns its words into features")
+        return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
+
+    # Are one-hot features enough?
+    n_usable_rare = n_rare_values if do_rare_repeat else 0
+    has_many = len(frequent) + n_usable_rare > _MANY_CATEGORIES
+    is_mostly_rare = n_usable_rare >= _MANY_RARE and n_rare_rows >= _RARE_FRACTION * n_known
     if has_many or is_mostly_rare or not is_covered:
-        choice = _choose_high_cardinality(name, column, n_known, frequent, options)
+        choice = _choose_high_cardinality(name, column, n_known, frequent, options=options)
     else:
         choice = _choose_one_hot(name, column, n_known, frequent)
+
     reason = _reason(choice.reason, {"missing": n_missing})
     if counts.n_uncounted:
         reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
-    return replace(choice, reason=reason, unread=unread or choice.unread)
+    unread = choice.unread
+    if has_free_text:
+        unread = (
+            f"{n_rare_rows:,} of {n_rows:,} rows have free text, whose words are not used; "
+            "text='hash' turns them into features"
+        )
+    return replace(choice, reason=reason, unread=unread)
 
 
 def _make_one_hot(
     name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
 ) -> encoders.CategoryEncoder:
-    has_other = sum(frequent.values()) < n_known
     return encoders.CategoryEncoder(
-        name, _sort_categories([*frequent]), has_other, column.n_missing > 0
+        column=name,
+        categories=_sort_categories(list(frequent)),
+        has_other=sum(frequent.values()) < n_known,
+        has_missing=column.n_missing > 0,
     )
 
 
@@ -576,19 +656,17 @@ def _choose_high_cardinality(
     has_target = counts.target is not None and counts.target.matrix.nnz > 0
     n_candidates = len(frequent)
     if has_target and options.adapts_frequency:
-        if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
-            min_rows = _DOMINANT_FRACTION_FOR_TREES * n_known
-        else:  # A feature for fewer rows than the smoothing would fit more noise than effect.
-            min_rows = min(_DOMINANT_FRACTION * n_known, high_cardinality.measure_smoothing(counts))
-        frequent = {each: n_rows for each, n_rows in frequent.items() if n_rows >= min_rows}
+        min_rows = _adapt_min_frequency(counts, n_known, options)
+        frequent = {category: count for category, count in frequent.items() if count >= min_rows}
     if sum(frequent.values()) == n_known:
         return _choose_one_hot(name, column, n_known, frequent)
+
     # Next to a category's own coefficient, its cross-fitted mean would only tell the folds apart.
-    excluded = [] if options.for_trees else [*frequent]
+    excluded = [] if options.for_trees else list(frequent)
     means = None
     if has_target:
         means, names = high_cardinality.fit_target_means(name, counts, excluded, options.for_trees)
-        table = means.tabulate([None])
+        table = means.tabulate(folds=[None])
     else:
         table, names = high_cardinality.fit_frequencies(name, counts, excluded, options.for_trees)
     needs_codes = bool(frequent) or (column.n_missing > 0 and not options.for_trees)
@@ -598,6 +676,7 @@ def _choose_high_cardinality(
         table=table,
         frequent=_make_one_hot(name, column, n_known, frequent) if needs_codes else None,
     )
+
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
     unread = ""
@@ -610,6 +689,14 @@ def _choose_high_cardinality(
         reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
     return EncoderChoice(name, encoder, reason, unread, table_names=names, target_means=means)
+
+
+def _adapt_min_frequency(counts: CategoryCounts, n_known: int, options: EncoderOptions) -> float:
+    """Return how many rows a category needs for a one-hot feature next to the target means."""
+    if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
+        return _DOMINANT_FRACTION_FOR_TREES * n_known
+    # A feature for fewer rows than the smoothing would fit more noise than effect.
+    return min(_DOMINANT_FRACTION * n_known, high_cardinality.measure_smoothing(counts))
 
 
 def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:

@@ -108,13 +108,12 @@ class SampledCells(NamedTuple):
 
     def merge(self, other: SampledCells, new_positions: _NewPositions) -> SampledCells:
         """Join the cells of two samples, without the rows that leave the joined sample."""
-        if not len(self.rows) + len(other.rows):
+        if len(self.rows) == 0 and len(other.rows) == 0:
             return self
         rows = np.concatenate([new_positions.first[self.rows], new_positions.second[other.rows]])
         stays = rows >= 0
-        return SampledCells(
-            rows[stays], pa.concat_arrays([self.values, other.values]).filter(stays)
-        )
+        values = pa.concat_arrays([self.values, other.values])
+        return SampledCells(rows[stays], values.filter(stays))
 
 
 class _NewPositions(NamedTuple):
@@ -198,7 +197,7 @@ class ColumnSummary:
         """The counts of the names and of the numbers together."""
         if not self.number_counts:
             return self.name_counts
-        named = Counter[str]()
+        named: Counter[str] = Counter()
         for number, n_rows in self.number_counts.items():
             named[category_name(number)] += n_rows
         return self.name_counts + CategoryCounts.of_mapping(named)
@@ -250,7 +249,9 @@ class TableSummary:
         kept = draw_rows(ranks, len(self.names), self.options)
         positions = np.full(len(ranks), -1)
         positions[kept] = np.arange(len(kept))
-        new_positions = _NewPositions(*np.split(positions, [len(self.ranks)]))
+        n_first = len(self.ranks)
+        new_positions = _NewPositions(first=positions[:n_first], second=positions[n_first:])
+
         non_numeric = {
             name: self._get_non_numeric(name).merge(other._get_non_numeric(name), new_positions)
             for name in {**self.non_numeric, **other.non_numeric}
@@ -259,6 +260,7 @@ class TableSummary:
         types = self.types.copy()
         for j in np.flatnonzero(types != other.types):
             types[j] = join_types(types[j], other.types[j])
+
         sampled_rows = None
         if self.sampled_rows is not None and other.sampled_rows is not None:
             sampled_rows = pd.concat([self.sampled_rows, other.sampled_rows]).iloc[kept]
@@ -292,9 +294,10 @@ class TableSummary:
         statistics = self.numeric.statistics.split()
         columns = {}
         for j, name in enumerate(self.names):
-            own = self._get_non_numeric(name)
+            non_numeric = self._get_non_numeric(name)
             index = self._numeric_indices.get(name)
             has_unique_numbers = index is None or bool(self.numeric.is_id_like[index])
+            has_unique_names = non_numeric.categories.n_counted == len(non_numeric.categories)
             number_counts = {}
             if index is not None and name not in self.options.counted:
                 number_counts = self.numeric.get_counts(index)
@@ -302,12 +305,12 @@ class TableSummary:
                 type=self.types[j],
                 n_missing=int(self.n_missing[j]),
                 numbers=_NO_ROWS if index is None else statistics[index],
-                times=own.times,
-                zone=own.zone,
-                is_id_like=has_unique_numbers and own.categories.n_counted == len(own.categories),
-                is_categorical=own.is_categorical,
-                text=own.text,
-                name_counts=own.categories,
+                times=non_numeric.times,
+                zone=non_numeric.zone,
+                is_id_like=has_unique_numbers and has_unique_names,
+                is_categorical=non_numeric.is_categorical,
+                text=non_numeric.text,
+                name_counts=non_numeric.categories,
                 number_counts=number_counts,
             )
         return columns
@@ -335,14 +338,15 @@ class TableSummary:
     def times(self, name: str, form: str) -> Calendar:
         """Return a column's datetime statistics, parsing any text as ``form`` or as ISO 8601."""
         column = self.columns[name]
-        n_in_text = sum(column.text.times[each] for each in {form, ISO})
+        n_in_text = column.text.count_times(form)
         if not n_in_text:
             return column.times
         # The random sample may lack the earliest and the latest time, so we add them. Otherwise
         # some training rows would later be treated as outside the training data's date range.
-        ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
+        ends = column.text.ends.get(form, []) + column.text.ends.get(ISO, [])
+        end_texts = pd.Series([text for _, text in ends])
+        extremes = Calendar.of_times(read_times(end_texts, column.zone, form))
         sampled = Calendar.of_times(self._read_sampled_times(name, form))
-        extremes = Calendar.of_times(read_times(pd.Series(ends), column.zone, form))
         whole = sampled + extremes + column.times
         days = sampled.days.with_weight(column.times.days.n_finite + n_in_text)
         days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
@@ -353,18 +357,20 @@ class TableSummary:
         return as_days(self._read_sampled_times(name, form))
 
     def _read_sampled_times(self, name: str, form: str) -> Times:
-        own = self._get_non_numeric(name)
+        non_numeric = self._get_non_numeric(name)
         times: Times = np.full(len(self.ranks), "NaT", "M8[us]")
-        times[own.sampled_times.rows] = own.sampled_times.values.to_numpy(zero_copy_only=False)
-        rows, text = own.sampled_text
+        rows, values = non_numeric.sampled_times
+        times[rows] = values.to_numpy(zero_copy_only=False)
+        rows, text = non_numeric.sampled_text
         if len(rows):
-            times[rows] = read_times(text.to_pandas(), own.zone, form)
+            times[rows] = read_times(text.to_pandas(), non_numeric.zone, form)
         return times
 
 
 def join_targets(targets: Sequence[NDArray[np.generic]]) -> NDArray[np.generic]:
     """Concatenate targets, without the empty ones, which may have any dtype."""
-    return np.concatenate([*filter(len, targets)] or targets)
+    non_empty = [target for target in targets if len(target)]
+    return np.concatenate(non_empty or targets)
 
 
 def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> int:
@@ -398,7 +404,8 @@ def draw_rows(
 ) -> NDArray[np.intp]:
     """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
     min_rows = _MIN_SAMPLE_ROWS if options.needs_quantiles else 1
-    n_sampled = min(max(_SAMPLE_VALUES // max(n_columns, 1), min_rows), _MAX_SAMPLE_ROWS)
+    n_fitting = _SAMPLE_VALUES // max(n_columns, 1)
+    n_sampled = min(max(n_fitting, min_rows), _MAX_SAMPLE_ROWS)
     return choose_rows(ranks, n_sampled)
 
 

@@ -7,11 +7,11 @@ reduction as they are, until they make a *batch* that is worth that cost.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, groupby, pairwise
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 import pandas as pd
@@ -54,7 +54,16 @@ from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
 
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+# ``summarize(partition, number, y=...)`` returns a summary that can be added to the next one.
+Summarizer: TypeAlias = Callable[..., Any]
+
 _BATCH_BYTES = 2**24
+_CELL_BYTES = 8
+# A partition without a usable index gets a range of this many row ids.
+_IDS_PER_PARTITION = 2**40
 _DEFAULT_OPTIONS = SummaryOptions()
 
 
@@ -72,7 +81,9 @@ def summarize_table(
     return summary
 
 
-def sum_partitions(summarize: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
+def sum_partitions(
+    summarize: Summarizer, frame: dd.DataFrame, y: Any = None, is_local: bool = False
+) -> Any:
     """Call ``summarize(partition, index, y=...)`` on every partition, and `finish` their sum."""
     summarize = sent_once_if_large(summarize)
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
@@ -145,14 +156,14 @@ class PartialSummary:
         total = self.done
         for _, batch in groupby(self.waiting, self._describe_types):
             release_arrow_memory()
-            summary = _summarize_batch([*batch], self.options)
+            summary = _summarize_batch(list(batch), self.options)
             total = summary if total is None else total + summary
         assert total is not None
         return total
 
     def _describe_types(self, part: _WaitingPartition) -> list[object]:
         """Return a key that is equal for partitions which `_concatenate` can join without loss."""
-        types = [*part.dtypes]
+        types = list(part.dtypes)
         for j, dtype in enumerate(part.dtypes):
             if type(dtype) is pd.CategoricalDtype:
                 types[j] = f"categories of {dtype.categories.dtype}"
@@ -160,7 +171,8 @@ class PartialSummary:
                 types[j] = f"objects of {type_of(part.frame.iloc[:, j])}"
             elif type(dtype) is np.dtypes.Int64DType and not self.options.counted:
                 types[j] = np.dtype(np.float64)  # as in the files where a value is missing
-        return [*zip(map(type, types), types, strict=True)]
+        # Comparing the classes first keeps NumPy from reading a string as the name of a dtype.
+        return [(type(dtype), dtype) for dtype in types]
 
 
 def summarize_partition(
@@ -185,42 +197,47 @@ def summarize_partition(
     if y is not None:
         target_sums.check_target_length(len(frame), y, number)
     dtypes = frame.dtypes.tolist()
-    part = _WaitingPartition(frame, number, y, groups, dtypes, _estimate_nbytes(frame, dtypes))
-    return PartialSummary(options, None, (part,)).flush_if_full()
+    nbytes = _estimate_nbytes(frame, dtypes)
+    part = _WaitingPartition(frame, number, y=y, groups=groups, dtypes=dtypes, nbytes=nbytes)
+    return PartialSummary(options, done=None, waiting=(part,)).flush_if_full()
 
 
 def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
     """Estimate a frame's size from its values alone, so that batches are the same in every run."""
-    nbytes = 8 * (frame.size + len(frame))
+    nbytes = _CELL_BYTES * (frame.size + len(frame.index))
     if nbytes >= _BATCH_BYTES or not any(map(_may_hold_text, dtypes)):
         return nbytes
-    text = []
+    text_chunks = []
     for array in column_arrays(frame):
-        values: Any = array.categories.array if type(array) is pd.Categorical else array
-        if values is not array:
-            nbytes += 8 * len(values)
+        values: Any = array
+        if type(array) is pd.Categorical:
+            values = array.categories.array
+            nbytes += _CELL_BYTES * len(values)
         if isinstance(values, pd.arrays.ArrowStringArray):
-            text += values.__arrow_array__().chunks
+            text_chunks += values.__arrow_array__().chunks
         elif isinstance(values, pd.arrays.ArrowExtensionArray):
             nbytes += values.dropna().__arrow_array__().combine_chunks().nbytes
         elif _may_hold_text(values.dtype):
             nbytes += sum(map(len, map(str, values))) + len(values) * sys.getsizeof("")
-    lengths = compute.binary_length(pa.chunked_array(text, pa.large_string()))
+    lengths = compute.binary_length(pa.chunked_array(text_chunks, pa.large_string()))
     return nbytes + int(compute.sum(lengths, min_count=0).as_py())
 
 
 def _concatenate(batch: Sequence[_WaitingPartition]) -> pd.DataFrame:
+    """Join partitions. A column whose dtypes differ holds categoricals, or integers and floats."""
     if len(batch) == 1:
         return batch[0].frame
     joined = pd.concat([part.frame for part in batch], ignore_index=True)
-    for j, dtypes in enumerate(zip(*(part.dtypes for part in batch), strict=True)):
-        if dtypes.count(dtypes[0]) == len(dtypes):
+    dtypes_by_column = zip(*(part.dtypes for part in batch), strict=True)
+    for j, dtypes in enumerate(dtypes_by_column):
+        are_all_equal = dtypes.count(dtypes[0]) == len(dtypes)
+        if are_all_equal:
             continue
         columns = [part.frame.iloc[:, j] for part in batch]
         if isinstance(dtypes[0], pd.CategoricalDtype):
             joined.isetitem(j, union_categoricals(columns, ignore_order=True))
         else:
-            joined.isetitem(j, np.concatenate([*map(read_floats, columns)]))
+            joined.isetitem(j, np.concatenate(list(map(read_floats, columns))))
     return joined
 
 
@@ -232,9 +249,10 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
     """
     if index.dtype.kind in "iu" and index.is_monotonic_increasing and index.is_unique:
         numbers: NDArray[np.int64] = index.to_numpy(np.int64)
-        if partition == 0 or (numbers[:1] > 0).all():
+        restarts = partition > 0 and len(numbers) > 0 and numbers[0] <= 0
+        if not restarts:
             return numbers
-    return (partition << 40) + np.arange(len(index))
+    return partition * _IDS_PER_PARTITION + np.arange(len(index))
 
 
 # -- the summary of a batch -----------------------------------------------------------------------
@@ -245,28 +263,28 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     reader = FrameReader(frame)
     names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
-    partitions = [slice(*ends) for ends in pairwise(accumulate(lengths, initial=0))]
-    ranks = rank_rows(np.concatenate([_number_rows(p.frame.index, p.number) for p in batch]))
+    partitions = [slice(start, stop) for start, stop in pairwise(accumulate(lengths, initial=0))]
+    ranks = rank_rows(
+        np.concatenate([_number_rows(part.frame.index, part.number) for part in batch])
+    )
     sampled = draw_rows(ranks, len(names), options)
 
+    # The target.
     target = None
     checksums = frozenset[tuple[int, int]]()
     sampled_rows = None
     sampled_target = None
-    if targets := [part.y for part in batch if part.y is not None]:
+    targets = [part.y for part in batch if part.y is not None]
+    if targets:
         y = join_targets(targets)
-        if given := [part.groups for part in batch if part.groups is not None]:
-            groups = np.concatenate(given)
-        else:
-            hashes = reader.hash_rows()
-            groups = target_sums.group_by_values(hashes.of_values)
-            checksums = frozenset(map(hashes.checksum, partitions))
+        groups, checksums = _assign_groups(batch, reader, partitions)
         target = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
             sampled_rows = frame.iloc[sampled].set_axis(y[sampled])
         if options.samples_target:
             sampled_target = y[sampled]
 
+    # The numeric columns, many at a time.
     n_missing = np.zeros(len(names), np.int64)
     is_complete = np.ones(len(frame), bool)
     tiles = []
@@ -276,6 +294,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         if n_missing[columns].any():
             is_complete &= ~np.isnan(values).any(axis=0)
 
+    # The other columns, and those whose numbers are counted by name.
     non_numeric = {}
     for j, (name, kind) in enumerate(zip(names, reader.kinds, strict=True)):
         is_counted = name in options.counted
@@ -305,6 +324,18 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         sampled_rows=sampled_rows,
         sampled_target=sampled_target,
     )
+
+
+def _assign_groups(
+    batch: Sequence[_WaitingPartition], reader: FrameReader, partitions: Sequence[slice]
+) -> tuple[NDArray[np.int64], frozenset[tuple[int, int]]]:
+    """Return each row's group for cross fitting, and the `TableSummary.checksums`."""
+    given_groups = [part.groups for part in batch if part.groups is not None]
+    if given_groups:
+        return np.concatenate(given_groups), frozenset()
+    hashes = reader.hash_rows()
+    checksums = frozenset(hashes.checksum(rows) for rows in partitions)
+    return target_sums.group_by_values(hashes.of_values), checksums
 
 
 def _summarize_formats(reader: FrameReader, j: int, sampled: NDArray[np.intp]) -> NonNumericSummary:
@@ -338,6 +369,7 @@ def _summarize_text(categories: FactorizedColumn, sampled: NDArray[np.intp]) -> 
     text = parse_text.summarize_text(names.filter(may_parse), counts[may_parse])
     text.n_uncounted += int(counts.sum() - counts[may_parse].sum())
     sampled_codes = codes[sampled]
+    # A missing value has the code -1, which selects the appended False.
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
     cells = SampledCells(rows, names.take(sampled_codes[rows]))
     return NonNumericSummary(text=text, sampled_text=cells)

@@ -19,9 +19,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from dask_dml._data.columns import summaries, target_sums
+from dask_dml._data.columns.category_counts import N_EXTRA_SETS
 from dask_dml._data.columns.number_summary import (
     MAX_COUNTED_NUMBERS,
     CountLimit,
@@ -29,7 +30,7 @@ from dask_dml._data.columns.number_summary import (
     add_counts,
 )
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarize import PartialSummary, summarize_partition
+from dask_dml._data.columns.summarize import PartialSummary, Summarizer, summarize_partition
 from dask_dml._data.columns.target_sums import TargetSums
 from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
@@ -58,9 +59,24 @@ class ColumnValues(NamedTuple):
     def of_counts(cls, position: int, values: Array, counts: Array, n_sampled: int) -> ColumnValues:
         """Create one column from all of its distinct numeric values and their counts."""
         order = np.argsort(values, kind="stable")
-        order = order[None, counts[order] > 0]
-        sample = _repeat_by_counts(values[order], counts[order], n_sampled)
-        return cls(np.array([position]), values[order], counts[order], np.ones(1, bool), sample)
+        order = order[counts[order] > 0]
+        values = values[np.newaxis, order]
+        counts = counts[np.newaxis, order]
+        return cls(
+            positions=np.array([position]),
+            values=values,
+            counts=counts,
+            is_counted=np.ones(1, bool),
+            sample=_repeat_by_counts(values, counts, n_sampled),
+        )
+
+
+class SurrogateMoments(NamedTuple):
+    """The number of non-missing values, the mean and the variance of each column."""
+
+    n_known: NDArray[np.int64]
+    mean: Array
+    variance: Array
 
 
 class SurrogateSample(pd.DataFrame):
@@ -91,7 +107,7 @@ class SurrogateSample(pd.DataFrame):
     targets: dict[Any, TargetSums]
 
     @property
-    def _constructor(self) -> Any:
+    def _constructor(self) -> type[SurrogateSample]:
         return SurrogateSample
 
     @classmethod
@@ -110,13 +126,15 @@ class SurrogateSample(pd.DataFrame):
             frames.append(pd.DataFrame(rows, columns=part.positions, copy=False))
             counts[part.positions, : part.counts.shape[1]] = part.counts
             is_counted[part.positions] = part.is_counted
+
         surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
         surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
         surrogate.is_counted = pd.Series(is_counted, names).astype(bool)
         surrogate.n_sampled = columns[0].sample.shape[1]
         surrogate.n_rows = n_rows
         surrogate.targets = {}
-        surrogate.is_whole = surrogate.was_counted = False
+        surrogate.is_whole = False
+        surrogate.was_counted = False
         return surrogate
 
     @classmethod
@@ -146,28 +164,25 @@ class SurrogateSample(pd.DataFrame):
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
                 "column are needed"
             )
-        columns = [*_describe_columns(summary, source, was_counted)]
+        columns = list(_describe_columns(summary, source, was_counted))
         surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
         surrogate.was_counted = was_counted
-        # The sample of a non-numeric column is generated from its value counts, independently of
-        # the other columns. So the sampled rows are real rows only if all columns are numeric.
-        surrogate.is_whole = surrogate.n_sampled == surrogate.n_rows and all(
-            part.values.dtype.kind in "biuf"
-            and not np.isnan(_read_sample(summary, part.positions)).all(axis=1).any()
-            for part in columns
-        )
+        if surrogate.n_sampled == surrogate.n_rows:
+            surrogate.is_whole = all(_has_real_sample(summary, part) for part in columns)
         for part in columns:
             j = part.positions[0]  # A column with categories is a part by itself.
-            own = summary.non_numeric.get(summary.names[j])
-            if own and own.categories.target is not None:
+            non_numeric = summary.non_numeric.get(summary.names[j])
+            if non_numeric and non_numeric.categories.target is not None:
                 surrogate.targets[source.columns[j]] = _align_target(
-                    own.categories.target, part.values.shape[1], len(surrogate.counts)
+                    non_numeric.categories.target,
+                    n_values=part.values.shape[1],
+                    n_padded=len(surrogate.counts),
                 )
         return surrogate
 
     @classmethod
     def side_by_side(
-        cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: Any
+        cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: DTypeLike
     ) -> SurrogateSample:
         """Join the columns of several numeric `SurrogateSample` objects for the same rows."""
         n_sampled = min(part.n_sampled for part in parts)
@@ -175,22 +190,26 @@ class SurrogateSample(pd.DataFrame):
         start = 0
         for part in parts:
             sample = part.sampled_rows.to_numpy(dtype)
-            values = part.counted.to_numpy(dtype)
-            if (
-                part.n_sampled > n_sampled
-            ):  # shrink it to evenly spaced quantiles, which keep its distribution and range
+            if part.n_sampled > n_sampled:
+                # Evenly spaced quantiles keep the distribution and the range.
                 ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
                 sample = np.sort(sample, axis=0)[ranks]
-            counts = part.selected_counts.to_numpy()
-            is_counted = part.selected_is_counted.to_numpy()
-            positions = start + np.arange(part.shape[1])
-            columns.append(ColumnValues(positions, values.T, counts.T, is_counted, sample.T))
+            part_columns = ColumnValues(
+                positions=start + np.arange(part.shape[1]),
+                values=part.counted.to_numpy(dtype).T,
+                counts=part.selected_counts.to_numpy().T,
+                is_counted=part.selected_is_counted.to_numpy(),
+                sample=sample.T,
+            )
+            columns.append(part_columns)
             start += part.shape[1]
         surrogate = cls.of_columns(names, columns, parts[0].n_rows)
         surrogate.is_whole = all(part.is_whole for part in parts)
         return surrogate
 
-    def derive(self, values: Any, columns: list[int], names: pd.Index[Any]) -> SurrogateSample:
+    def derive(
+        self, values: ArrayLike, columns: list[int], names: pd.Index[Any]
+    ) -> SurrogateSample:
         """Wrap the output of an element-wise transform of this sample in a new `SurrogateSample`.
 
         ``values`` are the transformed rows. Output column ``j`` was computed from input column
@@ -203,8 +222,10 @@ class SurrogateSample(pd.DataFrame):
         surrogate.n_rows = self.n_rows
         surrogate.is_whole = self.is_whole
         surrogate.was_counted = self.was_counted
-        sources = zip(names, self.columns[columns], strict=True)
-        surrogate.targets = {name: self.targets[source] for name, source in sources if self.targets}
+        surrogate.targets = {}
+        if self.targets:
+            sources = zip(names, self.columns[columns], strict=True)
+            surrogate.targets = {name: self.targets[source] for name, source in sources}
         return surrogate
 
     def rounded(self) -> SurrogateSample:
@@ -214,7 +235,7 @@ class SurrogateSample(pd.DataFrame):
         therefore reads the full data instead.
         """
         surrogate = self.copy(deep=False)
-        surrogate.is_counted = self.is_counted & False
+        surrogate.is_counted = pd.Series(False, index=self.is_counted.index)
         surrogate.was_counted = False
         return surrogate
 
@@ -222,7 +243,8 @@ class SurrogateSample(pd.DataFrame):
     def has_moments(self) -> bool:
         """Whether `moments` is exact: in every numeric column, the weights sum to ``n_rows``."""
         is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
-        return bool(np.all(self.selected_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
+        totals = self.selected_counts.sum().to_numpy()[is_number]
+        return bool(np.all(totals > self.n_rows - 0.5))  # The weights have rounding errors.
 
     @property
     def has_quantiles(self) -> bool:
@@ -256,24 +278,37 @@ class SurrogateSample(pd.DataFrame):
         return counts.groupby(values, dropna=False).sum()
 
     def compute_modes(self, columns: NDArray[np.intp]) -> Array:
-        """Return the smallest most frequent value of float columns that are not all missing."""
+        """Return the mode of some float columns, which must have a value. Ties go to the lowest."""
         values = self.counted.iloc[:, columns].to_numpy(np.float64).T
         counts = self.selected_counts.iloc[:, columns].to_numpy(np.int64).T
-        known = np.nonzero(~np.isnan(values))
-        totals = add_counts(NumberCounts(known[0], values[known], counts[known]))
+        is_known = ~np.isnan(values)
+        column_of_value, _ = np.nonzero(is_known)
+        totals = add_counts(NumberCounts(column_of_value, values[is_known], counts[is_known]))
         return totals.keep_frequent(1).values
 
-    def moments(self) -> tuple[NDArray[np.int64], NDArray[np.float64], NDArray[np.float64]]:
-        """Return the number of non-missing values, the mean and the variance of each column."""
+    def moments(self) -> SurrogateMoments:
+        """Compute each column's moments in the large table, from the weighted values."""
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
         counts = self.selected_counts.to_numpy() * is_known
         values = np.where(is_known, values, 0.0)
-        columns = np.indices(values.shape)[1].ravel()
-        pooled = Moments(counts.ravel(), values.ravel()).pool(columns, values.shape[1])
+        n_values, n_columns = values.shape
+        column_of_cell = np.tile(np.arange(n_columns), n_values)
+        pooled = Moments(counts.ravel(), values.ravel()).pool(column_of_cell, n_columns)
         # An all-missing column gets NaN, as in scikit-learn.
         mean, variance = np.where(pooled.weight > 0.0, [pooled.mean, pooled.variance], np.nan)
-        return np.rint(pooled.weight).astype(np.int64), mean, variance
+        return SurrogateMoments(np.rint(pooled.weight).astype(np.int64), mean, variance)
+
+
+def _has_real_sample(summary: TableSummary, columns: ColumnValues) -> bool:
+    """Whether the sample of some columns consists of real rows.
+
+    That of a non-numeric column is generated from its value counts, regardless of other columns.
+    """
+    if columns.values.dtype.kind not in "biuf":
+        return False
+    is_empty = np.isnan(_read_sample(summary, columns.positions)).all(axis=1)
+    return not is_empty.any()
 
 
 def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
@@ -282,32 +317,34 @@ def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
     `np.nanmedian` and its kin loop over the columns in Python. Here, columns with equally many
     values share one call.
     """
-    ordered = np.sort(rows.T)
+    ordered = np.sort(rows.T)  # NaN comes last.
     sizes = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
     results = [reduce(ordered[sizes == size, :size], axis=1) for size in np.unique(sizes)]
-    return np.concatenate(results, axis=-1)[..., np.argsort(np.argsort(sizes, kind="stable"))]
+    columns_by_size = np.argsort(sizes, kind="stable")
+    return np.concatenate(results, axis=-1)[..., np.argsort(columns_by_size)]
+
+
+def _is_exact_in_float64(dtype: Any) -> bool:
+    is_short_integer = isinstance(dtype, np.dtype) and dtype.kind in "iu" and dtype.itemsize < 8
+    return is_short_integer or dtype.kind == "f"
 
 
 def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> SummaryOptions:
-    """Return the options for the summary of a table that has the dtypes of ``source``."""
+    """Return the options for a table with the dtypes of ``source``; see `make_summarizer`."""
     if not counts:
         n_values = min(_MAX_UNREQUESTED_COUNTS // max(source.shape[1], 1), MAX_COUNTED_NUMBERS)
         return SummaryOptions(needs_quantiles=quantiles, count_limit=CountLimit(n_values))
     # Numbers are counted as floats, which would confuse long integers. Those are counted by name.
-    is_named = [
-        not (isinstance(dtype, np.dtype) and dtype.kind in "iu" and dtype.itemsize < 8)
-        and dtype.kind != "f"
-        for dtype in source.dtypes
-    ]
+    is_named = [not _is_exact_in_float64(dtype) for dtype in source.dtypes]
     frequent = CountLimit(summaries.MAX_COUNTED_CATEGORIES, keeps_frequent=True)
     return SummaryOptions(
-        counted={*map(str, source.columns[is_named])},
+        counted=set(map(str, source.columns[is_named])),
         needs_quantiles=quantiles,
         count_limit=CountLimit() if all(is_named) else frequent,
     )
 
 
-def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Any:
+def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Summarizer:
     """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
@@ -315,7 +352,9 @@ def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False)
     large enough for them however wide the table is.
     """
     options = choose_options(table.source, counts, quantiles)
-    return bind_converter(partial(_summarize, table.columns, options, counts), table.converter)
+    summarize = partial(_summarize, table.columns, options, counts)
+    bound: Summarizer = bind_converter(summarize, table.converter)
+    return bound
 
 
 def _summarize(
@@ -323,7 +362,7 @@ def _summarize(
     options: SummaryOptions,
     counts: bool,
     converter: Callable[[Any], Any],
-    part: Any,
+    part: pd.DataFrame,
     number: int,
     y: Any,
 ) -> PartialSummary:
@@ -331,16 +370,23 @@ def _summarize(
     rows = part if converter is unchanged else as_frame(part, converter, columns)
     target = y if counts else None
     if target is not None:  # Only values that are counted by name get target sums.
-        options = replace(options, counted={*map(str, columns)}, count_limit=CountLimit())
+        options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
     return summarize_partition(
         rows, number, options=options, columns=columns, y=target, groups=groups
     )
 
 
 def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:
-    """Arrange `CategoryCounts.target` like a column's values, of which a missing one is last."""
-    n_categories = target.matrix.shape[0] - 2
-    return target.pool(np.append(np.arange(n_categories), [n_padded, n_values - 1]), n_padded + 1)
+    """Rearrange `CategoryCounts.target` for `SurrogateSample.targets`.
+
+    The column has ``n_values`` values, of which a missing one is last, and is padded to
+    ``n_padded``. The uncounted rows come after the padding.
+    """
+    n_categories = target.matrix.shape[0] - N_EXTRA_SETS
+    uncounted_set = n_padded
+    missing_set = n_values - 1
+    destinations = np.append(np.arange(n_categories), [uncounted_set, missing_set])
+    return target.pool(destinations, n_padded + 1)
 
 
 def _describe_columns(
@@ -369,31 +415,35 @@ def _describe_numbers(
     needs_moments = is_selected & (sizes == 0) & ~numeric.is_counted
     if needs_moments.any():
         yield _describe_moments(summary, numeric.columns[needs_moments])
+
     has_gaps = numeric.statistics.n_finite < summary.n_rows
-    plain = cast_categories([], dtype).dtype
-    for is_alike in (has_gaps, ~has_gaps):  # Only columns without gaps can keep their dtype.
-        is_own = is_selected & is_alike & ~needs_moments
-        if not is_own.any():
+    numpy_dtype = cast_categories([], dtype).dtype
+    is_listed = is_selected & ~needs_moments
+    # Columns without missing or infinite values form a part of their own, which keeps its dtype.
+    for is_in_part in (is_listed & has_gaps, is_listed & ~has_gaps):
+        if not is_in_part.any():
             continue
-        values, counts = _pad_counts(listed.select(is_own), sizes[is_own])
+        values, counts = _pad_counts(listed.select(is_in_part), sizes[is_in_part])
         with np.errstate(invalid="ignore", over="ignore"):
-            cast = values.astype(plain)
+            cast = values.astype(numpy_dtype)
         # A partition may hold fractions although Dask expects integers.
-        is_castable = plain.kind == "f" or np.array_equal(cast, values)
+        is_castable = numpy_dtype.kind == "f" or np.array_equal(cast, values)
         yield _complete_columns(
             summary,
-            numeric.columns[is_own],
+            numeric.columns[is_in_part],
             values=cast if is_castable else values,
             counts=counts,
-            is_counted=numeric.is_counted[is_own],
-            n_infinite=numeric.statistics.infinite[is_own],
+            is_counted=numeric.is_counted[is_in_part],
+            n_infinite=numeric.statistics.infinite[is_in_part],
         )
 
 
 def _pad_counts(listed: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
     """Return values and counts with a row for each column, padded with its last value or NaN."""
     is_listed = np.arange(max(sizes.max(), 1)) < sizes[:, None]
-    last = np.append(np.nan, listed.values)[np.where(sizes > 0, np.cumsum(sizes), 0)]
+    has_values = sizes > 0
+    last = np.full(len(sizes), np.nan)
+    last[has_values] = listed.values[np.cumsum(sizes)[has_values] - 1]
     values = np.repeat(last[:, None], is_listed.shape[1], axis=1)
     values[is_listed] = listed.values
     counts = np.zeros(is_listed.shape)
@@ -405,7 +455,14 @@ def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> Col
     statistics = summary.numeric.statistics.take(summary.numeric.columns.searchsorted(positions))
     values, counts = _match_moments(statistics)
     is_counted = np.zeros(len(positions), bool)
-    return _complete_columns(summary, positions, values, counts, is_counted, statistics.infinite)
+    return _complete_columns(
+        summary,
+        positions,
+        values=values,
+        counts=counts,
+        is_counted=is_counted,
+        n_infinite=statistics.infinite,
+    )
 
 
 def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: bool) -> ColumnValues:
@@ -416,8 +473,10 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
     categories = column.categories.keep_frequent(n_kept)
     is_counted = categories.n_counted + column.n_infinite >= n_known
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
-    if is_numeric and not is_counted and not (was_counted and categories):
+    keeps_frequent = was_counted and len(categories) > 0
+    if is_numeric and not (is_counted or keeps_frequent):
         return _describe_moments(summary, np.array([j]))
+
     if column.times.days.n_finite and not categories:
         # A single date string stands in for a datetime column. That is enough to make scikit-learn
         # reject the column as non-numeric.
@@ -447,29 +506,47 @@ def _complete_columns(
     is_counted: NDArray[np.bool_],
     n_infinite: NDArray[np.int64],
 ) -> ColumnValues:
-    """Add the infinite and missing values of some columns to the others, and a sample."""
-    for value, n_rows in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
+    """Append infinity and NaN to the finite ``values`` of some columns, and give them a sample."""
+    for special, n_rows in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
         if n_rows.any():
-            last = np.where(n_rows > 0, np.float64(value), values[:, -1])
-            values = np.column_stack([values, last])
+            # A column without such rows repeats its last value, with a count of zero.
+            appended = np.where(n_rows > 0, np.float64(special), values[:, -1])
+            values = np.column_stack([values, appended])
             counts = np.column_stack([counts, n_rows])
-    sample = _repeat_by_counts(values, counts, len(summary.ranks))
+    sample = _generate_sample(values, counts, len(summary.ranks))
+    if values.dtype.kind in "biuf":
+        sample = _follow_real_sample(sample, _read_sample(summary, positions), values, is_counted)
+    return ColumnValues(positions, values, counts, is_counted=is_counted, sample=sample)
+
+
+def _generate_sample(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
+    """Repeat values by their counts, but ignore missing ones where they would fill the sample."""
+    sample = _repeat_by_counts(values, counts, n_sampled)
     known_counts = np.where(pd.isna(values), 0.0, counts)
     scarce = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
-    sample[scarce] = _repeat_by_counts(values[scarce], known_counts[scarce], sample.shape[1])
-    if values.dtype.kind in "biuf":
-        real = _read_sample(summary, positions)
-        has_numbers = ~np.isnan(real).all(axis=1)
-        # Counted columns copy the real sample's rank order, to keep their correlations.
-        counted = np.flatnonzero(has_numbers & is_counted)
-        order = np.argsort(real[counted], kind="stable")
-        sample[counted[:, None], order] = np.sort(sample[counted])
-        if len(others := np.flatnonzero(has_numbers & ~is_counted)):
-            sample = sample.astype(np.float64, copy=False)
-            sample[others] = real[others]
-            sample[others, np.nanargmin(sample[others], axis=1)] = np.nanmin(values[others], axis=1)
-            sample[others, np.nanargmax(sample[others], axis=1)] = np.nanmax(values[others], axis=1)
-    return ColumnValues(positions, values, counts, is_counted, sample)
+    sample[scarce] = _repeat_by_counts(values[scarce], known_counts[scarce], n_sampled)
+    return sample
+
+
+def _follow_real_sample(
+    sample: NDArray[Any], real: Array, values: NDArray[Any], is_counted: NDArray[np.bool_]
+) -> NDArray[Any]:
+    """Make a generated sample resemble the ``real`` one. All arrays have a row for each column."""
+    has_numbers = ~np.isnan(real).all(axis=1)
+
+    # Counted columns copy the real sample's rank order, to keep their correlations.
+    counted = np.flatnonzero(has_numbers & is_counted)
+    order = np.argsort(real[counted], kind="stable")
+    sample[counted[:, None], order] = np.sort(sample[counted])
+
+    # The others become the real sample, with its extremes replaced by those of the whole column.
+    others = np.flatnonzero(has_numbers & ~is_counted)
+    if len(others):
+        sample = sample.astype(np.float64, copy=False)
+        sample[others] = real[others]
+        sample[others, np.nanargmin(sample[others], axis=1)] = np.nanmin(values[others], axis=1)
+        sample[others, np.nanargmax(sample[others], axis=1)] = np.nanmax(values[others], axis=1)
+    return sample
 
 
 def _read_sample(summary: TableSummary, positions: NDArray[np.intp]) -> Array:
@@ -482,25 +559,29 @@ def _read_sample(summary: TableSummary, positions: NDArray[np.intp]) -> Array:
 def _match_moments(numbers: ColumnStatistics) -> tuple[Array, Array]:
     """Return, for each column, three weighted points with the same mean, variance and range.
 
-    The points are the maximum, a second point, and the minimum with weight zero. The second point
-    and the weights are chosen to match the mean and variance. By the Bhatia-Davis inequality
-    (2000), the second point is never below the minimum.
+    The points are the maximum, a second point, and the minimum with weight zero. If the maximum is
+    z standard deviations above the mean, it gets 1 / (1 + z**2) of the weight, and the second point
+    lies 1 / z below the mean. By the Bhatia-Davis inequality (2000), that is within the range.
     """
     varies = (numbers.minimum < numbers.mean) & (numbers.mean < numbers.maximum)
     has_variance = (numbers.scatter > 0.0) & np.isfinite(numbers.scatter)
     half_range = 0.5 * numbers.maximum - 0.5 * numbers.minimum
     with np.errstate(all="ignore"):
         deviation = np.where(has_variance, np.sqrt(numbers.variance), half_range)
-        ratio = np.where(varies, (numbers.maximum - numbers.mean) / deviation, 0.0)
-        n_highest = numbers.n_finite / (1.0 + ratio**2)
-        other = np.fmax(numbers.mean - deviation / ratio, numbers.minimum)
-    values = np.column_stack([numbers.maximum, other, numbers.minimum])
-    return values, np.column_stack([n_highest, numbers.n_finite - n_highest, np.zeros(len(values))])
+        z = np.where(varies, (numbers.maximum - numbers.mean) / deviation, 0.0)
+        n_highest = numbers.n_finite / (1.0 + z**2)
+        second = np.fmax(numbers.mean - deviation / z, numbers.minimum)
+    values = np.column_stack([numbers.maximum, second, numbers.minimum])
+    counts = np.column_stack([n_highest, numbers.n_finite - n_highest, np.zeros(len(values))])
+    return values, counts
 
 
 def _repeat_by_counts(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
     """Return ``n_sampled`` values for each column, each repeated in proportion to its count."""
-    totals = np.cumsum(counts, axis=1)
-    ends = np.ceil(totals * n_sampled / np.maximum(totals[:, -1:], 1.0) - 0.5).astype(np.intp)
+    cumulative = np.cumsum(counts, axis=1)
+    totals = np.maximum(cumulative[:, -1:], 1.0)
+    # Where each value's run ends in the sample, rounded half down.
+    ends = np.ceil(cumulative * n_sampled / totals - 0.5).astype(np.intp)
     ends[:, -1] = n_sampled
-    return np.repeat(values, np.diff(ends, prepend=0).ravel()).reshape(len(values), n_sampled)
+    n_repeats = np.diff(ends, prepend=0)
+    return np.repeat(values, n_repeats.ravel()).reshape(len(values), n_sampled)
