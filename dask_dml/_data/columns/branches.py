@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 import pandas as pd
 from dask.delayed import Delayed, delayed
+from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import csr_matrix, hstack, issparse
 
 from dask_dml._data.columns.encoders import GROUP_COLUMN
@@ -28,7 +29,14 @@ from dask_dml._data.dask_frames import (
 )
 from dask_dml._data.dtypes import check_numeric, non_numeric_kind
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import as_dense, max_row_nbytes
+from dask_dml._matrix.operations import BlockMatrix, Csr, as_dense, max_row_nbytes
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+# The type of the stacked blocks: CSR matrices, `CategoricalBlock` objects or arrays.
+BlockFormat: TypeAlias = Literal["sparse", "codes", "dense"]
+_Converters: TypeAlias = Sequence[Callable[[pd.DataFrame], Any]]
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,10 +47,10 @@ class BranchOutput:
     ``meta``: an array, a sparse matrix, a `CategoricalBlock` or a DataFrame.
     """
 
-    frame: Any
+    frame: dd.DataFrame
     converter: Callable[[Any], Any] | Delayed
     meta: Any
-    surrogate: Any = None
+    surrogate: object = None
 
     @classmethod
     def of_result(cls, result: Any, is_sparse: bool) -> BranchOutput:
@@ -51,15 +59,15 @@ class BranchOutput:
         if not isinstance(rows, EncodedRows):
             return cls(result, unchanged, result._meta)
         table = rows.encoding
-        converter = rows.encoding.converter
+        converter = table.converter
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
         if is_dask_frame(result):  # `set_output` asked for a DataFrame, so blocks must be dense
             converter = compose_converters(converter, as_dense)
         elif table.has_codes:
-            function = (
-                converter.compute(scheduler="sync") if isinstance(converter, Delayed) else converter
-            )
-            meta = function(table.frame._meta)
+            convert = converter
+            if isinstance(converter, Delayed):
+                convert = converter.compute(scheduler="sync")
+            meta = convert(table.frame._meta)
         elif is_sparse or table.meta is not None:
             meta = csr_matrix(meta)
         return cls(table.frame, converter, meta, table.surrogate)
@@ -71,42 +79,43 @@ class BranchOutput:
         weigh = partial(_weigh, weight)
         surrogate = self.surrogate
         if isinstance(surrogate, SurrogateSample):
-            columns = [*range(surrogate.shape[1])]
-            surrogate = surrogate.derive(
-                surrogate.to_numpy() * weight, columns, surrogate.columns
-            ).rounded()
-        return BranchOutput(
-            self.frame, compose_converters(self.converter, weigh), weigh(self.meta), surrogate
-        )
+            values = surrogate.to_numpy() * weight
+            all_columns = list(range(surrogate.shape[1]))
+            surrogate = surrogate.derive(values, all_columns, surrogate.columns).rounded()
+        converter = compose_converters(self.converter, weigh)
+        return BranchOutput(self.frame, converter, weigh(self.meta), surrogate)
 
 
 def _weigh(weight: float, block: Any) -> Any:
     return (block.toarray() if isinstance(block, CategoricalBlock) else block) * weight
 
 
-def has_non_numeric_values(block: Any) -> bool:
+def has_non_numeric_values(block: object) -> bool:
     """Whether a block may hold non-numeric values, such as text, categories or times."""
     dtypes = block.dtypes if isinstance(block, pd.DataFrame) else [getattr(block, "dtype", None)]
     return any(getattr(dtype, "kind", "") == "O" or non_numeric_kind(dtype) for dtype in dtypes)
 
 
-def has_integers(block: Any) -> bool:
+def has_integers(block: object) -> bool:
     """Whether a block is a DataFrame with integer columns, which a cast to float could round."""
     return isinstance(block, pd.DataFrame) and any(dtype.kind in "iu" for dtype in block.dtypes)
 
 
-def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.DataFrame:
+def stack_frames(
+    blocks: Sequence[BlockMatrix | pd.DataFrame], index: pd.Index[Any], names: Iterable[Hashable]
+) -> pd.DataFrame:
     """Stack blocks horizontally into a DataFrame, preserving the dtype of each column."""
-    frames = [
-        block.reset_index(drop=True)
-        if isinstance(block, pd.DataFrame)
-        else pd.DataFrame(values := as_dense(block), dtype=values.dtype)
-        for block in blocks
-    ]
-    return pd.concat(frames, axis=1).set_axis(index).set_axis([*names], axis=1)
+    frames = []
+    for block in blocks:
+        if isinstance(block, pd.DataFrame):
+            frames.append(block.reset_index(drop=True))
+        else:
+            values = as_dense(block)
+            frames.append(pd.DataFrame(values, dtype=values.dtype))
+    return pd.concat(frames, axis=1).set_axis(index).set_axis(list(names), axis=1)
 
 
-def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
+def stack_codes(blocks: Sequence[BlockMatrix | pd.DataFrame]) -> CategoricalBlock:
     """Stack blocks side by side into a `CategoricalBlock`: numeric columns, then category codes."""
     coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
     numbers = [
@@ -121,84 +130,106 @@ def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
     )
 
 
-def _stack_sparse(blocks: Sequence[Any]) -> Any:
+def _stack_sparse(blocks: Sequence[BlockMatrix | pd.DataFrame]) -> Csr:
     return hstack([csr_matrix(_as_numbers(block)) for block in blocks], format="csr")
 
 
-def _stack_dense(blocks: Sequence[Any]) -> Any:
+def _stack_dense(blocks: Sequence[BlockMatrix | pd.DataFrame]) -> NDArray[Any]:
     return np.hstack([as_dense(_as_numbers(block)) for block in blocks])
 
 
-def _as_numbers(block: Any) -> Any:
+def _as_numbers(block: BlockMatrix | pd.DataFrame) -> Any:
     return block.to_csr() if isinstance(block, CategoricalBlock) else read_local_features(block)
 
 
 def join_features(
-    branches: Sequence[BranchOutput], table: FrameEncoding, names: Any, layout: str
-) -> Any:
+    branches: Sequence[BranchOutput],
+    table: FrameEncoding,
+    names: pd.Index[Any],
+    layout: BlockFormat,
+) -> EncodedRows | dd.DataFrame:
     """Lazily stack the outputs of a `ColumnTransformer`'s transformers, reading ``table`` once.
 
-    ``layout`` is the type of the stacked blocks: "sparse" (CSR matrices), "codes"
-    (`CategoricalBlock`) or "dense" (arrays). Returns `EncodedRows`, or a Dask DataFrame if the
-    layout is dense and some features are not numeric.
+    The result is a Dask DataFrame if the layout is dense and some features are not numeric.
     """
+    joined = _join_inputs([branch.frame for branch in branches])
+    columns = [branch.frame.columns for branch in branches]
+    metas = [branch.meta for branch in branches]
+    converters: Any = [branch.converter for branch in branches]
+    if any(isinstance(converter, Delayed) for converter in converters):
+        converters = delayed(converters, pure=True)
+
+    # An array would lose the dtypes of text and integers, so these also get a DataFrame.
+    typed_frame = None
+    is_numeric = not any(map(has_non_numeric_values, metas))
+    if layout == "dense" and (not is_numeric or any(map(has_integers, metas))):
+        to_table = bind_converter(partial(_as_table, columns, names), converters)
+        frame: dd.DataFrame = joined.map_partitions(
+            convert_partition,
+            as_partition_argument(to_table),
+            meta=stack_frames(metas, joined._meta.index, names),
+            enforce_metadata=False,
+        )
+        if not is_numeric:
+            return frame
+        typed_frame = frame
+
+    for meta in metas:
+        if isinstance(meta, pd.DataFrame):
+            check_numeric(meta)
+    stack = _STACKERS[layout]
+    empty = stack(metas)
+    encoding = replace(
+        table,
+        frame=joined,
+        converter=bind_converter(partial(_as_block, columns, stack, empty.dtype), converters),
+        # Sparse output has no column names, just as for in-memory input.
+        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
+        dtype=empty.dtype,
+        row_nbytes=max_row_nbytes(empty),
+        surrogate=_join_surrogates(branches, names, empty.dtype) if layout == "dense" else None,
+        has_codes=layout == "codes",
+        meta=empty if issparse(empty) else None,
+    )
+    rows = EncodedRows.of_frame(encoding)
+    rows.typed_frame = typed_frame
+    return rows
+
+
+_STACKERS: dict[BlockFormat, Callable[[Sequence[Any]], Any]] = {
+    "sparse": _stack_sparse,
+    "codes": stack_codes,
+    "dense": _stack_dense,
+}
+
+
+def _join_surrogates(
+    branches: Sequence[BranchOutput], names: pd.Index[Any], dtype: DTypeLike
+) -> SurrogateSample | None:
+    """Put the surrogate samples side by side, or return None if a branch has none."""
+    surrogates = []
+    for branch in branches:
+        if not isinstance(branch.surrogate, SurrogateSample):
+            return None
+        surrogates.append(branch.surrogate)
+    return SurrogateSample.side_by_side(surrogates, names, dtype)
+
+
+def _join_inputs(frames: Sequence[dd.DataFrame]) -> dd.DataFrame:
     import dask.dataframe as dd
 
-    frames = [each.frame for each in branches]
-    metas = [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
         # Target encoding assigns cross-validation folds by partition, so its partitions are
         # fixed. We fix those of the other transformers too, so that all outputs still line up.
         frames = freeze_frames(*frames)
-    joined = dd.map_partitions(
+    joined: dd.DataFrame = dd.map_partitions(
         _join_partitions,
         *frames,
         meta=_join_partitions(*(frame._meta for frame in frames)),
         align_dataframes=False,
         enforce_metadata=False,
     )
-    converters: Any = [each.converter for each in branches]
-    if any(isinstance(converter, Delayed) for converter in converters):
-        converters = delayed(converters, pure=True)
-    columns = [frame.columns for frame in frames]
-    typed = None
-    if layout == "dense" and any(
-        has_non_numeric_values(each) or has_integers(each) for each in metas
-    ):
-        converter = bind_converter(partial(_as_table, columns, names), converters)
-        meta = stack_frames(metas, joined._meta.index, names)
-        typed = joined.map_partitions(
-            convert_partition, as_partition_argument(converter), meta=meta, enforce_metadata=False
-        )
-        if any(map(has_non_numeric_values, metas)):
-            return typed
-    for meta in metas:
-        if isinstance(meta, pd.DataFrame):
-            check_numeric(meta)
-    stack = {"sparse": _stack_sparse, "codes": stack_codes, "dense": _stack_dense}[layout]
-    meta = stack(metas)
-    row_nbytes = max_row_nbytes(meta)
-    surrogates = [each.surrogate for each in branches]
-    has_surrogates = layout == "dense" and all(
-        isinstance(each, SurrogateSample) for each in surrogates
-    )
-    encoding = replace(
-        table,
-        frame=joined,
-        converter=bind_converter(partial(_as_block, columns, stack, meta.dtype), converters),
-        # Sparse output has no column names, just as for in-memory input.
-        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
-        dtype=meta.dtype,
-        row_nbytes=row_nbytes,
-        surrogate=SurrogateSample.side_by_side(surrogates, names, meta.dtype)
-        if has_surrogates
-        else None,
-        has_codes=layout == "codes",
-        meta=meta if issparse(meta) else None,
-    )
-    rows = EncodedRows.of_frame(encoding)
-    rows.typed_frame = typed
-    return rows
+    return joined
 
 
 def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
@@ -210,8 +241,9 @@ def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
 
 
 def _apply_branches(
-    columns: Sequence[Any], converters: Sequence[Any], joined: pd.DataFrame
+    columns: Sequence[pd.Index[Any]], converters: _Converters, joined: pd.DataFrame
 ) -> list[Any]:
+    """Split a joined partition into each branch's ``columns``, and convert each part."""
     blocks = []
     start = 0
     branch_attrs = joined.attrs.get("branches") or [{}] * len(converters)
@@ -224,13 +256,20 @@ def _apply_branches(
 
 
 def _as_table(
-    columns: Sequence[Any], names: Any, converters: Sequence[Any], part: Any
+    columns: Sequence[pd.Index[Any]],
+    names: pd.Index[Any],
+    converters: _Converters,
+    part: pd.DataFrame,
 ) -> pd.DataFrame:
     return stack_frames(_apply_branches(columns, converters, part), part.index, names)
 
 
 def _as_block(
-    columns: Sequence[Any], stack: Any, dtype: Any, converters: Sequence[Any], part: Any
+    columns: Sequence[pd.Index[Any]],
+    stack: Callable[[Sequence[Any]], Any],
+    dtype: DTypeLike,
+    converters: _Converters,
+    part: pd.DataFrame,
 ) -> Any:
     block = stack(_apply_branches(columns, converters, part))
     if isinstance(block, CategoricalBlock):

@@ -40,7 +40,7 @@ from dask_dml.errors import DataError
 
 
 def detect_categorical_features(
-    X: Any, names: Sequence[str] | None, chosen: Any
+    X: Any, names: Sequence[str] | None, chosen: object
 ) -> NDArray[np.bool_] | None:
     """Return a mask of the categorical features, or None if there are none.
 
@@ -49,15 +49,21 @@ def detect_categorical_features(
     """
     if _get_categories(X):
         table = get_table_meta(X)
-        masks = (detect_categorical_features(table, None, each) for each in (chosen, "from_dtype"))
-        return np.asarray(np.any([each for each in masks if each is not None], axis=0))
-    if is_dask_frame(X) or is_frame(X):
-        meta = X._meta if is_dask_frame(X) else X.iloc[:0]
+        masks = [
+            detect_categorical_features(table, names=None, chosen=chosen),
+            detect_categorical_features(table, names=None, chosen="from_dtype"),
+        ]
+        return np.asarray(np.any([mask for mask in masks if mask is not None], axis=0))
+    if is_dask_frame(X):
+        meta = X._meta
+    elif is_frame(X):
+        meta = X.iloc[:0]
     elif chosen is None or isinstance(chosen, str):
         return None
     else:
         meta = np.empty((0, np.shape(X)[1]))
-        meta = meta if names is None else pd.DataFrame(meta, columns=[*names])
+        if names is not None:
+            meta = pd.DataFrame(meta, columns=list(names))
     is_categorical: NDArray[np.bool_] | None = check_categorical_features(meta, chosen)
     return is_categorical
 
@@ -71,7 +77,7 @@ def as_table(
     ``titles`` gives the title of each group, which becomes the name of its column. By default,
     the title is the text before the first equals sign.
     """
-    table = pd.DataFrame(block.numbers, columns=[*names[: block.numbers.shape[1]]])
+    table = pd.DataFrame(block.numbers, columns=list(names[: block.numbers.shape[1]]))
     for j, (start, size) in enumerate(zip(block.offsets, block.sizes, strict=True)):
         group = [str(name) for name in names[start : start + size]]
         title = titles[j] if titles else group[0].partition("=")[0]
@@ -93,17 +99,35 @@ def get_table_meta(X: Any) -> Any:
     sizes = tuple(map(len, categories.values()))
     numbers = np.empty((0, X.n_columns - sum(sizes)))
     codes = np.empty((0, len(sizes)), np.int32)
-    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, [*categories])
+    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, list(categories))
 
 
-def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
+def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
     """Return {column: categories} for the columns that a dataset stores as category codes.
 
     X may also be a selection of a dataset's rows. Any other input gives an empty dict.
     """
     if not isinstance(X, BaseDataset):
         return {}
-    return getattr(getattr(X, "dataset", X), "categories", {})
+    dataset = getattr(X, "dataset", X)
+    return getattr(dataset, "categories", {})
+
+
+def _list_columns_to_encode(meta: pd.DataFrame, is_category: NDArray[np.bool_] | None) -> list[int]:
+    """Return the categorical columns that are not plain numbers, and refuse text in the others."""
+    columns = []
+    for column, name in enumerate(meta.columns):
+        kind = type_of(meta.iloc[:, column])
+        if is_category is not None and is_category[column]:
+            if kind not in NUMERIC or isinstance(meta.dtypes.iloc[column], pd.CategoricalDtype):
+                columns.append(column)
+        elif kind in ("text", "mixed"):
+            raise DataError(
+                f"column {name!r} holds text, but trees need numeric or categorical features: "
+                f"convert it with X.astype({{{name!r}: 'category'}}), or put "
+                "TableVectorizer(for_trees=True) before the model"
+            )
+    return columns
 
 
 @dataclass(frozen=True)
@@ -128,24 +152,16 @@ class FrameCategories:
                 return cls({})
             X = pd.DataFrame(X)
         meta = X._meta if is_dask_frame(X) else X
-        columns = []
-        for column, name in enumerate(meta.columns):
-            kind = type_of(meta.iloc[:, column])
-            if is_category is not None and is_category[column]:
-                if kind not in NUMERIC or isinstance(meta.dtypes.iloc[column], pd.CategoricalDtype):
-                    columns.append(column)
-            elif kind in ("text", "mixed"):
-                raise DataError(
-                    f"column {name!r} holds text, but trees need numeric or categorical features: "
-                    f"convert it with X.astype({{{name!r}: 'category'}}), or put "
-                    "TableVectorizer(for_trees=True) before the model"
-                )
+        columns = _list_columns_to_encode(meta, is_category)
         if is_dask_frame(X):
             names = [meta.columns[column] for column in columns]
             with using_cluster():
                 meta = X.categorize(names, index=False)._meta
-        categories = {column: factorize(meta.iloc[:, column])[1] for column in columns}
-        return cls({column: as_text(each).to_pylist() for column, each in categories.items()})
+        category_names = {}
+        for column in columns:
+            _, categories = factorize(meta.iloc[:, column])
+            category_names[column] = as_text(categories).to_pylist()
+        return cls(category_names)
 
     @cached_property
     def _codes(self) -> dict[int, dict[str, int]]:
@@ -174,7 +190,7 @@ class FrameCategories:
             codes = np.append(name_codes, ABSENT)[positions]  # A missing value has position -1.
         return np.where(codes == ABSENT, np.nan, codes)
 
-    def is_one_hot_encoded(self, X: Any) -> bool:
+    def is_one_hot_encoded(self, X: object) -> bool:
         """Whether X has one-hot features that `encode` will turn back into categorical columns."""
         return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
 
@@ -187,7 +203,7 @@ class FrameCategories:
         if _get_categories(X):
             return self._encode_dataset(X)
         if isinstance(X, NamedBlock):
-            X = as_table(X, [*X.columns])
+            X = as_table(X, list(X.columns))
         if is_dask_collection(X) or isinstance(X, BaseDataset):
             raise DataError(
                 f"X is a {type(X).__name__}, but the model was fitted on a table with categorical "
@@ -223,14 +239,14 @@ class FrameCategories:
         return encoded
 
     @cached_property
-    def _recodings(self) -> dict[int, tuple[Any, NDArray[np.float64]]]:
+    def _recodings(self) -> dict[int, tuple[pd.CategoricalDtype, NDArray[np.float64]]]:
         """For each column, the dtype that it had last, and the result of `_get_recoding`."""
         return {}
 
-    def _get_recoding(self, column: int, dtype: Any) -> NDArray[np.float64]:
+    def _get_recoding(self, column: int, dtype: pd.CategoricalDtype) -> NDArray[np.float64]:
         """Return our code for each of a dtype's categories, followed by NaN for missing values."""
-        known, codes = self._recodings.get(column, (None, np.empty(0)))
-        if known is not dtype:
+        cached_dtype, codes = self._recodings.get(column, (None, np.empty(0)))
+        if cached_dtype is not dtype:
             codes = np.append(self._read_codes(column, dtype.categories), np.nan)
             self._recodings[column] = dtype, codes
         return codes
@@ -256,7 +272,7 @@ class FrameCategories:
     def _encode_dataset(self, dataset: Any) -> Any:
         """Return a copy of a dataset in which each one-hot encoded column is a column of codes."""
         table = get_table_meta(dataset)
-        names = [*table.columns]
+        names = list(table.columns)
         X = dataset.X
         encoded = copy(dataset)
         dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
@@ -280,4 +296,4 @@ class FrameCategories:
             for codes, dtype in zip(block.codes.T, dtypes, strict=True)
         ]
         table = pd.DataFrame(dict(enumerate([*block.numbers.T, *groups])))
-        return np.asarray(self.encode(table.set_axis([*names], axis=1)), np.float64)
+        return np.asarray(self.encode(table.set_axis(list(names), axis=1)), np.float64)

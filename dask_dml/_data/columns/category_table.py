@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,41 +42,43 @@ class CategoryTable:
 
     def locate_names(self, names: pa.LargeStringArray) -> NDArray[np.intp]:
         """Return the position of each name, or else that of its `plain_name`, or else `ABSENT`."""
-        at = self._locate_keys(hash_names(names))
-        unknown = np.flatnonzero(at == ABSENT)
+        positions = self._locate_keys(hash_names(names))
+        unknown = np.flatnonzero(positions == ABSENT)
         respelled, keys = hash_respelled(names.take(unknown))
-        at[unknown[respelled]] = self._locate_keys(keys)
-        return at
+        positions[unknown[respelled]] = self._locate_keys(keys)
+        return positions
 
     def _locate_keys(self, keys: Keys) -> NDArray[np.intp]:
         order = np.argsort(keys)  # Sorting first saves more cache misses than it costs.
-        at = np.empty(len(keys), np.intp)
-        at[order] = locate_keys(self.keys, keys[order])
-        return at
+        positions = np.empty(len(keys), np.intp)
+        positions[order] = locate_keys(self.keys, keys[order])
+        return positions
 
-    def locate_value(self, value: Any) -> int:
+    def locate_value(self, value: object) -> int:
         """Like `locate_names`, but for one Python value and without the overhead of Arrow."""
         if not isinstance(value, str) and is_missing_value(value):
             return MISSING_POSITION
         name = category_name(value)
         for spelling in dict.fromkeys([name, plain_name(name)]):
             key = np.uint64(hash_name(spelling))
-            at = int(self.keys.searchsorted(key))
-            if at < len(self.keys) and self.keys[at] == key:
-                return at
+            position = int(self.keys.searchsorted(key))
+            if position < len(self.keys) and self.keys[position] == key:
+                return position
         return ABSENT
 
-    def get_values(self, at: NDArray[np.intp], groups: NDArray[np.int64] | None) -> NDArray[Any]:
+    def get_values(
+        self, positions: NDArray[np.intp], groups: NDArray[np.int64] | None
+    ) -> NDArray[np.float32]:
         """Return the features at some positions, each from the fold of its row's group."""
         n_folds = len(self.values)
         if n_folds == 1:
-            return np.take(self.values[0], at, axis=0)
+            return np.take(self.values[0], positions, axis=0)
         assert groups is not None
-        return self.values[groups % n_folds, at]
+        return self.values[groups % n_folds, positions]
 
 
 def hash_respelled(names: pa.LargeStringArray) -> tuple[NDArray[np.intp], Keys]:
-    """Return the positions of the names that differ from their `plain_name`, and its keys."""
+    """Return the positions of the names whose `plain_name` differs, and the plain names' keys."""
     from pyarrow import compute
 
     plain = plain_names(names)

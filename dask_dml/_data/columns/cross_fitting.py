@@ -14,7 +14,9 @@ from functools import partial
 from typing import Any
 
 import dask.array as da
+import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.frame_reader import FrameReader
@@ -38,7 +40,8 @@ def _add_value_groups(
 ) -> pd.DataFrame:
     frame = part[columns]  # The summary has not seen any further columns that a partition may have.
     hashes = FrameReader(frame).hash_rows()
-    # Other rows than before, as from a random sample, do no harm. The same rows in other folds do.
+    # The partition may hold other rows than it did, as after random sampling, which does no harm.
+    # But if the same rows have other values now, they would land in other folds.
     of_categories, of_values = hashes.checksum()
     expected = [values for categories, values in checksums if categories == of_categories]
     if expected and of_values not in expected:
@@ -80,15 +83,17 @@ def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
         (frame,) = freeze_frames(frame)
         rows = da.empty(sum(lengths), chunks=(lengths,))
         y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
-    numbers = per_partition(range(len(lengths)))
+    partition_numbers = per_partition(range(len(lengths)))
     meta = _append_groups(frame._meta, 0)
-    return frame.map_partitions(_add_random_groups, y, numbers, meta=meta, enforce_metadata=False)
+    return frame.map_partitions(
+        _add_random_groups, y, partition_numbers, meta=meta, enforce_metadata=False
+    )
 
 
 def _add_random_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
     return _append_groups(part, group_rows(part, y, number))
 
 
-def _append_groups(part: pd.DataFrame, groups: Any) -> pd.DataFrame:
+def _append_groups(part: pd.DataFrame, groups: NDArray[np.int64] | int) -> pd.DataFrame:
     # `assign` would warn that a frame with many columns is fragmented.
     return pd.concat([part, pd.Series(groups, part.index, name=GROUP_COLUMN)], axis=1)

@@ -130,8 +130,8 @@ class TrainingPeriod:
         is_outside = np.abs(beyond) > self.margin
         if not self.repeats("month"):
             return np.where(is_outside, np.nan, nearest)
-        years = np.sign(beyond) * np.ceil((np.abs(beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(1.0)
-        moved = np.clip(_move_by_years(days, -years), self.first, self.last)
+        n_years = np.ceil((np.abs(beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(min=1.0)
+        moved = np.clip(_move_by_years(days, -np.sign(beyond) * n_years), self.first, self.last)
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
@@ -140,11 +140,14 @@ class TrainingPeriod:
         ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
         the column is also split into time bins.
         """
-        has_days = DAY_OF_MONTH in varying and self.repeats(DAY_OF_MONTH)
-        within_month = [DAY_OF_MONTH] if has_days else []
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
-        return [TREND, *within_month] if self.compares_years else within_month
+        slopes = []
+        if self.compares_years:
+            slopes.append(TREND)
+        if DAY_OF_MONTH in varying and self.repeats(DAY_OF_MONTH):
+            slopes.append(DAY_OF_MONTH)
+        return slopes
 
     def choose_cycles(self, parts: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
         """Select the date parts, such as the weekday, that can be extrapolated to new dates."""
@@ -157,5 +160,7 @@ def _move_by_years(days: Days, years: Days) -> Days:
     """Shift dates by whole calendar years; missing times stay NaN."""
     dates = np.floor(np.nan_to_num(days)).astype("M8[D]")
     months = dates.astype("M8[M]")
-    moved = months + (12 * np.nan_to_num(years)).astype("m8[M]") + (dates - months)
-    return np.asarray(moved.astype(np.int64) + days % 1.0)
+    moved_months = months + (12 * np.nan_to_num(years)).astype("m8[M]")
+    moved_dates = moved_months + (dates - months)
+    time_of_day = days % 1.0
+    return np.asarray(moved_dates.astype(np.int64) + time_of_day)

@@ -24,7 +24,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import dates
@@ -71,6 +71,9 @@ FEW_ROWS = 16
 # Mean and standard deviation of the day of the month.
 MEAN_DAY = 15.7
 DAY_DEVIATION = 8.8
+# A trend is collinear with the one-hot years, so regularization divides its effect between them.
+# Scaled to this standard deviation, the trend's feature takes about 90 % of it.
+TREND_DEVIATION = 2.0
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
@@ -95,8 +98,8 @@ class Logarithm:
 
 def _lookup_sorted(known: NDArray[Any], values: NDArray[Any]) -> NDArray[np.intp]:
     """Return the index of each value in the sorted array ``known``, or `NO_CATEGORY` if absent."""
-    at = np.minimum(np.searchsorted(known, values), len(known) - 1)
-    return np.where(known[at] == values, at, NO_CATEGORY)
+    positions = np.minimum(np.searchsorted(known, values), len(known) - 1)
+    return np.where(known[positions] == values, positions, NO_CATEGORY)
 
 
 def name_bins(label: str, edges: Sequence[str]) -> list[str]:
@@ -132,13 +135,15 @@ class NumberEncoder:
 
     @cached_property
     def numbers(self) -> Sequence[str]:
-        return (self.column, *([f"{self.column}: logarithm"] if self.logarithm else ()))
+        if self.logarithm is None:
+            return (self.column,)
+        return (self.column, f"{self.column}: logarithm")
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
         names = [f"{self.column}={category_name(category)}" for category in self.categories]
         if self.edges:
-            names = name_bins(self.column, [*map(category_name, self.edges)])
+            names = name_bins(self.column, list(map(category_name, self.edges)))
         if self.has_missing:
             names.append(f"{self.column}={MISSING}")
         return [names] if names else []
@@ -150,7 +155,8 @@ class NumberEncoder:
         Returns ``[(column name, values)]``. ``values`` lists the categories, or the lower edges of
         the bins, as text.
         """
-        return [(self.column, [*map(category_name, self.categories or [-np.inf, *self.edges])])]
+        values = self.categories or [-np.inf, *self.edges]
+        return [(self.column, [category_name(value) for value in values])]
 
     @cached_property
     def _codes(self) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
@@ -159,8 +165,8 @@ class NumberEncoder:
         A non-integer category is also listed rounded to float32, so that float32 input matches it.
         """
         codes = with_float32_keys({x: code for code, x in enumerate(self.categories)})
-        known = sorted(codes)
-        return np.array(known), np.array([codes[x] for x in known], np.int32)
+        values = sorted(codes)
+        return np.array(values), np.array([codes[x] for x in values], np.int32)
 
     @property
     def expected(self) -> str:
@@ -174,27 +180,35 @@ class NumberEncoder:
             numbers[:, 0] = parsed
             return np.isnan(parsed)
         is_missing = ~np.isfinite(parsed)
-        has_missing = bool(is_missing.any())
+        self._write_codes(parsed, is_missing, codes)
+        self._write_numbers(parsed, is_missing, numbers)
+        return np.isnan(parsed)
+
+    def _write_codes(self, values: NDArray[np.float64], is_missing: RowMask, codes: Codes) -> None:
         if self.edges:  # compare in float32, since the input to transform may be float32
             edges = np.array(self.edges, np.float32)
-            at = np.searchsorted(edges, parsed.astype(np.float32), side="right")
-            codes[:, 0] = np.where(is_missing, NO_CATEGORY, at)
-        if has_missing and self.has_missing:
-            codes[is_missing, 0] = len(self.groups[0]) - 1
+            bins = np.searchsorted(edges, values.astype(np.float32), side="right")
+            codes[:, 0] = np.where(is_missing, NO_CATEGORY, bins)
+        if self.has_missing and is_missing.any():
+            missing_code = len(self.groups[0]) - 1
+            codes[is_missing, 0] = missing_code
         if self.categories:
-            known, codes_of_known = self._codes
-            at = _lookup_sorted(known, parsed)
-            codes[:, 0] = np.where(at >= 0, codes_of_known[at], codes[:, 0])
-        scaled = [(parsed - self.center) / self.scale]
+            categories, category_codes = self._codes
+            positions = _lookup_sorted(categories, values)
+            codes[:, 0] = np.where(positions >= 0, category_codes[positions], codes[:, 0])
+
+    def _write_numbers(
+        self, values: NDArray[np.float64], is_missing: RowMask, numbers: Numbers
+    ) -> None:
+        standardized = (values - self.center) / self.scale
         if self.logarithm is not None or self.categories:
-            np.clip(scaled[0], -CLIP_STDS, CLIP_STDS, out=scaled[0])
+            np.clip(standardized, -CLIP_STDS, CLIP_STDS, out=standardized)
+        features = [standardized]
         if self.logarithm is not None:
-            scaled.append(self.logarithm(parsed))
-        for j, column in enumerate(scaled):
-            if has_missing:
-                column[is_missing] = 0.0
-            numbers[:, j] = column
-        return is_missing & ~np.isinf(parsed)
+            features.append(self.logarithm(values))
+        for j, feature in enumerate(features):
+            feature[is_missing] = 0.0
+            numbers[:, j] = feature
 
 
 @dataclass(frozen=True)
@@ -217,27 +231,40 @@ class CategoryEncoder:
 
     @cached_property
     def numbers(self) -> Sequence[str]:
-        return [f"{self.column}={name}" for name in self._codes] if self.is_dense else ()
+        return self._feature_names if self.is_dense else ()
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
-        return () if self.is_dense else ([f"{self.column}={name}" for name in self._codes],)
+        return () if self.is_dense else (self._feature_names,)
+
+    @property
+    def _feature_names(self) -> list[str]:
+        return [f"{self.column}={name}" for name in self._codes]
 
     @cached_property
     def _codes(self) -> dict[str, int]:
-        extra = [OTHER] * self.has_other + [MISSING] * self.has_missing
-        return {name: code for code, name in enumerate([*self.categories, *extra])}
+        names = list(self.categories)
+        if self.has_other:
+            names.append(OTHER)
+        if self.has_missing:
+            names.append(MISSING)
+        return {name: code for code, name in enumerate(names)}
 
     @cached_property
     def _codes_by_spelling(self) -> dict[str, int]:
         """The code of each accepted spelling; for example, "1067" matches the category "01067"."""
         plain = [plain_name(name) for name in self.categories]
         counts = Counter(plain)
-        of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
+        plain_codes = {name: code for code, name in enumerate(plain) if counts[name] == 1}
         # Boolean columns are recorded as the categories "0" and "1" during `fit`, so the spellings
         # "False" and "True" must get the same codes.
-        flags = {str(bool(n)): of_plain[str(n)] for n in (0, 1) if str(n) in of_plain}
-        return dict.fromkeys(MISSING_MARKS, self._missing_code) | flags | of_plain | self._codes
+        boolean_codes = {
+            spelling: plain_codes[name]
+            for name, spelling in (("0", "False"), ("1", "True"))
+            if name in plain_codes
+        }
+        missing_codes = dict.fromkeys(MISSING_MARKS, self._missing_code)
+        return missing_codes | boolean_codes | plain_codes | self._codes
 
     @property
     def _other_code(self) -> int:
@@ -297,16 +324,19 @@ class HighCardinalityEncoder:
     ) -> RowMask:
         """Encode a column; a table with several folds needs each row's group for cross fitting."""
         if isinstance(values, list):
-            at = np.array([*map(self.table.locate_value, values)], np.intp)
+            positions = np.array(list(map(self.table.locate_value, values)), np.intp)
             if self.frequent is not None:
                 self.frequent.encode(values, numbers, codes)
         else:
             indices, names = read_categories(values)
-            at = np.append(self.table.locate_names(names), MISSING_POSITION).take(indices)
+            positions = np.append(self.table.locate_names(names), MISSING_POSITION).take(indices)
             if self.frequent is not None:
                 codes[:, 0] = self.frequent.encode_names(names).take(indices)
-        numbers[:] = self.table.get_values(at, row_groups)
-        return at < 0 if self.frequent is None else (at < 0) & self.frequent.is_unnamed(codes[:, 0])
+        numbers[:] = self.table.get_values(positions, row_groups)
+        is_absent = positions < 0
+        if self.frequent is None:
+            return is_absent
+        return is_absent & self.frequent.is_unnamed(codes[:, 0])
 
 
 @dataclass(frozen=True)
@@ -367,20 +397,24 @@ class TimeEncoder:
     def numbers(self) -> Sequence[str]:
         if self.is_plain:  # LightGBM rejects feature names that contain a colon, and alters spaces
             return [f"{self.column}.{part.replace(' ', '_')}" for part in (*self.parts, "days")]
-        names = [f"days since {self.first}" if each == DAYS else each for each in self.slopes]
-        names += [f"days after {self.interval.start}"] if self.interval else []
+        names = [f"days since {self.first}" if slope == DAYS else slope for slope in self.slopes]
+        if self.interval:
+            names.append(f"days after {self.interval.start}")
         return [f"{self.column}: {name}" for name in names]
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
         if self.is_plain:
             return ()
-        orders = self.ordered_groups
-        groups = [
-            [f"{label}={name}" for name in names] for label, names in orders[: len(self.parts)]
-        ]
-        groups += [name_bins(label, days[1:]) for label, days in orders[len(self.parts) :]]
-        return [*groups, [f"{self.column}={MISSING}"]] if self.has_missing else groups
+        ordered = self.ordered_groups
+        date_parts = ordered[: len(self.parts)]
+        groups = [[f"{label}={name}" for name in names] for label, names in date_parts]
+        if self.periods:
+            label, starts = ordered[-1]
+            groups.append(name_bins(label, edges=starts[1:]))
+        if self.has_missing:
+            groups.append([f"{self.column}={MISSING}"])
+        return groups
 
     @property
     def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
@@ -389,22 +423,20 @@ class TimeEncoder:
         There is one pair per date part, such as ``("date: month", ["1", "2", ...])``. If the column
         is also split into time bins, a last pair holds the column name and the bins' start dates.
         """
-        orders = [
-            (
-                f"{self.column}: {part}",
-                [WEEKDAYS[x] if part == "weekday" else str(x) for x in values],
-            )
-            for part, values in self.parts.items()
-        ]
+        groups = []
+        for part, values in self.parts.items():
+            names = [WEEKDAYS[value] if part == "weekday" else str(value) for value in values]
+            groups.append((f"{self.column}: {part}", names))
         if self.periods:
             starts = np.datetime64(self.first, "D") + np.array(self.periods)
-            orders.append((self.column, starts.astype(str).tolist()))
-        return orders
+            groups.append((self.column, starts.astype(str).tolist()))
+        return groups
 
     @property
     def expected(self) -> str:
         first = np.datetime64(self.first, "D").item()
-        return f"times like {first.strftime('%Y-%m-%d' if self.form == ISO else self.form)}"
+        form = "%Y-%m-%d" if self.form == ISO else self.form
+        return f"times like {first.strftime(form)}"
 
     def read(self, values: Column) -> dates.Times:
         """Parse values as local times; values that cannot be parsed become NaT."""
@@ -412,49 +444,78 @@ class TimeEncoder:
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         times = self.read(values)
-        missing = np.isnat(times)
+        is_missing = np.isnat(times)
         days = dates.as_days(times)
-        parts = dates.time_parts(np.where(missing, np.datetime64(0, "us"), times))
+        parts = dates.time_parts(np.where(is_missing, np.datetime64(0, "us"), times))
         if self.is_plain:
             for j, part in enumerate(self.parts):
                 numbers[:, j] = parts[part]
             numbers[:, -1] = days - self.center
-            numbers[missing] = np.nan
-            return missing
-        inside = days if self.training is None else self.training.counterparts(days)
-        is_unknown = np.isnan(inside)
-        if self.training is not None and self.training.has_short_trend:
-            parts["month"] = dates.count_months(np.nan_to_num(inside)) % 12 + 1
+            numbers[is_missing] = np.nan
+            return is_missing
+
+        counterparts = days if self.training is None else self.training.counterparts(days)
         for j, slope in enumerate(self.slopes):
-            if slope == DAYS:
-                scaled = (inside - self.center) / self.scale
-            elif slope == STEADY_TREND:
-                assert self.training is not None
-                reached = np.clip(np.nan_to_num(days), *self.training.horizon)
-                if self.training.repeats(DAY_OF_MONTH):
-                    reached = (dates.count_months(reached) + 0.5) * dates.MONTH_DAYS
-                scaled = (reached - self.center) * (2.0 / self.scale)
-            elif slope == TREND:
-                # This feature is collinear with the one-hot years, so regularization divides a
-                # trend between them. We scale it to a standard deviation of 2, so that it takes
-                # about 90 % of the trend.
-                years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
-                scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
-            else:
-                scaled = (parts[DAY_OF_MONTH] - MEAN_DAY) / DAY_DEVIATION
-            numbers[:, j] = np.where(is_unknown if slope == DAYS else missing, 0.0, scaled)
-        cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
-        for group, (part, training_values) in enumerate(self.parts.items()):
-            part_values = dates.years_of(np.nan_to_num(inside)) if part == "year" else parts[part]
-            at = _lookup_sorted(np.array(training_values), part_values)
-            codes[:, group] = np.where(missing if part in cycles else is_unknown, NO_CATEGORY, at)
+            slope_days = counterparts if slope == DAYS else days
+            feature = self._compute_slope(slope, slope_days, parts)
+            numbers[:, j] = np.where(np.isnan(slope_days), 0.0, feature)
+        self._write_parts(parts, counterparts, is_missing, codes)
         if self.periods:
-            at = (inside - np.datetime64(self.first, "D").astype(int)) // self.periods[1]
-            is_known = (at >= 0) & (at < len(self.periods))
-            codes[:, len(self.parts)] = np.where(is_known, at, NO_CATEGORY)
+            codes[:, len(self.parts)] = self._locate_periods(counterparts)
         if self.has_missing:
-            codes[missing, -1] = 0
-        return missing
+            codes[is_missing, -1] = 0
+        return is_missing
+
+    def _compute_slope(
+        self, slope: str, days: dates.Days, parts: Mapping[str, NDArray[np.int64]]
+    ) -> Numbers:
+        """Compute one of the numeric features. A month or a year stands for its middle."""
+        if slope == DAYS:
+            return (days - self.center) / self.scale
+        if slope == STEADY_TREND:
+            assert self.training is not None
+            trend_days: Numbers = np.clip(np.nan_to_num(days), *self.training.horizon)
+            if self.training.repeats(DAY_OF_MONTH):
+                trend_days = (dates.count_months(trend_days) + 0.5) * dates.MONTH_DAYS
+            return (trend_days - self.center) * (TREND_DEVIATION / self.scale)
+        if slope == TREND:
+            centered_years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
+            return centered_years * (TREND_DEVIATION * dates.YEAR_DAYS / self.scale)
+        return (parts[DAY_OF_MONTH] - MEAN_DAY) / DAY_DEVIATION
+
+    def _write_parts(
+        self,
+        parts: Mapping[str, NDArray[np.int64]],
+        counterparts: dates.Days,
+        is_missing: RowMask,
+        codes: Codes,
+    ) -> None:
+        """Write a column of codes for each date part.
+
+        A time that has no counterpart in the training period gets only the parts that can be
+        extrapolated.
+        """
+        cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
+        has_short_trend = self.training is not None and self.training.has_short_trend
+        lacks_counterpart = np.isnan(counterparts)
+        for group, (part, training_values) in enumerate(self.parts.items()):
+            if part == "year":
+                values = dates.years_of(np.nan_to_num(counterparts))
+            elif part == "month" and has_short_trend:
+                values = dates.count_months(np.nan_to_num(counterparts)) % 12 + 1
+            else:
+                values = parts[part]
+            part_codes = _lookup_sorted(np.array(training_values), values)
+            has_no_code = is_missing if part in cycles else lacks_counterpart
+            codes[:, group] = np.where(has_no_code, NO_CATEGORY, part_codes)
+
+    def _locate_periods(self, days: dates.Days) -> NDArray[np.float64]:
+        """Return the index of each time's bin, or `NO_CATEGORY`."""
+        first_day = np.datetime64(self.first, "D").astype(int)
+        period_days = self.periods[1]  # The first period starts at 0.
+        indices = (days - first_day) // period_days
+        is_inside = (indices >= 0) & (indices < len(self.periods))
+        return np.where(is_inside, indices, NO_CATEGORY)
 
 
 @dataclass(frozen=True)
@@ -503,7 +564,7 @@ class NamedBlock(CategoricalBlock):
             return self.numbers
         return CategoricalBlock(self.numbers, self.codes, self.sizes)
 
-    def __mul__(self, factor: Any) -> NDArray[Any]:
+    def __mul__(self, factor: float) -> NDArray[Any]:
         """Scale the features; scikit-learn calls this to apply ``transformer_weights``."""
         scaled: NDArray[Any] = self.toarray() * factor
         return scaled
@@ -551,7 +612,8 @@ class Pair:
         """Names of the one-hot features."""
         first = self.first.names
         second = self.second.names
-        indices = (divmod(cell, len(second) + 1) for cell in self.cells)
+        n_table_columns = len(second) + 1  # The last one is for the dropped categories.
+        indices = (divmod(cell, n_table_columns) for cell in self.cells)
         return [f"{first[i]} & {second[j]}" for i, j in indices]
 
     @cached_property
@@ -577,7 +639,7 @@ class TableEncoder:
     """
 
     encoders: Sequence[Encoder]
-    dtype: Any = np.float32
+    dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -592,7 +654,9 @@ class TableEncoder:
     @cached_property
     def times(self) -> dict[str, TimeEncoder]:
         """The datetime encoders, keyed by column name."""
-        return {each.column: each for each in self.encoders if isinstance(each, TimeEncoder)}
+        return {
+            encoder.column: encoder for encoder in self.encoders if isinstance(encoder, TimeEncoder)
+        }
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
@@ -632,60 +696,70 @@ class TableEncoder:
         Extra columns are ignored, and the order of the columns does not matter. Raises DataError if
         a required column is missing.
         """
-        names = [*map(str, table if isinstance(table, Mapping) else table.columns.tolist())]
-        self.check_columns(names)
-        columns: Mapping[str, Any]
+        columns: Mapping[str, Column]
         if isinstance(table, Mapping):
+            self.check_columns(table)
             columns = table
             n_rows = len(next(iter(table.values())))
         else:
+            columns = self._read_columns(table)
             n_rows = len(table)
-            if n_rows <= FEW_ROWS:
-                arrays = zip(names, column_arrays(table), strict=True)
-                columns = {name: as_list(a) for name, a in arrays if name in self.columns}
-            else:
-                columns = {
-                    name: table.iloc[:, j] for j, name in enumerate(names) if name in self.columns
-                }
+        row_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in columns else None
+
         # The encoders write column by column, which is several times faster in Fortran order.
         numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
-        row_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in names else None
-        j = k = 0
+        next_number = 0
+        next_group = 0
         for encoder in self.encoders:
-            after_j = j + len(encoder.numbers)
-            after_k = k + len(encoder.groups)
+            numbers_out = numbers[:, next_number : next_number + len(encoder.numbers)]
+            codes_out = codes[:, next_group : next_group + len(encoder.groups)]
+            next_number += numbers_out.shape[1]
+            next_group += codes_out.shape[1]
+
             values = columns[encoder.column]
-            outputs = numbers[:, j:after_j], codes[:, k:after_k]
             if isinstance(encoder, HighCardinalityEncoder):
-                unusable = encoder.encode(values, *outputs, row_groups)
+                unusable = encoder.encode(values, numbers_out, codes_out, row_groups)
             else:
-                unusable = encoder.encode(values, *outputs)
+                unusable = encoder.encode(values, numbers_out, codes_out)
             if inspect is not None:
                 inspect(encoder, values, unusable)
-            if isinstance(encoder, TimeEncoder) and (interval := encoder.interval):
-                start = self.times[interval.start].read(columns[interval.start])
-                numbers[:, after_j - 1] = interval(start, encoder.read(values))
-            j = after_j
-            k = after_k
-        for group, pair in enumerate(self.pairs, start=k):
+            if isinstance(encoder, TimeEncoder) and encoder.interval:
+                start_column = encoder.interval.start
+                start_times = self.times[start_column].read(columns[start_column])
+                numbers_out[:, -1] = encoder.interval(start_times, encoder.read(values))
+
+        for group, pair in enumerate(self.pairs, start=next_group):
             codes[:, group] = pair.encode(codes)
         return NamedBlock(
             np.ascontiguousarray(numbers), np.ascontiguousarray(codes), self.sizes, self.names
         )
 
-    def check_columns(self, columns: Iterable[Any]) -> None:
+    def _read_columns(self, frame: pd.DataFrame) -> dict[str, Column]:
+        """Return the columns that are needed: as lists if they are short, and else as Series."""
+        names = [str(name) for name in frame.columns.tolist()]
+        self.check_columns(names)
+        needed = [j for j, name in enumerate(names) if name in self.columns or name == GROUP_COLUMN]
+        if len(frame) > FEW_ROWS:
+            return {names[j]: frame.iloc[:, j] for j in needed}
+        arrays = column_arrays(frame)
+        return {names[j]: as_list(arrays[j]) for j in needed}
+
+    def check_columns(self, columns: Iterable[object]) -> None:
         """Raise DataError if required columns are missing, and suggest a close match."""
         names = set(map(str, columns))
         absent = [name for name in self.columns if name not in names]
         if not absent:
             return
-        others = names.difference(self.columns)
-        near = [(name, difflib.get_close_matches(name, others, n=1)) for name in absent]
-        hints = [f"; did you rename {name!r} to {close[0]!r}?" for name, close in near if close]
+        unused = names.difference(self.columns)
+        hint = ""
+        for name in absent:
+            if matches := difflib.get_close_matches(name, unused, n=1):
+                hint = f"; did you rename {name!r} to {matches[0]!r}?"
+                break
         raise DataError(
             f"X lacks {len(absent)} of the {len(self.columns)} columns that were used in "
-            f"fit: {', '.join(map(repr, absent))}{''.join(hints[:1])}"
+            f"fit: {', '.join(map(repr, absent))}{hint}"
         )
 
 
@@ -698,7 +772,8 @@ class FrameEncoder(TableEncoder):
         import pandas as pd
 
         numbers = [name for encoder in self.encoders for name in encoder.numbers]
-        return pd.Index([*numbers, *(e.column for e in self.encoders if e.groups)], dtype=object)
+        categorical = [encoder.column for encoder in self.encoders if encoder.groups]
+        return pd.Index([*numbers, *categorical], dtype=object)
 
     @cached_property
     def _types(self) -> list[pd.CategoricalDtype]:
@@ -706,7 +781,7 @@ class FrameEncoder(TableEncoder):
         import pandas as pd
 
         return [
-            pd.CategoricalDtype([name[len(encoder.column) + 1 :] for name in group])
+            pd.CategoricalDtype([name.removeprefix(f"{encoder.column}=") for name in group])
             for encoder in self.encoders
             for group in encoder.groups
         ]
@@ -721,7 +796,9 @@ class FrameEncoder(TableEncoder):
         n_numbers = self.n_numbers
         index = pd.RangeIndex(len(block)) if isinstance(table, Mapping) else table.index
         # The ordinary constructors of pandas would take a millisecond, even for a single row.
-        blocks: list[Any] = [(block.numbers.T, np.arange(n_numbers))] if n_numbers else []
+        blocks: list[tuple[object, NDArray[np.intp]]] = []  # values, and their columns' positions
+        if n_numbers:
+            blocks.append((block.numbers.T, np.arange(n_numbers)))
         for j, dtype in enumerate(self._types):
             column = pd.Categorical.from_codes(block.codes[:, j], dtype=dtype, validate=False)
             blocks.append((column, np.array([n_numbers + j])))

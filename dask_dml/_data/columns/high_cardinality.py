@@ -78,7 +78,7 @@ class TargetMeans:
 
     @property
     def has_clumped_folds(self) -> bool:
-        """Whether the rows of a category tend to share a fold, which hides them from each other."""
+        """Whether the rows of a category tend to share a fold, so that no other fold has any."""
         sample = np.arange(min(len(self.keys), _ALWAYS_KEPT))  # The order of keys is random.
         return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
 
@@ -89,25 +89,32 @@ class TargetMeans:
 
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
         """Compute the means from the rows outside each fold; for None, from all rows."""
-        values = np.zeros((len(folds), len(self.keys) + 2, len(self.labels)), np.float32)
+        n_positions = len(self.keys) + 2  # see `CategoryTable.values`
+        values = np.zeros((len(folds), n_positions, len(self.labels)), np.float32)
         for j, (label, smooth) in enumerate(zip(self.labels, self.smoothing, strict=True)):
             moments = self.sums.compute_moments(label)
             means, prior = shrink_means(moments, smooth)
             spread = _compute_scale(means[:-1] - prior, moments.weight[:-1])
             scale = 1.0 if self.for_trees else spread
             for i, fold in enumerate(folds):
-                outside = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
-                means, fold_prior = shrink_means(outside, smooth)
-                # A fold's prior is low where its own targets are high, so it must not show.
-                values[i, :-2, j] = (means[:-1] - fold_prior) / scale
-                if fold is not None and self.determines_target:
-                    # The model would learn nothing else, and fail on new categories. So each
-                    # category counts as unseen in one of the folds.
-                    values[i, np.flatnonzero(self.keys % N_FOLDS == fold), j] = 0.0
+                values[i, : len(self.keys), j] = self._compute_effects(label, smooth, fold) / scale
             if self.for_trees:
-                values[:, :, j] += prior if abs(prior) < _MAX_OFFSET_RATIO * spread else 0.0
+                fits_float32 = abs(prior) < _MAX_OFFSET_RATIO * spread
+                values[:, :, j] += prior if fits_float32 else 0.0
                 values[:, MISSING_POSITION, j] = np.nan
         return CategoryTable(self.features, self.keys, values)
+
+    def _compute_effects(self, label: object, smooth: float, fold: int | None) -> Array:
+        """Return each category's mean minus the prior, from the rows outside a fold."""
+        moments = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
+        means, prior = shrink_means(moments, smooth)
+        # This prior is low if the fold's own targets are high, so leaving it in would leak them.
+        effects = means[:-1] - prior
+        if fold is not None and self.determines_target:
+            # The model would learn nothing else, and fail on new categories. So each category
+            # counts as unseen in one of the folds.
+            effects[self.keys % N_FOLDS == fold] = 0.0
+        return effects
 
 
 def has_unencoded_classes(counts: CategoryCounts) -> bool:
@@ -136,7 +143,8 @@ def fit_target_means(
     labels = _choose_labels(counts.target)
     repeated = counts.target.take(_select_repeated(counts, included))
     moments = [repeated.compute_moments(label) for label in labels]
-    smoothing = [*map(estimate_smoothing, moments)]
+    smoothing = list(map(estimate_smoothing, moments))
+
     has_weight = counts.counts >= _MIN_WEIGHT * min(smoothing)
     n_kept = np.clip(np.count_nonzero(has_weight), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
     kept = included[counts.select_frequent(int(n_kept))[included]]
@@ -144,18 +152,36 @@ def fit_target_means(
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
     kept, keys = _arrange(counts, kept)
 
+    if len(labels) > 1:
+        statistics = [f"share of {category_name(label)}" for label in labels]
+    else:
+        statistics = ["target mean"]
+    means = TargetMeans(
+        features=_name_features(column, statistics, for_trees),
+        keys=keys,
+        sums=_pool_sums(counts, included, kept),
+        labels=labels,
+        smoothing=smoothing,
+        for_trees=for_trees,
+    )
+    return means, _pack_names(counts, kept)
+
+
+def _pool_sums(
+    counts: CategoryCounts, included: NDArray[np.intp], kept: NDArray[np.intp]
+) -> TargetSums:
+    """Return a set for each ``kept`` category, and one for the rows that only affect the prior.
+
+    Those are the rows of the other ``included`` categories, and the uncounted rows.
+    """
+    assert counts.target is not None
     prior_only = len(kept)
     ignored = prior_only + 1
     uncounted = len(counts)  # see `CategoryCounts.target`
     destinations = np.full(counts.target.matrix.shape[0], ignored)
     destinations[np.append(included, uncounted)] = prior_only
     destinations[kept] = np.arange(len(kept))
-    sums = counts.target.pool(destinations, ignored + 1).take(np.arange(ignored))
-    statistics = [f"share of {category_name(label)}" for label in labels]
-    features = _name_features(column, statistics if len(labels) > 1 else ["target mean"], for_trees)
-    return TargetMeans(features, keys, sums, labels, smoothing, for_trees), _pack_names(
-        counts, kept
-    )
+    return counts.target.pool(destinations, ignored + 1).take(np.arange(ignored))
 
 
 def fit_frequencies(
@@ -168,6 +194,7 @@ def fit_frequencies(
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     kept, keys = _arrange(counts, _select_repeated(counts, included))
     n_rows = counts.counts[kept]
+    # The two appended values are for missing values and for unseen categories.
     if for_trees:
         values = np.append(n_rows, [np.nan, 1.0])
     else:
@@ -178,18 +205,19 @@ def fit_frequencies(
 
 
 def _choose_labels(sums: TargetSums) -> list[object]:
+    """Return the classes that get a feature each, or [None] for a continuous target."""
     if sums.labels is None:
         return [None]
     if len(sums.labels) <= 2:
         return [sums.labels[-1]]
     largest = np.argsort(-sums.count_labels(), kind="stable")[:MAX_CLASSES]
-    return [*sums.labels[np.sort(largest)]]
+    return list(sums.labels[np.sort(largest)])
 
 
 def _name_features(column: str, statistics: Sequence[str], for_trees: bool) -> list[str]:
     if for_trees:  # LightGBM rejects feature names that contain a colon, and changes spaces.
-        return [f"{column}.{each.replace(' ', '_')}" for each in statistics]
-    return [f"{column}: {each}" for each in statistics]
+        return [f"{column}.{statistic.replace(' ', '_')}" for statistic in statistics]
+    return [f"{column}: {statistic}" for statistic in statistics]
 
 
 def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import combinations
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -41,45 +42,99 @@ _BLOCKS = 20
 _PENALTY = 2.0
 
 
+class NumericTarget(NamedTuple):
+    """A continuous target, or the 0/1 indicator of one class."""
+
+    y: Array
+    is_class: bool
+
+
+class _AdditiveFit(NamedTuple):
+    """Each row's residual and hessian, and how much each column gained in the first pass."""
+
+    residuals: Array
+    hessians: Array
+    importances: Array
+
+
+class _Candidate(NamedTuple):
+    """A pair of columns. ``variant`` is the index of their number of bins in `_BIN_COUNTS`."""
+
+    gain: float
+    first: int
+    second: int
+    variant: int
+
+
+class _CoarseSample(NamedTuple):
+    """A coarse column, and its code for each sampled row."""
+
+    column: CoarseColumn
+    codes: NDArray[np.int_]
+
+    @property
+    def n_codes(self) -> int:
+        return len(self.column.names) + 1  # The last code is for the dropped categories.
+
+
 def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int) -> list[Pair]:
     """Select interactions from a sample of the rows, and return them with the strongest first.
 
     The index of ``sample`` holds the target. A combination of categories gets a feature only if it
     occurs in at least ``min_frequency`` rows of the sample.
     """
-    block = encoder.encode_block(sample, None)
+    block = encoder.encode_block(sample, inspect=None)
     # The modulo turns `NO_CATEGORY` (-1) into an extra category after the others.
-    codes = [col % (n + 1) for col, n in zip(block.codes.T.astype(int), block.sizes, strict=True)]
-    fits = [_fit_main_effects(codes, *each) for each in split_target(sample.index)]
-    effects = np.sum([gains for _, _, gains in fits], axis=0)
-    largest = np.sort(np.argsort(-effects, kind="stable")[:_MAX_COLUMNS])
-    sides = _coarsen_columns(encoder, codes)
-    coarse = {
-        j: [np.array(side.coarse_codes)[codes[j]] for side in sides[j]] for j in largest.tolist()
-    }
-    halves = _split_rows(encoder, sample)
+    codes = [block.codes[:, j].astype(int) % (size + 1) for j, size in enumerate(block.sizes)]
+    fits = [_fit_main_effects(codes, target) for target in split_target(sample.index)]
+    importances = np.sum([fit.importances for fit in fits], axis=0)
+
+    variants = _coarsen_columns(encoder, codes)
+    coarse = {}
+    for j in _select_largest(importances, _MAX_COLUMNS).tolist():
+        coarse[j] = [
+            _CoarseSample(column, np.array(column.coarse_codes)[codes[j]]) for column in variants[j]
+        ]
+
+    folds = _split_rows(encoder, sample)
     candidates = []
     for i, j in combinations(coarse, 2):
-        for k in range(len(_BIN_COUNTS)):
-            shape = len(sides[i][k].names) + 1, len(sides[j][k].names) + 1
-            cells = coarse[i][k] * shape[1] + coarse[j][k]
-            candidates.append((_compute_gain(cells, math.prod(shape), halves, fits), i, j, k))
+        for variant in range(len(_BIN_COUNTS)):
+            gain = _compute_gain(coarse[i][variant], coarse[j][variant], folds, fits)
+            candidates.append(_Candidate(gain, i, j, variant))
+    pairs = [
+        _make_pair(coarse[i][variant], coarse[j][variant], min_frequency)
+        for _, i, j, variant in _select_candidates(candidates)
+    ]
+    return [pair for pair in pairs if pair.cells]
+
+
+def _select_largest(values: NDArray[np.number], n_values: int) -> NDArray[np.intp]:
+    """Return the positions of the largest values, in increasing order."""
+    return np.sort(np.argsort(-values, kind="stable")[:n_values])
+
+
+def _select_candidates(candidates: Sequence[_Candidate]) -> list[_Candidate]:
+    """Return the strongest pairs of columns, each in its best variant."""
     # A pair is kept only if it reduces the loss by more than the best candidate would by chance,
     # which is about log(n_candidates).
     min_gain = math.log(max(len(candidates), 1))
-    selected = dict[tuple[int, int], Pair]()
-    for gain, i, j, k in sorted(candidates, reverse=True):
-        if gain <= min_gain or len(selected) == _MAX_PAIRS:
+    selected: dict[tuple[int, int], _Candidate] = {}
+    for candidate in sorted(candidates, reverse=True):
+        if candidate.gain <= min_gain or len(selected) == _MAX_PAIRS:
             break
-        if (i, j) not in selected:
-            first = sides[i][k]
-            second = sides[j][k]
-            counts = np.zeros((len(first.names) + 1, len(second.names) + 1), int)
-            np.add.at(counts, (coarse[i][k], coarse[j][k]), 1)
-            counts[-1] = counts[:, -1] = 0
-            cells = np.flatnonzero(counts >= min_frequency)
-            selected[i, j] = Pair(first, second, cells.tolist())
-    return [pair for pair in selected.values() if pair.cells]
+        selected.setdefault((candidate.first, candidate.second), candidate)
+    return list(selected.values())
+
+
+def _make_pair(first: _CoarseSample, second: _CoarseSample, min_frequency: int) -> Pair:
+    counts = np.zeros((first.n_codes, second.n_codes), int)
+    np.add.at(counts, (first.codes, second.codes), 1)
+    # Dropped categories get no features.
+    counts[-1, :] = 0
+    counts[:, -1] = 0
+    cells = np.flatnonzero(counts >= min_frequency)
+    return Pair(first.column, second.column, cells.tolist())
 
 
 def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
@@ -90,11 +145,14 @@ def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
     beyond what their features explain, so they should stay in the same fold.
     """
     order = np.arange(len(rows))
-    if time := next(iter(encoder.times.values()), None):
-        order = np.argsort(time.read(rows.rename(columns=str)[time.column]), kind="stable")
-    halves = np.empty(len(rows), int)
-    halves[order] = np.arange(len(rows)) * _BLOCKS // len(rows) % 2
-    return halves
+    if encoder.times:
+        time_encoder = next(iter(encoder.times.values()))
+        times = time_encoder.read(rows.rename(columns=str)[time_encoder.column])
+        order = np.argsort(times, kind="stable")
+    blocks = np.arange(len(rows)) * _BLOCKS // len(rows)
+    folds = np.empty(len(rows), int)
+    folds[order] = blocks % 2
+    return folds
 
 
 def _coarsen_columns(
@@ -102,95 +160,111 @@ def _coarsen_columns(
 ) -> list[list[CoarseColumn]]:
     """Merge each column's categories into fewer, once for each number of bins in `_BIN_COUNTS`."""
     columns: list[list[CoarseColumn]] = []
-    for each in encoder.encoders:
-        orders = getattr(each, "ordered_groups", ())
-        for k, names in enumerate(each.groups):
-            label, lowest = orders[k] if k < len(orders) else (each.column, ())
-            counts = np.bincount(codes[len(columns)], minlength=len(names) + 1)[:-1]
-            variants = [
-                _merge_categories(names, label, lowest, counts, n_bins) for n_bins in _BIN_COUNTS
-            ]
-            columns.append([CoarseColumn(len(columns), label, *side) for side in variants])
+    for column_encoder in encoder.encoders:
+        ordered = getattr(column_encoder, "ordered_groups", ())
+        for k, names in enumerate(column_encoder.groups):
+            label, lower_edges = ordered[k] if k < len(ordered) else (column_encoder.column, ())
+            position = len(columns)
+            counts = np.bincount(codes[position], minlength=len(names) + 1)[:-1]
+            group = _Group(position, label, names, lower_edges=lower_edges, counts=counts)
+            columns.append([_coarsen(group, n_bins) for n_bins in _BIN_COUNTS])
     return columns
 
 
-def _merge_categories(
-    names: Sequence[str], label: str, lowest: Sequence[str], counts: NDArray[np.int_], n_bins: int
-) -> tuple[Sequence[str], Sequence[int]]:
-    """Merge ordered categories into bins, or keep only the most frequent of unordered ones.
+class _Group(NamedTuple):
+    """A column of codes. Its ordered categories, if any, come first and have ``lower_edges``."""
 
-    Returns the names of the new categories, and a list that maps each old code to its new code.
-    """
-    n_ordered = len(lowest)
-    coarse_codes = np.zeros(1, int)
+    position: int
+    label: str
+    names: Sequence[str]
+    lower_edges: Sequence[str]
+    counts: NDArray[np.int_]
+
+
+def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
+    """Merge ordered categories into bins, or keep only the most frequent of unordered ones."""
+    n_ordered = len(group.lower_edges)
     if n_ordered > n_bins:
-        coarse_codes = assign_to_bins(counts[:n_ordered], n_bins)
-    if np.any(coarse_codes):
-        edges = (np.flatnonzero(np.diff(coarse_codes)) + 1).tolist()
-        bin_names = name_bins(label, [lowest[at] for at in edges])
-        names = [*bin_names, *names[n_ordered:]]
-        return names, [*coarse_codes.tolist(), *range(len(bin_names), len(names) + 1)]
-    common = np.sort(np.argsort(-counts, kind="stable")[:_MAX_CATEGORIES])
-    coarse_codes = np.full(len(names) + 1, len(common))
-    coarse_codes[common] = np.arange(len(common))
-    return [names[at] for at in common], coarse_codes.tolist()
+        bins = assign_to_bins(group.counts[:n_ordered], n_bins)
+        if bins.max() > 0:
+            return _merge_into_bins(group, bins)
+    frequent = _select_largest(group.counts, _MAX_CATEGORIES)
+    coarse_codes = np.full(len(group.names) + 1, len(frequent))
+    coarse_codes[frequent] = np.arange(len(frequent))
+    names = [group.names[code] for code in frequent]
+    return CoarseColumn(group.position, group.label, names, coarse_codes.tolist())
 
 
-def split_target(target: pd.Index) -> list[tuple[Array, bool]]:
-    """Return the targets to fit, as (y, is_class) pairs.
+def _merge_into_bins(group: _Group, bins: NDArray[np.intp]) -> CoarseColumn:
+    """Put the ordered categories into ``bins``, and keep the others, such as "missing"."""
+    bin_starts = np.flatnonzero(np.diff(bins)) + 1
+    bin_names = name_bins(group.label, [group.lower_edges[code] for code in bin_starts])
+    names = [*bin_names, *group.names[len(bins) :]]
+    other_codes = range(len(bin_names), len(names) + 1)
+    return CoarseColumn(group.position, group.label, names, [*bins.tolist(), *other_codes])
 
-    A continuous target gives one pair with the standardized target. A class target gives a 0/1
-    indicator for each of the most frequent classes, or a single indicator if it is binary.
+
+def split_target(target: pd.Index) -> list[NumericTarget]:
+    """Return the targets to fit.
+
+    A continuous target is standardized. A class target gives an indicator for each of the most
+    frequent classes, or only for the rarer one if it is binary.
     """
     codes, values = pd.factorize(target)
     if target.dtype.kind in "iuf" and len(values) > _MAX_CLASSES:
         y = target.to_numpy(np.float64)
-        return [((y - y.mean()) / y.std(), False)]
-    largest = np.argsort(-np.bincount(codes), kind="stable")[:_MAX_CLASSES]
-    return [((codes == each).astype(float), True) for each in largest[len(values) == 2 :]]
+        return [NumericTarget((y - y.mean()) / y.std(), is_class=False)]
+    classes = np.argsort(-np.bincount(codes), kind="stable")[:_MAX_CLASSES]
+    if len(values) == 2:
+        classes = classes[1:]
+    return [NumericTarget((codes == code).astype(float), is_class=True) for code in classes]
 
 
-def _fit_main_effects(
-    codes: Sequence[NDArray[np.int_]], y: Array, is_class: bool
-) -> tuple[Array, Array, Array]:
-    """Fit an additive model with one effect per category, by Newton steps on each column in turn.
-
-    Returns the residual and the hessian of the loss for each row, and the importance of each
-    column, measured by how much it improved the fit in the first pass.
-    """
-    scores = np.full(len(y), logit((y.sum() + 1.0) / (len(y) + 2.0)) if is_class else 0.0)
-    effects = np.zeros(len(codes))
-    for step in range(_ROUNDS * len(codes) + 1):
-        means = expit(scores) if is_class else scores
-        residuals = y - means
-        hessians = means * (1.0 - means) if is_class else np.ones(len(y))
-        if step < _ROUNDS * len(codes):
-            column = codes[step % len(codes)]
+def _fit_main_effects(codes: Sequence[NDArray[np.int_]], target: NumericTarget) -> _AdditiveFit:
+    """Fit an additive model with one effect per category, by Newton steps column by column."""
+    y = target.y
+    baseline = logit((y.sum() + 1.0) / (len(y) + 2.0)) if target.is_class else 0.0
+    scores = np.full(len(y), baseline)
+    importances = np.zeros(len(codes))
+    for iteration in range(_ROUNDS):
+        for j, column in enumerate(codes):
+            residuals, hessians = _differentiate(target, scores)
             sums = np.bincount(column, residuals)
             steps = sums / (np.bincount(column, hessians) + _PENALTY)
             scores += steps[column]
-            if step < len(codes):
-                effects[step] = sums @ steps
-    return residuals, hessians, effects
+            if iteration == 0:
+                importances[j] = sums @ steps
+    residuals, hessians = _differentiate(target, scores)
+    return _AdditiveFit(residuals, hessians, importances)
+
+
+def _differentiate(target: NumericTarget, scores: Array) -> tuple[Array, Array]:
+    """Return the residuals and hessians of the squared loss, or of the log loss for a class."""
+    if not target.is_class:
+        return target.y - scores, np.ones(len(scores))
+    probabilities = expit(scores)
+    return target.y - probabilities, probabilities * (1.0 - probabilities)
 
 
 def _compute_gain(
-    cells: NDArray[np.int_],
-    n_cells: int,
-    halves: NDArray[np.int_],
-    fits: Sequence[tuple[Array, Array, Array]],
+    first: _CoarseSample,
+    second: _CoarseSample,
+    folds: NDArray[np.int_],
+    fits: Sequence[_AdditiveFit],
 ) -> float:
     """Return the cross-validated loss reduction from adding an interaction to the additive model.
 
-    For each row, ``cells`` holds its combination of categories and ``halves`` holds its fold (0 or
-    1). One effect per combination is fitted on each fold and evaluated on the other fold.
+    ``folds`` is 0 or 1 for each row. One effect per combination of categories (a *cell*) is fitted
+    on each fold, and evaluated by the second-order expansion of the loss on the other fold.
     """
-    at = cells + n_cells * halves
+    n_cells = first.n_codes * second.n_codes
+    cells = first.codes * second.n_codes + second.codes
+    slots = folds * n_cells + cells
     gain = 0.0
-    for residuals, hessians, _ in fits:
-        sums, weights = (
-            np.bincount(at, terms, 2 * n_cells).reshape(2, -1) for terms in (residuals, hessians)
-        )
+    for fit in fits:
+        # These have a row for each fold, so [::-1] gives the other fold.
+        sums = np.bincount(slots, fit.residuals, minlength=2 * n_cells).reshape(2, n_cells)
+        weights = np.bincount(slots, fit.hessians, minlength=2 * n_cells).reshape(2, n_cells)
         effects = sums / (weights + _PENALTY)
         gain += float(np.sum(effects * sums[::-1] - 0.5 * effects**2 * weights[::-1]))
     return gain

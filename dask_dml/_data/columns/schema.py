@@ -71,7 +71,7 @@ _RAREST = 0.25
 _MAX_VALUES = 1_000
 _FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
-_NUMBER = "dml-partition"
+_POSITION_KEY = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 
 
@@ -128,25 +128,33 @@ def _learn_column(
 ) -> ColumnSchema:
     one_hot = encoder.frequent if isinstance(encoder, HighCardinalityEncoder) else encoder
     categories = one_hot.categories if isinstance(one_hot, CategoryEncoder) else ()
-    n_missing = column.n_missing + column.name_counts.count_rows(
-        MISSING_MARKS.difference(categories)
-    )
+    n_marked_missing = column.name_counts.count_rows(MISSING_MARKS.difference(categories))
+    n_missing = column.n_missing + n_marked_missing
     n_frequent = column.categories.count_rows(categories) if categories else 0
     n_rare = n_rows - n_missing - n_frequent
     schema = ColumnSchema(
-        n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess, type=column.type
+        missing=n_missing / n_rows,
+        rare=n_rare / n_rows,
+        is_guess=notation.is_guess,
+        type=column.type,
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
-        has_both = column.type == "mixed" or (
-            is_duration and _has_bare_numbers([*column.text.known])
-        )
+        mixes_in_text = is_duration and _has_bare_numbers(list(column.text.known))
+        has_both = column.type == "mixed" or mixes_in_text
         return replace(schema, is_duration=None if has_both else is_duration)
     if isinstance(encoder, TimeEncoder) and encoder.zone is None:
-        offsets = {parse_text.has_offset(each) for each in column.text.known if _is_time(each)}
-        offsets = offsets or {notation.has_offset}
-        return replace(schema, has_offset=offsets.pop() if len(offsets) == 1 else None)
+        return replace(schema, has_offset=_learn_offset(column, notation))
     return schema
+
+
+def _learn_offset(column: ColumnSummary, notation: Notation) -> bool | None:
+    """Return whether the times had a UTC offset, or None if only some of them had."""
+    patterns = [pattern for pattern in column.text.known if _is_time(pattern)]
+    if not patterns:
+        return notation.has_offset
+    answers = {parse_text.has_offset(pattern) for pattern in patterns}
+    return answers.pop() if len(answers) == 1 else None
 
 
 def _is_time(text: str) -> bool:
@@ -190,16 +198,20 @@ class BatchCheck:
     ) -> None:
         """Record the anomalies of one column of a partition in ``findings``."""
         n_unusable = int(np.count_nonzero(unusable))
-        is_unusable = 0 < n_unusable == len(unusable)
+        is_all_unusable = n_unusable > 0 and n_unusable == len(unusable)
         # A few unseen categories are normal, but unparsable numbers or times are not.
-        is_counted = is_unusable or (n_unusable and encoder.expected)
+        is_counted = is_all_unusable or (n_unusable and encoder.expected)
         odd = _count_values(values, unusable) if is_counted else Counter()
         hint = _compare_kinds(encoder, self.schema[encoder.column], values)
         caveat = _describe_far_times(encoder, values)
-        if is_unusable or odd or hint or caveat:
-            frequent = dict(odd.most_common(_MAX_VALUES))
+        if is_all_unusable or odd or hint or caveat:
             finding = _ColumnFinding(
-                n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint, caveat
+                n_unusable=n_unusable if is_all_unusable else 0,
+                n_odd=odd.total(),
+                values=dict(odd.most_common(_MAX_VALUES)),
+                expected=encoder.expected,
+                hint=hint,
+                caveat=caveat,
             )
             findings[encoder.column] = tuple(finding)  # workers send only built-in types
 
@@ -211,16 +223,16 @@ class BatchCheck:
         n_rows = sum(n for n, _ in parts)
         messages = dict(self.misread)
         is_error = bool(self.misread)
-        for name in dict.fromkeys(name for _, findings in parts for name in findings):
-            column_findings = [
-                _ColumnFinding(*findings[name]) for _, findings in parts if name in findings
-            ]
+        for name, findings in _group_by_column(parts).items():
             schema = self.schema[name]
-            unread = _describe_unread(column_findings, n_rows)
-            hint = max(each.hint for each in column_findings)
-            unusable = _describe_unusable(column_findings, n_rows, schema)
-            is_error |= bool(hint or unusable or (unread and not schema.has_unread))
-            caveat = max(each.caveat for each in column_findings)
+            unread = _describe_unread(findings, n_rows)
+            unusable = _describe_unusable(findings, n_rows, schema)
+            # `max` picks a non-empty message, and the same one for any order of the partitions.
+            hint = max(finding.hint for finding in findings)
+            caveat = max(finding.caveat for finding in findings)
+            is_newly_unread = unread and not schema.has_unread
+            if hint or unusable or is_newly_unread:
+                is_error = True
             problems = [messages.get(name), hint, unread or unusable, caveat]
             if message := "; ".join(filter(None, problems)):
                 messages[name] = message
@@ -233,6 +245,17 @@ class BatchCheck:
                 )
             )
         return messages
+
+
+def _group_by_column(
+    parts: Sequence[tuple[int, Mapping[str, Any]]],
+) -> dict[str, list[_ColumnFinding]]:
+    """Collect each column's findings from the (number of rows, findings) of the partitions."""
+    by_column: dict[str, list[_ColumnFinding]] = {}
+    for _, findings in parts:
+        for name, fields in findings.items():
+            by_column.setdefault(name, []).append(_ColumnFinding(*fields))
+    return by_column
 
 
 def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
@@ -255,14 +278,15 @@ def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
     The number is 0 if there were too many distinct values to count.
     """
     values: Counter[str] = Counter()
-    for each in findings:
-        values.update(each.values)
-    is_known = max(len(each.values) for each in findings) < _MAX_VALUES
-    return max(values, key=lambda value: (values[value], value)), len(values) * is_known
+    for finding in findings:
+        values.update(finding.values)
+    is_complete = max(len(finding.values) for finding in findings) < _MAX_VALUES
+    most_frequent = max(values, key=lambda value: (values[value], value))
+    return most_frequent, len(values) if is_complete else 0
 
 
 def _describe_unread(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
-    n_odd = sum(each.n_odd for each in findings)
+    n_odd = sum(finding.n_odd for finding in findings)
     expected = findings[0].expected
     if not (n_odd and expected):
         return ""
@@ -278,20 +302,23 @@ def _describe_unusable(
     There is no warning if this could be chance, given how common missing values and rare categories
     were in the training data.
     """
-    if sum(each.n_unusable for each in findings) < n_rows:
+    if sum(finding.n_unusable for finding in findings) < n_rows:
         return ""
-    n_unseen = 0 if findings[0].expected else sum(each.n_odd for each in findings)
+    is_categorical = not findings[0].expected
+    n_unseen = sum(finding.n_odd for finding in findings) if is_categorical else 0
     is_as_in_training = min(schema.missing + schema.rare, 1.0) ** n_rows > _UNLIKELY
     if n_unseen and is_as_in_training:
         return ""
-    chance = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
-    if chance * max(schema.rare, _RAREST) ** n_unseen > _UNLIKELY:
+    chance_of_missing = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
+    chance_of_unseen = max(schema.rare, _RAREST) ** n_unseen
+    if chance_of_missing * chance_of_unseen > _UNLIKELY:
         return ""
     if not n_unseen:
         percent = math.ceil(100 * (1 - schema.missing))
         return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
+    example, _ = _most_frequent(findings)
     return (
-        f"only unseen categories, such as {_most_frequent(findings)[0]}, in {n_rows:,} rows; write "
+        f"only unseen categories, such as {example}, in {n_rows:,} rows; write "
         "them as in the training data"
     )
 
@@ -319,34 +346,47 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
     offset. Returns "" if there is no such difference.
     """
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
-        if not schema.is_duration and _are_plain_numbers(values):
-            return ""
-        kinds = [type(value) for value in _representatives(values)]
-        durations = [issubclass(kind, timedelta | np.timedelta64) for kind in kinds]
-        if not schema.is_duration and any(durations):
-            return f"durations count as seconds, but training had {encoder.expected}: convert them"
-        are_numbers = (issubclass(kind, Real) for kind in kinds if kind is not np.timedelta64)
-        if schema.is_duration and (any(are_numbers) or _has_bare_numbers(values)):
+        if schema.is_duration and _has_numbers(values):
             return "numbers count as seconds, but training had durations: use pandas.to_timedelta"
+        if not schema.is_duration and _has_durations(values):
+            return f"durations count as seconds, but training had {encoder.expected}: convert them"
     elif schema.has_offset is not None:
-        for value in _representatives(values, has_text=True):
-            is_text = isinstance(value, str)
-            has_offset = (
-                parse_text.has_offset(value) if is_text else bool(getattr(value, "tzinfo", None))
+        times = _representatives(values, has_text=True)
+        if schema.has_offset and any(map(_is_text_without_offset, times)):
+            return "times without an offset count as UTC, but those in training had one: add it"
+        if not schema.has_offset and any(map(_has_time_zone, times)):
+            return (
+                "times with a time zone are converted to UTC, but those in training had none: "
+                "give local times without an offset"
             )
-            if has_offset and not schema.has_offset:
-                return (
-                    "times with a time zone are converted to UTC, but those in training had none: "
-                    "give local times without an offset"
-                )
-            if schema.has_offset and is_text and not has_offset and _is_time(value):
-                return "times without an offset count as UTC, but those in training had one: add it"
     return ""
+
+
+def _has_time_zone(value: object) -> bool:
+    if isinstance(value, str):
+        return parse_text.has_offset(value)
+    return bool(getattr(value, "tzinfo", None))
+
+
+def _is_text_without_offset(value: object) -> bool:
+    return isinstance(value, str) and not parse_text.has_offset(value) and _is_time(value)
+
+
+def _has_durations(values: Column) -> bool:
+    if _are_plain_numbers(values):
+        return False
+    return any(isinstance(value, timedelta | np.timedelta64) for value in _representatives(values))
+
+
+def _has_numbers(values: Column) -> bool:
+    # NumPy registers its durations as real numbers.
+    types = {type(value) for value in _representatives(values)} - {np.timedelta64}
+    return any(issubclass(kind, Real) for kind in types) or _has_bare_numbers(values)
 
 
 def _are_plain_numbers(values: Column) -> bool:
     if isinstance(values, list):
-        return {*map(type, values)} <= {float, int, bool}
+        return set(map(type, values)) <= {float, int, bool}
     return bool(values.dtype.kind in "biuf")
 
 
@@ -370,8 +410,9 @@ def _representatives(values: Column, has_text: bool = False) -> list[Any]:
 
 
 def _has_bare_numbers(values: Column) -> bool:
-    texts_given = (x for x in _representatives(values, has_text=True) if isinstance(x, str))
-    return any(math.isfinite(parse_text.parse_number(each, ANY_FORM)) for each in texts_given)
+    """Whether any text is a number without a unit."""
+    texts = (value for value in _representatives(values, has_text=True) if isinstance(value, str))
+    return any(math.isfinite(parse_text.parse_number(text, ANY_FORM)) for text in texts)
 
 
 def reconcile(
@@ -384,18 +425,19 @@ def reconcile(
     """
     corrected = {}
     misread = {}
-    for each in encoder.encoders:
-        name = each.column
-        notation = notations.get(each.column, Notation())
+    for column_encoder in encoder.encoders:
+        name = column_encoder.column
+        notation = notations.get(name, Notation())
         if notation == Notation() or name not in table.columns:
             continue
         dtype = table[name].dtype
-        if isinstance(each, TimeEncoder) and notation.has_offset:
+        if isinstance(column_encoder, TimeEncoder) and notation.has_offset:
             if isinstance(dtype, np.dtype) and dtype.kind == "M":
                 corrected[name] = table[name].dt.tz_localize("UTC")
-        elif isinstance(each, NumberEncoder) and dtype.kind in "iuf":
-            mark = each.form.decimal
-            if {mark, notation.decimal} != {*_MARKS}:
+        elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
+            mark = column_encoder.form.decimal
+            are_marks_swapped = {mark, notation.decimal} == set(_MARKS)
+            if not are_marks_swapped:
                 continue
             message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[mark]}"
             if notation.is_guess:
@@ -407,7 +449,9 @@ def reconcile(
             elif check.schema[name].is_guess:
                 remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
                 misread[name] = f"{message}, which was a guess; {remedy}"
-    return table.assign(**corrected) if corrected else table, replace(check, misread=misread)
+    if corrected:
+        table = table.assign(**corrected)
+    return table, replace(check, misread=misread)
 
 
 def encode_table(
@@ -421,14 +465,23 @@ def encode_table(
     ``lengths`` are the partition lengths, if known. If ``check.raises`` is set, a Dask DataFrame is
     validated eagerly, because the check needs all partitions and must fail before any prediction.
     """
-    if not is_dask_frame(table):
-        if check is None:
-            return encoder.encode(table, None)
-        findings: dict[str, Any] = {}
-        rows = encoder.encode(table, partial(check.inspect, findings))
-        if findings or check.misread:
-            warn_of_columns(check.judge([(len(rows), findings)]))
-        return rows
+    if is_dask_frame(table):
+        return _encode_lazily(encoder, table, check, lengths)
+    if check is None:
+        return encoder.encode(table, inspect=None)
+    findings: dict[str, Any] = {}
+    rows = encoder.encode(table, partial(check.inspect, findings))
+    if findings or check.misread:
+        warn_of_columns(check.judge([(len(rows), findings)]))
+    return rows
+
+
+def _encode_lazily(
+    encoder: TableEncoder,
+    table: dd.DataFrame,
+    check: BatchCheck | None,
+    lengths: tuple[int, ...] | None,
+) -> Any:
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
@@ -445,19 +498,16 @@ def encode_table(
         table = map_with_position(_number_partition, table)
     if isinstance(encoder, FrameEncoder):
         return map_partitions(encode, table, lengths)
-    nbytes = coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes))
-    has_codes = bool(encoder.sizes)
-    return EncodedRows.of_frame(
-        FrameEncoding(
-            table,
-            sent_once_if_large(encode),
-            encoder.names,
-            encoder.dtype,
-            nbytes,
-            lengths,
-            has_codes=has_codes,
-        )
+    encoding = FrameEncoding(
+        frame=table,
+        converter=sent_once_if_large(encode),
+        columns=encoder.names,
+        dtype=encoder.dtype,
+        row_nbytes=coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes)),
+        lengths=lengths,
+        has_codes=bool(encoder.sizes),
     )
+    return EncodedRows.of_frame(encoding)
 
 
 def watch_unusable_columns(
@@ -482,14 +532,14 @@ def _watch_partition(
     names: list[str],
     part: pd.DataFrame,
 ) -> pd.DataFrame:
-    if _NUMBER not in part.attrs:  # Dask's empty example
+    if _POSITION_KEY not in part.attrs:  # Dask's empty example
         return part
     part = part.copy(deep=False)
-    number, n_partitions = part.attrs.pop(_NUMBER)
+    number, n_partitions = part.attrs.pop(_POSITION_KEY)
     named = part.set_axis(names, axis=1)
     # The first rows usually show that all columns are usable, which saves encoding the rest twice.
     _, findings = _inspect_partition(encoder, check, named.iloc[:_FIRST_ROWS])
-    if any(_ColumnFinding(*each).n_unusable for each in findings.values()):
+    if any(_ColumnFinding(*fields).n_unusable for fields in findings.values()):
         _, findings = _inspect_partition(encoder, check, named)
     collected.add(number, n_partitions, len(part), findings)
     return part
@@ -499,9 +549,10 @@ def _describe_unusable_columns(
     schema: Mapping[str, ColumnSchema], parts: Sequence[tuple[int, Mapping[str, Any]]]
 ) -> dict[str, str]:
     n_rows = sum(n for n, _ in parts)
+    by_column = _group_by_column(parts)
     messages = {}
     for name, column in schema.items():
-        findings = [_ColumnFinding(*each[name]) for _, each in parts if name in each]
+        findings = by_column.get(name)
         if findings and not _describe_unread(findings, n_rows):
             messages[name] = _describe_unusable(findings, n_rows, column)
     return {name: message for name, message in messages.items() if message}
@@ -509,7 +560,7 @@ def _describe_unusable_columns(
 
 def _number_partition(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
     part = part.copy(deep=False)
-    part.attrs[_NUMBER] = number, n_partitions
+    part.attrs[_POSITION_KEY] = number, n_partitions
     return part
 
 
@@ -528,11 +579,12 @@ def _encode_partition(
     collected: PartitionFindings | None = None,
 ) -> Any:
     release_arrow_memory()
-    position = part.attrs.get(_NUMBER)
-    findings = dict[str, Any]()
+    position = part.attrs.get(_POSITION_KEY)
     if check is None or collected is None or position is None:
-        rows = encoder.encode(part, None)
+        rows = encoder.encode(part, inspect=None)
     else:
+        findings: dict[str, Any] = {}
         rows = encoder.encode(part, partial(check.inspect, findings))
-        collected.add(position[0], position[1], len(part), findings)
+        number, n_partitions = position
+        collected.add(number, n_partitions, len(part), findings)
     return rows.plain if isinstance(rows, NamedBlock) else rows
