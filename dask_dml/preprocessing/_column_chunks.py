@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import dask.array as da
 import numpy as np
@@ -27,30 +27,47 @@ from dask_dml._data.dtypes import float_type
 from dask_dml._matrix.operations import column_edges
 from dask_dml._monitoring.stages import track_call
 
-if TYPE_CHECKING:
-    from dask_dml.preprocessing._base import LazyTransformer
 
-    Method = Callable[[LazyTransformer, NDArray[Any]], NDArray[Any]]
+class ColumnwiseStep(Protocol):
+    """The part of `LazyTransformer` that this module uses."""
+
+    n_features_in_: int
+    _column_attributes: tuple[str, ...]
+    _needs_counts: bool
+    _needs_quantiles: bool
+
+    @property
+    def _sources(self) -> list[int] | None: ...
+    def get_params(self, deep: bool) -> dict[str, object]: ...
+    def _fit_surrogate(self, X: SurrogateSample) -> None: ...
+    def _transform_rows(self, X: NDArray[Any]) -> NDArray[Any]: ...
+    def _empty_output(self, dtype: DTypeLike) -> NDArray[Any]: ...
 
 
-def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
+_StepT = TypeVar("_StepT", bound=ColumnwiseStep)
+_Method = Callable[[_StepT, NDArray[Any]], NDArray[Any]]
+
+
+def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
     """Fit a copy of ``step`` to each column chunk, and give ``step`` their joined attributes."""
     fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
-    starts = [0, *accumulate(X.chunks[0])]
+    first_rows = [0, *accumulate(X.chunks[0])]
     tasks = []
     for chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
         if width:
             source = pd.DataFrame(np.empty((0, width), X.dtype))
             options = choose_options(source, step._needs_counts, step._needs_quantiles)
             summarize = delayed(partial(_summarize_chunk, options), pure=False)
-            summaries = [summarize(chunk, i, starts[i]) for i, chunk in enumerate(chunks)]
+            summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(chunks)]
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
         parts = compute_tasks(tasks, is_local=False)
+
     parameters = step.get_params(deep=False)
-    for name in [name for name in vars(parts[0]) if name not in parameters]:
-        setattr(step, name, _join_attribute(parts, name))
+    for name in vars(parts[0]):
+        if name not in parameters:
+            setattr(step, name, _join_attribute(parts, name))
     validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
 
 
@@ -61,15 +78,15 @@ def _summarize_chunk(
     return summarize_partition(frame, number, options=options)
 
 
-def _fit_summary(step: LazyTransformer, dtype: DTypeLike, total: PartialSummary) -> LazyTransformer:
+def _fit_summary(step: ColumnwiseStep, dtype: DTypeLike, total: PartialSummary) -> ColumnwiseStep:
     summary = total.finish()
     source = pd.DataFrame(np.empty((0, len(summary.names)), dtype))
-    part: LazyTransformer = clone(step)
+    part: ColumnwiseStep = clone(step)
     part._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
     return part
 
 
-def _join_attribute(parts: Sequence[LazyTransformer], name: str) -> object:
+def _join_attribute(parts: Sequence[ColumnwiseStep], name: str) -> object:
     values = [getattr(part, name) for part in parts]
     if name not in parts[0]._column_attributes:
         return values[0]
@@ -83,14 +100,14 @@ def _join_attribute(parts: Sequence[LazyTransformer], name: str) -> object:
     return np.concatenate(arrays, axis=-1)
 
 
-def transform_chunks(step: LazyTransformer, X: da.Array) -> da.Array:
+def transform_chunks(step: ColumnwiseStep, X: da.Array) -> da.Array:
     """Transform X lazily. The result has the chunks of X, less any columns that are dropped."""
     validate_data(step, np.empty((0, X.shape[1])), reset=False, skip_check_array=True)
     dtype = step._empty_output(float_type([X.dtype])).dtype
     return map_chunks(type(step)._transform_rows, step, X, dtype)
 
 
-def map_chunks(method: Method, step: LazyTransformer, X: da.Array, dtype: DTypeLike) -> da.Array:
+def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeLike) -> da.Array:
     """Lazily call ``method(part, chunk)``, with the part of ``step`` for each chunk's columns."""
     sources = step._sources
     kept = np.arange(X.shape[1]) if sources is None else np.array(sources, np.intp)
@@ -101,30 +118,34 @@ def map_chunks(method: Method, step: LazyTransformer, X: da.Array, dtype: DTypeL
     tasks: dict[Any, Any] = {}
     widths: list[int] = []
     for j, (start, stop) in enumerate(pairwise(column_edges(X.chunks[1]))):
-        columns = kept[slice(*np.searchsorted(kept, [start, stop]))]
-        if len(columns):
-            apply = partial(_apply, method, _select(step, columns), columns - start, dtype)
-            for i in range(X.numblocks[0]):
-                tasks[name, i, len(widths)] = (apply, (X.name, i, j))
-            widths.append(len(columns))
+        first, end = np.searchsorted(kept, [start, stop])
+        columns = kept[first:end]
+        if not len(columns):
+            continue
+        apply = partial(_apply, method, _select(step, columns), columns - start, dtype)
+        output_j = len(widths)
+        for i in range(X.numblocks[0]):
+            tasks[name, i, output_j] = (apply, (X.name, i, j))
+        widths.append(len(columns))
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
     return da.Array(graph, name, (X.chunks[0], tuple(widths)), dtype=dtype)
 
 
-def _select(step: LazyTransformer, columns: NDArray[np.intp]) -> LazyTransformer:
+def _select(step: _StepT, columns: NDArray[np.intp]) -> _StepT:
     """Return a copy of ``step`` that looks as if it had been fitted to these columns alone."""
     part = with_default_output(step)
     remember_coordinates(part, None)  # Otherwise every task would carry those of all columns.
     part.n_features_in_ = len(columns)
     for name in step._column_attributes:
-        if np.ndim(values := getattr(step, name)):
+        values = getattr(step, name)
+        if np.ndim(values) > 0:
             setattr(part, name, values[..., columns])
     return part
 
 
 def _apply(
-    method: Method,
-    part: LazyTransformer,
+    method: _Method[_StepT],
+    part: _StepT,
     columns: NDArray[np.intp],
     dtype: DTypeLike,
     chunk: NDArray[Any],
