@@ -26,12 +26,15 @@ from dask_dml.errors import DataError
 N_GROUPS = 10
 # A numeric target with more distinct values than this, or with non-integer values, is continuous.
 MAX_TARGET_CLASSES = 100
+# A continuous target is summed in its powers 0, 1 and 2.
+_N_POWERS = 3
 _INDEX_BYTES = 4
 _ALL_GROUPS = np.ones(N_GROUPS, bool)
 # The limits of `estimate_smoothing`, and the value for which it weights the categories, in rows.
 _MIN_SMOOTHING = 0.01
 _MAX_SMOOTHING = 1_000.0
 _TYPICAL_SMOOTHING = 20.0
+# A correlation is significant if it is this many standard errors above zero.
 _SIGNIFICANT_ERRORS = 3.0
 
 
@@ -52,7 +55,7 @@ class TargetSums:
 
     @classmethod
     def of_rows(cls, y: NDArray[Any], groups: NDArray[np.int64], max_classes: int) -> TargetSums:
-        """Make a set of each row. Rows whose target is missing or infinite count for nothing."""
+        """Make one set for each row, which is empty if its target is missing or infinite."""
         is_known = np.isfinite(y) if y.dtype.kind == "f" else pd.notna(y)
         y = y[is_known]
         groups = groups[is_known]
@@ -63,9 +66,10 @@ class TargetSums:
             matrix = _make_matrix(ones, codes * N_GROUPS + groups, starts, len(labels))
             return cls(matrix, labels, max_classes)
         shift = float(y.mean(dtype=np.float64))
-        columns = groups[:, None] + N_GROUPS * np.arange(3)
-        matrix = _make_matrix(_powers(y, shift).ravel(), columns.ravel(), 3 * starts, 3)
-        return cls(matrix, None, max_classes, shift)
+        powers = _powers(y, shift)
+        columns = groups[:, None] + N_GROUPS * np.arange(_N_POWERS)
+        matrix = _make_matrix(powers.ravel(), columns.ravel(), _N_POWERS * starts, _N_POWERS)
+        return cls(matrix, labels=None, max_classes=max_classes, shift=shift)
 
     @property
     def nbytes(self) -> int:
@@ -100,8 +104,10 @@ class TargetSums:
         """Move the sets to increasing ``positions`` among ``n_sets``; the others are empty."""
         lengths = np.zeros(n_sets + 1, np.int32)
         lengths[1:][positions] = np.diff(self.matrix.indptr)
-        content = self.matrix.data, self.matrix.indices, np.cumsum(lengths, dtype=np.int32)
-        return replace(self, matrix=scipy.sparse.csr_array(content, (n_sets, self.matrix.shape[1])))
+        indptr = np.cumsum(lengths, dtype=np.int32)
+        shape = (n_sets, self.matrix.shape[1])
+        matrix = scipy.sparse.csr_array((self.matrix.data, self.matrix.indices, indptr), shape)
+        return replace(self, matrix=matrix)
 
     def take(self, sets: NDArray[np.intp]) -> TargetSums:
         """Select some of the sets."""
@@ -109,36 +115,46 @@ class TargetSums:
 
     def __add__(self, other: TargetSums) -> TargetSums:
         """Add the sums set by set. The two may have seen different labels."""
+        first, second = self._align(other)
+        # SciPy leaves room for the entries of both terms, which the copy gives back.
+        return replace(first, matrix=(first.matrix + second.matrix).copy())
+
+    def _align(self, other: TargetSums) -> tuple[TargetSums, TargetSums]:
+        """Give both the same labels, or make both continuous with the same shift."""
         if self.labels is None or other.labels is None:
             shift = self.shift if self.labels is None else other.shift
-            parts = [each._as_continuous(shift) for each in (self, other)]
-        else:
-            given = [each for each in (self.labels, other.labels) if len(each)] or [self.labels]
-            labels = pd.factorize(np.concatenate(given), sort=True)[1]
-            if _are_classes(labels, self.max_classes):
-                parts = [each._with_labels(labels) for each in (self, other)]
-            else:
-                parts = [each._as_continuous(float(labels.mean())) for each in (self, other)]
-        # SciPy leaves room for the entries of both terms, which the copy gives back.
-        return replace(parts[0], matrix=(parts[0].matrix + parts[1].matrix).copy())
+            return self._as_continuous(shift), other._as_continuous(shift)
+        # An empty array may have any dtype, which must not affect that of the labels.
+        non_empty = [labels for labels in (self.labels, other.labels) if len(labels)]
+        _, labels = pd.factorize(np.concatenate(non_empty or [self.labels]), sort=True)
+        if _are_classes(labels, self.max_classes):
+            return self._with_labels(labels), other._with_labels(labels)
+        shift = float(labels.mean())
+        return self._as_continuous(shift), other._as_continuous(shift)
 
     def _with_labels(self, labels: NDArray[Any]) -> TargetSums:
         assert self.labels is not None
         if len(labels) == len(self.labels):
             return self
         positions = pd.Index(labels).get_indexer(pd.Index(self.labels))
-        old, groups = np.divmod(self.matrix.indices, N_GROUPS)
-        columns = positions[old] * N_GROUPS + groups
+        old_positions, groups = np.divmod(self.matrix.indices, N_GROUPS)
+        columns = positions[old_positions] * N_GROUPS + groups
         matrix = _make_matrix(self.matrix.data, columns, self.matrix.indptr, len(labels))
         return replace(self, matrix=matrix, labels=labels)
 
     def _as_continuous(self, shift: float) -> TargetSums:
+        """Convert the statistics to the sums of the powers of ``y - shift``.
+
+        ``conversion[s, p]`` is what statistic s adds to power p. The Kronecker product applies it
+        to each group.
+        """
+        step = self.shift - shift
         if self.labels is not None:
             conversion = _powers(self.labels, shift)
-        elif step := self.shift - shift:
-            conversion = np.array([[1.0, step, step * step], [0.0, 1.0, 2 * step], [0.0, 0.0, 1.0]])
-        else:
+        elif step == 0.0:
             return self
+        else:  # the binomial expansion of (y - self.shift + step) ** p
+            conversion = np.array([[1.0, step, step * step], [0.0, 1.0, 2 * step], [0.0, 0.0, 1.0]])
         matrix = self.matrix @ scipy.sparse.csr_array(np.kron(conversion, np.eye(N_GROUPS)))
         return replace(self, matrix=matrix, labels=None, shift=shift)
 
@@ -149,14 +165,14 @@ class TargetSums:
 
     def measure_clumping(self) -> float:
         """Return the chance that two rows of a set share their group, averaged over the sets."""
-        is_count = np.eye(3)[0] if self.labels is None else np.ones(len(self.labels))
+        # The number of rows is the sum of the power 0, or that of the counts of all labels.
+        is_count = np.array([1.0, 0.0, 0.0]) if self.labels is None else np.ones(len(self.labels))
         by_group = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
         n_rows = by_group.sum(axis=1)
         n_pairs = n_rows * (n_rows - 1)
         n_together = (by_group * (by_group - 1)).sum(axis=1)
-        return float(
-            (n_together / np.maximum(n_pairs, 1)).sum() / max(np.count_nonzero(n_pairs), 1)
-        )
+        chances = n_together / np.maximum(n_pairs, 1)
+        return float(chances.sum() / max(np.count_nonzero(n_pairs), 1))
 
     def compute_moments(self, label: object, groups: NDArray[np.bool_] = _ALL_GROUPS) -> Moments:
         """Return each set's moments of ``y == label``, or of y itself if ``label`` is None.
@@ -165,10 +181,14 @@ class TargetSums:
         """
         if self.labels is None:
             shift = self.shift
-            conversion = np.eye(3)
+            conversion = np.eye(_N_POWERS)
+        elif label is None:
+            shift = float(self.labels.mean())
+            conversion = _powers(self.labels, shift)
         else:
-            shift = float(self.labels.mean()) if label is None else 0.0
-            conversion = _powers(self.labels if label is None else self.labels == label, shift)
+            shift = 0.0
+            conversion = _powers(self.labels == label, shift)
+        # This converts the statistics as in `_as_continuous`, and adds up the selected groups.
         n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
         means = sums / np.maximum(n_rows, 1.0)
         return Moments(n_rows, means + shift, np.maximum(squares - sums * means, 0.0))
@@ -181,7 +201,7 @@ def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
 
 def _powers(values: NDArray[Any], shift: float) -> Array:
     with np.errstate(over="ignore"):
-        return np.vander(values.astype(np.float64) - shift, 3, increasing=True)
+        return np.vander(values.astype(np.float64) - shift, _N_POWERS, increasing=True)
 
 
 def _make_matrix(
@@ -224,10 +244,11 @@ def estimate_smoothing(moments: Moments) -> float:
 
 def differ_significantly(moments: Moments) -> bool:
     """Whether the categories' means differ by more than chance, be it by much or by little."""
-    estimates = (
-        _estimate_correlation(moments, each) for each in (_TYPICAL_SMOOTHING, _MAX_SMOOTHING)
-    )
-    return any(correlation > _SIGNIFICANT_ERRORS * error for correlation, error in estimates)
+    for smooth in (_TYPICAL_SMOOTHING, _MAX_SMOOTHING):
+        correlation, error = _estimate_correlation(moments, smooth)
+        if correlation > _SIGNIFICANT_ERRORS * error:
+            return True
+    return False
 
 
 def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float]:
@@ -242,6 +263,7 @@ def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float
     n_rows = moments.weight[has_pairs]
     n_pairs = n_rows * (n_rows - 1)
     deviations = moments.mean[has_pairs] - overall.mean
+    # The mean product of the deviations of two different rows of a category.
     covariances = deviations**2 - moments.scatter[has_pairs] / n_pairs
     weights = n_pairs / (n_rows + smooth) ** 2
     between = np.average(covariances, weights=weights)
@@ -277,10 +299,11 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     correlated with the categories. It also ignores the row order, which after a shuffle may differ
     each time the partition is computed.
     """
-    labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
+    labels, _ = pd.factorize(plain_values(y, "y").ravel(), sort=True)
     check_target_length(len(part), labels, number)
     # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
     order = np.lexsort((FrameReader(part).hash_rows().of_values, labels))
+    # Shuffle the rows of each label, and deal them out to the groups in turn.
     random = np.random.default_rng(number)
     random.shuffle(order)
     order = order[np.argsort(labels[order], kind="stable")]

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 from scipy.special import betainc
 
 from dask_dml._data.columns.dates import (
@@ -28,7 +29,7 @@ from dask_dml._data.columns.dates import (
     time_parts,
 )
 from dask_dml._data.columns.encoders import NumberEncoder, RowMask, TimeEncoder
-from dask_dml._data.columns.interactions import split_target
+from dask_dml._data.columns.interactions import NumericTarget, split_target
 from dask_dml._data.columns.select_encoder import EncoderChoice, counts_time
 from dask_dml._data.columns.summaries import TableSummary
 from dask_dml._utils.typing import Array
@@ -81,7 +82,7 @@ class _TargetSeries(NamedTuple):
         return self._replace(y=np.where(is_leading, 0.0, residuals))
 
 
-class _Levels(NamedTuple):
+class _BinMeans(NamedTuple):
     """The mean time, the mean standardized target and the number of rows of each bin."""
 
     days: Days
@@ -93,10 +94,15 @@ class _Levels(NamedTuple):
         if len(self.means) < _MIN_BINS or np.ptp(self.means) == 0.0:
             return False
         unexplained = 1.0 - np.corrcoef(self.days, self.means)[0, 1] ** 2
-        return bool(betainc(len(self.means) / 2 - 1, 0.5, unexplained) < _SIGNIFICANCE)
+        degrees_of_freedom = len(self.means) - 2
+        p_value = betainc(degrees_of_freedom / 2, 0.5, unexplained)
+        return bool(p_value < _SIGNIFICANCE)
 
     def has_shifted(self, period: TrainingPeriod) -> bool:
-        """Whether the target ends far from the level that later dates would get."""
+        """Whether the target ends far from the level that later dates would get.
+
+        That level is the overall mean, 0, or that of the first bin if the months repeat.
+        """
         shifts = self.means[-_N_RECENT_BINS:]
         variances = 1.0 / self.n_rows[-_N_RECENT_BINS:]
         if period.repeats("month"):
@@ -109,7 +115,7 @@ class _Levels(NamedTuple):
         """Whether the last bin, from which a trend goes on, is far from the line of the others."""
         line = np.polynomial.Polynomial.fit(self.days[:-1], self.means[:-1], deg=1)
         residuals = self.means - line(self.days)
-        # Second differences, so that a smooth curve does not count as noise.
+        # Second differences ignore a smooth curve, and have 6 times the variance of the noise.
         noise = math.sqrt(np.mean(np.diff(residuals[:-1], n=2) ** 2) / 6.0)
         return bool(abs(residuals[-1]) > max(_MIN_RESIDUAL_STDS, _MIN_SHIFT_ERRORS * noise))
 
@@ -128,16 +134,18 @@ def choose_trends(
         if isinstance(encoder, TimeEncoder) and encoder.training and not encoder.interval:
             period = encoder.training
             targets = _sample_targets(table, table.sampled_days(choice.column, encoder.form))
-            steady = [each for each in targets if _measure_levels(each, period).is_steady()]
+            steady = [
+                target for target in targets if _compute_bin_means(target, period).is_steady()
+            ]
             has_trend = bool(steady) and period.n_days >= _MIN_DAYS
             if has_trend:
                 targets = steady
                 choice = _with_trend(choice, encoder, period, table)
-            if any(
-                _is_unfollowed(each, period, _sample_numbers(choices, table), has_trend=has_trend)
-                for each in targets
-            ):
-                unfollowed.append(choice.column)
+            for target in targets:
+                columns = _sample_numbers(choices, table)
+                if _is_unfollowed(target, period, columns, has_trend=has_trend):
+                    unfollowed.append(choice.column)
+                    break
         adapted.append(choice)
     return adapted, unfollowed
 
@@ -173,12 +181,12 @@ def _is_unfollowed(
     def is_missed(series: _TargetSeries) -> bool:
         if period.compares_years and _has_growth_changed(series):
             return True
-        levels = _measure_levels(series, period)
-        if len(levels.means) < _MIN_BINS:
+        bins = _compute_bin_means(series, period)
+        if len(bins.means) < _MIN_BINS:
             return False
         if has_trend:
-            return period.n_days < _MIN_DAYS_FOR_PACE and levels.leaves_line()
-        return not period.compares_years and (levels.is_steady() or levels.has_shifted(period))
+            return period.n_days < _MIN_DAYS_FOR_PACE and bins.leaves_line()
+        return not period.compares_years and (bins.is_steady() or bins.has_shifted(period))
 
     def helps(numbers: Array) -> bool:
         if counts_time(numbers, target.days):
@@ -186,25 +194,23 @@ def _is_unfollowed(
         residuals = target.without_effect_of(numbers)
         return residuals.y.var() < _MAX_UNEXPLAINED * target.y.var() and not is_missed(residuals)
 
-    return is_missed(target) and not any(helps(each[target.rows]) for each in columns)
+    return is_missed(target) and not any(helps(column[target.rows]) for column in columns)
 
 
 def _has_growth_changed(target: _TargetSeries) -> bool:
     """Whether the last months have grown much more or less within a year than the average one."""
-    # Months end on the day on which training does, so that the last one is complete.
-    day_of_month = time_parts(np.floor(target.days).astype("M8[D]"))[DAY_OF_MONTH]
-    last_day = day_of_month[target.days.argmax()]
-    months = count_months(target.days)
-    if last_day < _SHORTEST_MONTH_DAYS:
-        months = np.where(day_of_month > last_day, months + 1, months)
+    months = _count_aligned_months(target.days)
     months, bins, n_rows = np.unique(months, return_inverse=True, return_counts=True)
     means = np.bincount(bins, target.y) / n_rows
+
+    # Compare each month with the same month of the year before.
     _, later, earlier = np.intersect1d(months, months + 12, return_indices=True)
     if len(later) <= _N_RECENT_BINS:
         return False
     growth = means[later] - means[earlier]
     variances = 1.0 / n_rows[later] + 1.0 / n_rows[earlier]
     shifts = growth - np.average(growth, weights=1.0 / variances)
+
     # Noise that lasts for weeks shows only in the changes from month to month.
     changes = np.diff(growth)
     noise = _STDS_PER_MAD * np.median(np.abs(changes - np.median(changes))) / math.sqrt(2.0)
@@ -215,24 +221,34 @@ def _has_growth_changed(target: _TargetSeries) -> bool:
     return _exceeds(shifts[-_N_RECENT_BINS:], limits[-_N_RECENT_BINS:])
 
 
+def _count_aligned_months(days: Days) -> NDArray[np.int64]:
+    """Count months that end on the same day as the data does, so that the last one is complete."""
+    day_of_month = time_parts(np.floor(days).astype("M8[D]"))[DAY_OF_MONTH]
+    last_day = day_of_month[days.argmax()]
+    months = count_months(days)
+    if last_day >= _SHORTEST_MONTH_DAYS:
+        return months
+    return np.where(day_of_month > last_day, months + 1, months)
+
+
 def _exceeds(shifts: Array, limits: Array) -> bool:
     """Whether all shifts exceed their limits in one direction, or the last is twice its limit."""
     ratios = shifts / limits
     return bool(ratios.min() > 1.0 or ratios.max() < -1.0 or abs(ratios[-1]) > 2.0)
 
 
-def _measure_levels(target: _TargetSeries, period: TrainingPeriod) -> _Levels:
+def _compute_bin_means(target: _TargetSeries, period: TrainingPeriod) -> _BinMeans:
     edges = np.linspace(period.first, period.last, _N_BINS + 1)[1:-1]
-    bins = np.unique(np.digitize(target.days, edges), return_inverse=True)[1]
+    _, bins = np.unique(np.digitize(target.days, edges), return_inverse=True)  # skips empty bins
     n_rows = np.bincount(bins).astype(np.float64)
     mean_days = np.bincount(bins, target.days) / n_rows
-    return _Levels(mean_days, np.bincount(bins, target.y) / n_rows, n_rows)
+    return _BinMeans(mean_days, np.bincount(bins, target.y) / n_rows, n_rows)
 
 
 def _sample_numbers(choices: Sequence[EncoderChoice], table: TableSummary) -> Iterator[Array]:
-    for each in choices:
-        if isinstance(each.encoder, NumberEncoder):
-            yield table.sampled(each.column, each.encoder.form)
+    for choice in choices:
+        if isinstance(choice.encoder, NumberEncoder):
+            yield table.sampled(choice.column, choice.encoder.form)
 
 
 def _sample_targets(table: TableSummary, days: Days) -> list[_TargetSeries]:
@@ -245,19 +261,23 @@ def _sample_targets(table: TableSummary, days: Days) -> list[_TargetSeries]:
     days = days[is_known]
     if len(days) < _MIN_BINS:
         return []
-    return [
-        _TargetSeries(is_known, days, _remove_weekdays((y - y.mean()) / y.std(), days), is_class)
-        for y, is_class in _as_numbers(pd.Index(target[is_known].tolist()))
-        if y.std() > 0.0
-    ]
+    series = []
+    for y, is_class in _as_numbers(pd.Index(target[is_known].tolist())):
+        if y.std() > 0.0:
+            standardized = (y - y.mean()) / y.std()
+            series.append(
+                _TargetSeries(is_known, days, _remove_weekdays(standardized, days), is_class)
+            )
+    return series
 
 
-def _as_numbers(target: pd.Index) -> list[tuple[Array, bool]]:
+def _as_numbers(target: pd.Index) -> list[NumericTarget]:
     """Return the target if it is numeric, and an indicator of each class if it may have classes."""
-    classes = [(y, True) for y, is_class in split_target(target) if is_class]
+    indicators = [numeric for numeric in split_target(target) if numeric.is_class]
     if target.dtype.kind not in "iuf":
-        return classes
-    return [(_clip_outliers(target.to_numpy(np.float64)), False), *classes]
+        return indicators
+    y = _clip_outliers(target.to_numpy(np.float64))
+    return [NumericTarget(y, is_class=False), *indicators]
 
 
 def _clip_outliers(y: Array) -> Array:
@@ -275,5 +295,6 @@ def _remove_weekdays(y: Array, days: Days) -> Array:
     rows = pd.DataFrame({"y": y, "days": days - days.mean()})
     means = rows.groupby(dates % 7).transform("mean")
     within = rows - means
+    # Some weekdays come later on average, so their means include some of the trend. Add that back.
     slope = (within["y"] * within["days"]).sum() / (within["days"] ** 2).sum()
     return np.asarray(within["y"] + slope * means["days"])
