@@ -31,7 +31,7 @@ def check_export(
     """Raise IncompatibleError unless ``run`` gives the pipeline's results for the rows of X."""
     rows = _load_rows(pipeline, graph, X)
     expected = _predict(pipeline, graph, rows)
-    rows = rows.rename(columns=str)[[each.parameter.name for each in graph.inputs]]
+    rows = rows.rename(columns=str)[graph.input_names]
     for (method, in_python), exported in zip(expected.items(), run(graph, rows), strict=True):
         exported = exported.reshape(in_python.shape)
         if method == "predict" and graph.outputs.labels is not None:
@@ -53,6 +53,21 @@ def check_export(
 
 def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame:
     """Return those columns of X that the pipeline was fitted on, in the same order."""
+    rows = _load_table(pipeline, X)
+    fitted_names = list_columns(pipeline)
+    has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
+    if not has_names and rows.shape[1] == len(fitted_names):
+        rows = rows.set_axis(fitted_names, axis=1)
+    labels = {str(label): label for label in rows.columns}
+    if absent := [name for name in graph.input_names if name not in labels]:
+        raise DataError(
+            f"check lacks columns that the model reads: {', '.join(map(repr, absent)):.500}; pass "
+            "raw rows, as for predict"
+        )
+    return rows[[labels[name] for name in fitted_names if name in labels]]
+
+
+def _load_table(pipeline: BaseEstimator, X: object) -> pd.DataFrame:
     if are_table_files(X):
         X = open_for_model(pipeline, X).frame
     opened = open_rows(X, argument="check")
@@ -66,21 +81,10 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
             f"{shape}: pass a DataFrame of raw rows, such as check=X_test.head(1000)"
         )
     rows = loaded if isinstance(loaded, pd.DataFrame) else pd.DataFrame(as_dense(loaded))
-    fitted_names = list_columns(pipeline)
     if rows.columns.has_duplicates:
         repeated = rows.columns[rows.columns.duplicated()][0]
         raise DataError(f"check has several columns named {repeated!r}: keep one of them")
-    has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
-    if not has_names and rows.shape[1] == len(fitted_names):
-        rows = rows.set_axis(fitted_names, axis=1)
-    labels = {str(label): label for label in rows.columns}
-    needed = (each.parameter.name for each in graph.inputs)
-    if absent := [name for name in needed if name not in labels]:
-        raise DataError(
-            f"check lacks columns that the model reads: {', '.join(map(repr, absent)):.500}; pass "
-            "raw rows, as for predict"
-        )
-    return rows[[labels[name] for name in fitted_names if name in labels]]
+    return rows
 
 
 def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[str, NDArray[Any]]:
@@ -97,7 +101,7 @@ def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[
 
 
 def _are_close(exported: NDArray[np.float64], expected: NDArray[Any]) -> NDArray[np.bool_]:
-    """Compare numbers. One that is nearly zero may err as much as a typical one."""
+    """Compare numbers, allowing one near zero the same absolute error as one of median size."""
     sizes = np.abs(expected[np.isfinite(expected)])
     typical_size = float(np.median(sizes)) if len(sizes) else 0.0
     tolerance = _RELATIVE_TOLERANCE * typical_size + _ABSOLUTE_TOLERANCE

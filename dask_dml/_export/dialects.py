@@ -103,7 +103,7 @@ _SHARED_READINGS = {
     "has_zone": "CASE WHEN {is_typed_instant} OR {zone_text} <> '' THEN 1 ELSE 0 END",
     "time_category": "FLOOR({time} * 1e6 + 0.5)",
 }
-_WHITESPACE_SQL = " || ".join(f"CHR({ord(each)})" for each in WHITESPACE)
+_WHITESPACE_SQL = " || ".join(f"CHR({ord(character)})" for character in WHITESPACE)
 # This is what `plain_name` takes for a number, but too short to overflow.
 _NUMBER_PATTERN = (
     "^[-+]?([0-9]{{1,99}}([.][0-9]{{0,99}})?|[.][0-9]{{1,99}})([eE][-+]?[0-9][0-9]?)?$"

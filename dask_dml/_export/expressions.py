@@ -19,6 +19,9 @@ from numpy.typing import NDArray
 InputKind: TypeAlias = Literal["number", "text", "time", "instant", "duration"]
 Operand: TypeAlias = "Expression | float"
 
+# A sum of weights is raised to this before we divide by it.
+MIN_TOTAL_WEIGHT = 1e-300
+
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Expression:
@@ -59,7 +62,7 @@ class Input(NamedTuple):
 
 
 class CategoryValue(NamedTuple):
-    """A key for a category whose text is no key; see `spellings`. Times are in microseconds."""
+    """A category that is matched by value, not by text; see `spellings`. Times are microseconds."""
 
     kind: Literal["number", "time", "duration"]
     value: float
@@ -114,17 +117,28 @@ class Graph:
     inputs: Sequence[Expression]
     outputs: GraphOutputs
 
+    @property
+    def input_columns(self) -> list[Input]:
+        """The name and kind of each input."""
+        return [expression.parameter for expression in self.inputs]
+
+    @property
+    def input_names(self) -> list[str]:
+        """The name of each input."""
+        return [column.name for column in self.input_columns]
+
     def topological_order(self) -> list[Expression]:
         """List all expressions, each after its operands."""
         done: dict[Expression, None] = {}
         # Recursion would be too deep for a sum of a thousand trees.
         stack = [*self.inputs, *self.outputs.predictions, *self.outputs.probabilities][::-1]
         while stack:
-            if waiting := [each for each in stack[-1].operands if each not in done]:
-                stack += waiting[::-1]
+            waiting = [operand for operand in stack[-1].operands if operand not in done]
+            if waiting:
+                stack.extend(reversed(waiting))
             else:
                 done[stack.pop()] = None
-        return [*done]
+        return list(done)
 
 
 def constant(value: float) -> Expression:
@@ -132,8 +146,8 @@ def constant(value: float) -> Expression:
     return Expression("constant", parameter=float(value))
 
 
-def _apply(operation: str, *operands: Operand, parameter: Any = None) -> Expression:
-    wrapped = (each if isinstance(each, Expression) else constant(each) for each in operands)
+def _apply(operation: str, *operands: Operand, parameter: object = None) -> Expression:
+    wrapped = (x if isinstance(x, Expression) else constant(x) for x in operands)
     return Expression(operation, tuple(wrapped), parameter)
 
 
@@ -194,7 +208,7 @@ def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: flo
         inner: LookupTable = x.parameter
         known = {key: table.get(value) for key, value in inner.known.items()}
         return lookup(x.operands[0], known, table.get(inner.other), table.get(inner.missing))
-    # Next to values, text is needed even if it gives `other`, because it takes precedence.
+    # Keys that give `other` are redundant, unless they override a `CategoryValue`.
     if not any(isinstance(key, CategoryValue) for key in known):
         # The empty string stays, because `to_onnx` must know if it differs from a missing value.
         known = {key: value for key, value in known.items() if value != other or key == ""}
@@ -209,17 +223,21 @@ def tree(operands: Sequence[Expression], nodes: Nodes) -> Expression:
 
 def dot(operands: Sequence[Expression], weights: Iterable[float]) -> Expression:
     """Return a weighted sum. The terms for the one-hot features of a column become one lookup."""
-    terms = list[tuple[Expression, float]]()
-    groups = dict[Expression, dict[float, float]]()
+    terms = []
+    factors = []
+    weights_by_column: dict[Expression, dict[float, float]] = {}
     for x, weight in zip(operands, map(float, weights), strict=True):
         if x.operation == "equals":
-            group = groups.setdefault(x.operands[0], {})
-            group[x.parameter] = group.get(x.parameter, 0.0) + weight
+            (column,) = x.operands
+            by_code = weights_by_column.setdefault(column, {})
+            by_code[x.parameter] = by_code.get(x.parameter, 0.0) + weight
         else:
-            terms.append((x, weight))
-    parts = [lookup(x, group, 0.0, 0.0) for x, group in groups.items()]
-    factors = [*(weight for _, weight in terms), *[1.0] * len(parts)]
-    return _apply("dot", *(x for x, _ in terms), *parts, parameter=factors)
+            terms.append(x)
+            factors.append(weight)
+    for column, by_code in weights_by_column.items():
+        terms.append(lookup(column, by_code, other=0.0, missing=0.0))
+        factors.append(1.0)
+    return _apply("dot", *terms, parameter=factors)
 
 
 def maximum(operands: Sequence[Expression]) -> Expression:
@@ -237,18 +255,27 @@ def index_of(x: Expression, operands: Sequence[Expression]) -> Expression:
 
 def fill(x: Expression, value: float) -> Expression:
     """Replace missing values."""
-    return if_missing(x, value, x)
+    return if_missing(x, then=value, otherwise=x)
 
 
 def finite(x: Expression) -> Expression:
     """Turn infinite values into missing ones."""
-    return if_less(absolute(x), math.inf, x, math.nan)
+    return if_less(absolute(x), math.inf, then=x, otherwise=math.nan)
+
+
+def if_equal(x: Expression, value: float, then: Operand, otherwise: Operand) -> Expression:
+    """Choose ``then`` if x has the value."""
+    return if_less(0.0, equals(x, value), then, otherwise)
 
 
 def clip(x: Expression, low: float, high: float) -> Expression:
     """Limit x to a range; a missing value stays missing."""
-    below = x if high == math.inf else if_less(high, x, high, x)
-    return below if low == -math.inf else if_less(x, low, low, below)
+    clipped = x
+    if high != math.inf:
+        clipped = if_less(high, x, then=high, otherwise=clipped)
+    if low != -math.inf:
+        clipped = if_less(x, low, then=low, otherwise=clipped)
+    return clipped
 
 
 def argmax(scores: Sequence[Expression]) -> Expression:
@@ -258,8 +285,8 @@ def argmax(scores: Sequence[Expression]) -> Expression:
 
 def normalize(weights: Sequence[Expression]) -> list[Expression]:
     """Divide non-negative weights by their sum."""
-    total = clip(reduce(add, weights), 1e-300, math.inf)
-    return [each / total for each in weights]
+    total = clip(reduce(add, weights), MIN_TOTAL_WEIGHT, math.inf)
+    return [weight / total for weight in weights]
 
 
 def softmax(scores: Sequence[Expression]) -> list[Expression]:
@@ -275,14 +302,19 @@ def sigmoid(x: Expression) -> Expression:
 
 def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:
     """Return ``values[k]`` if k of the sorted edges are at most x; missing values stay missing."""
-    nodes = list[SplitNode | float]()
+    nodes: list[SplitNode | float] = []
+    # A tree for binary search. Node i covers the values in `ranges[i]`, and the loop goes on to the
+    # children that it appends.
     ranges = [(0, len(edges))]
-    for low, high in ranges:  # This builds a tree for binary search, level by level.
+    for low, high in ranges:
         if low == high:
             nodes.append(float(values[low]))
             continue
         middle = (low + high) // 2
         below = math.nextafter(edges[middle], -math.inf)
-        nodes.append(SplitNode(0, below, False, len(ranges), len(ranges) + 1))
+        left = len(ranges)
+        nodes.append(
+            SplitNode(operand=0, test=below, is_missing_left=False, left=left, right=left + 1)
+        )
         ranges += [(low, middle), (middle + 1, high)]
     return if_missing(x, math.nan, tree([x], nodes))

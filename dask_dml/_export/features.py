@@ -43,15 +43,19 @@ class RawTable:
         return column
 
 
-class InputColumn(NamedTuple):
-    """A raw column, whose type is decided by the step that uses it.
+class Imputation(NamedTuple):
+    """An imputer's replacement of text. The ``marker`` None stands for a missing value."""
 
-    ``imputed`` lists pairs of a marker, which is None for a missing value, and its replacement.
-    """
+    marker: str | None
+    replacement: str | None
+
+
+class InputColumn(NamedTuple):
+    """A raw column, whose type is decided by the step that uses it."""
 
     table: RawTable
     name: str
-    imputed: tuple[tuple[str | None, str | None], ...] = ()
+    imputed: tuple[Imputation, ...] = ()
 
 
 class Categorical(NamedTuple):
@@ -73,10 +77,10 @@ class StepFeatures(NamedTuple):
 
     def as_numbers(self) -> list[Expression]:
         """Return all features as numbers."""
-        return [*map(as_number, self.columns)]
+        return list(map(as_number, self.columns))
 
     def as_dtype(self, dtype: DTypeLike) -> StepFeatures:
-        """Return the numbers as a step has them that computes in ``dtype``."""
+        """Return the numbers as they arrive in a step that computes in ``dtype``."""
         if np.dtype(dtype) == np.float16:
             raise CannotExportError("it computes in float16: convert to float32, and fit again")
         is_float32 = np.dtype(dtype) == np.float32
@@ -106,16 +110,17 @@ def map_categories(
     """
     if isinstance(feature, Categorical):
         *values, missing = encode([*feature.names, None])
-        return lookup(feature.codes, dict(enumerate(values)), missing, missing)
+        return lookup(feature.codes, dict(enumerate(values)), other=missing, missing=missing)
     if isinstance(feature, Expression):
         raise CannotExportError(
             "it reads the numbers from an earlier step as text: give it the raw column instead"
         )
-    keys = {old: old for old, _ in feature.imputed if old is not None} | dict(spellings)
-    given: list[str | None] = [*keys.values(), UNSEEN, None]
-    for old, new in feature.imputed:
-        given = [new if each == old else each for each in given]
-    *values, other, missing = encode(given)
+    markers = {marker: marker for marker, _ in feature.imputed if marker is not None}
+    keys = markers | dict(spellings)
+    categories: list[str | None] = [*keys.values(), UNSEEN, None]
+    for marker, replacement in feature.imputed:
+        categories = [replacement if name == marker else name for name in categories]
+    *values, other, missing = encode(categories)
     table = dict(zip(keys, values, strict=True))
     return lookup(feature.table.read(feature.name, "text"), table, other, missing)
 

@@ -6,7 +6,6 @@ import os
 from collections.abc import Sequence
 from functools import partial
 from pathlib import PurePath
-from typing import Any
 
 from sklearn.base import BaseEstimator
 
@@ -23,7 +22,7 @@ from dask_dml.errors import IncompatibleError
 
 
 def export(
-    pipeline: Any,
+    pipeline: BaseEstimator,
     path: str | os.PathLike[str],
     *,
     dialect: str | None = None,
@@ -158,7 +157,7 @@ def _write_sql(
             f"table must name the table with the raw columns for SQL, found {table!r}: pass "
             "table='orders', for example"
         )
-    kept = [keep] if isinstance(keep, str) else [*map(str, keep)]
+    kept = [keep] if isinstance(keep, str) else list(map(str, keep))
     try:
         return to_sql(graph, DIALECTS[dialect], parts, kept)
     except IncompatibleError as error:

@@ -9,10 +9,11 @@ from operator import add
 from typing import Any
 
 import numpy as np
-from sklearn.base import is_classifier
+from sklearn.base import BaseEstimator, is_classifier
 
 from dask_dml._data.dtypes import read_codes
 from dask_dml._export.expressions import (
+    MIN_TOTAL_WEIGHT,
     Expression,
     GraphOutputs,
     Nodes,
@@ -57,14 +58,19 @@ from dask_dml.linear_model._predict import FittedLinearModel
 from dask_dml.privacy._estimators import PrivateModel
 from dask_dml.privacy._schema import Range
 
+_WORD_BITS = 64
 
-def translate_model(model: Any, features: StepFeatures) -> GraphOutputs:
+
+def translate_model(model: BaseEstimator, features: StepFeatures) -> GraphOutputs:
     """Return the outputs of one of our fitted models."""
 
     def checked(scores: Sequence[Expression]) -> list[Expression]:
+        """Make the scores missing for the rows that fail a check; see `RawTable`."""
         checks = features.table.checks
-        check = dot(checks, [1.0] * len(checks)) if checks else None
-        return [score if check is None else score + check for score in scores]
+        if not checks:
+            return list(scores)
+        zero_if_valid = dot(checks, [1.0] * len(checks))
+        return [score + zero_if_valid for score in scores]
 
     kinds = (*PROJECTIONS, KMeans, TreeEstimator, FittedLinearModel, PrivateModel)
     if not (isinstance(model, kinds) and type(model).__module__.startswith("dask_dml.")):
@@ -86,11 +92,15 @@ def translate_model(model: Any, features: StepFeatures) -> GraphOutputs:
         return _finish_trees(model, checked(_score_trees(model, features)))
     if isinstance(model, PrivateModel):
         return _translate_private(model, features)
+    return _finish_linear(model, checked(_score_linear(model, features)))
+
+
+def _score_linear(model: FittedLinearModel, features: StepFeatures) -> list[Expression]:
     model._check_whole("be exported")
     numbers = features.as_numbers()
     coef = np.atleast_2d(model.coef_)
-    rows = zip(coef, np.broadcast_to(model.intercept_, len(coef)), strict=True)
-    return _finish_linear(model, checked([finite(dot(numbers, w) + b) for w, b in rows]))
+    intercepts = np.broadcast_to(model.intercept_, len(coef))
+    return [finite(dot(numbers, weights) + intercepts[k]) for k, weights in enumerate(coef)]
 
 
 def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
@@ -99,38 +109,40 @@ def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
 
 
 def _score_clusters(model: KMeans, features: StepFeatures) -> list[Expression]:
-    """Return scores that are highest for the nearest center."""
+    """Return ``x @ c - c @ c / 2`` for each center c, which is highest for the nearest one."""
     mean = model.cluster_centers_.mean(axis=0, dtype=np.float64)
     centers = model.cluster_centers_ - mean
     products = multiply_centered(features, mean, centers)
     return [x - 0.5 * center @ center for x, center in zip(products, centers, strict=True)]
 
 
-def _finish_linear(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
+def _finish_linear(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOutputs:
     if not is_classifier(model):
         is_log = hasattr(model, "_deviance") and model._deviance().link == "log"
-        means = [*map(exp, scores)] if is_log else scores
+        means = list(map(exp, scores)) if is_log else scores
         return GraphOutputs(means, is_matrix=np.ndim(model.coef_) == 2)
     probabilities: Sequence[Expression] = ()
     if isinstance(model, SGDClassifier) and hasattr(model, "predict_proba"):
-        to_share = sigmoid if model.loss == "log_loss" else _modified_huber_share
-        probabilities = one_versus_rest([*map(to_share, scores)])
+        to_probability = sigmoid if model.loss == "log_loss" else _modified_huber_probability
+        probabilities = one_versus_rest(list(map(to_probability, scores)))
     elif hasattr(model, "predict_proba"):
         probabilities = softmax(_for_each_class(scores))
     index = argmax(_for_each_class(scores))
     return GraphOutputs([index], labels=model.classes_, probabilities=probabilities, scores=scores)
 
 
-def _modified_huber_share(score: Expression) -> Expression:
+def _modified_huber_probability(score: Expression) -> Expression:
     return (clip(score, -1.0, 1.0) + 1.0) * 0.5
 
 
-def one_versus_rest(shares: Sequence[Expression]) -> list[Expression]:
+def one_versus_rest(probabilities: Sequence[Expression]) -> list[Expression]:
     """Turn each class's own probability, or that of the second of two, into a distribution."""
-    if len(shares) == 1:
-        return [constant(1.0) - shares[0], shares[0]]
-    total = reduce(add, shares)
-    return normalize([if_less(total, 1e-300, 1.0, share) for share in shares])
+    if len(probabilities) == 1:
+        return [constant(1.0) - probabilities[0], probabilities[0]]
+    total = reduce(add, probabilities)
+    # If all are zero, the classes are equally likely.
+    weights = [if_less(total, MIN_TOTAL_WEIGHT, then=1.0, otherwise=p) for p in probabilities]
+    return normalize(weights)
 
 
 def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutputs:
@@ -141,18 +153,23 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
         else:
             spellings = list_spellings(column.codes)
             columns.append(map_categories(raw, spellings, partial(map, column.get_code)))
+
     terms = []
     for j, low, high, mean, _ in model._features:
         x = columns[j]
-        if low < high:
+        if low < high:  # a number
             terms.append(fill(clip(x, low, high), mean))
-        else:
-            terms.append(equals(x, low) if low == high else if_missing(x, 1.0, 0.0))
-    # A term with no effect keeps the sum valid if the noise has hidden all columns.
-    terms = terms or [if_missing(columns[0], 0.0, 0.0)]
+        elif low == high:  # the indicator of a category
+            terms.append(equals(x, low))
+        else:  # the indicator of a missing value
+            terms.append(if_missing(x, then=1.0, otherwise=0.0))
     coef = np.ravel(model.coef_).tolist()
+    if not terms:  # The noise has hidden all columns. A term with no effect keeps the sum valid.
+        terms = [if_missing(columns[0], then=0.0, otherwise=0.0)]
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
-    if isinstance(target := model._target, Range):
+
+    target = model._target
+    if isinstance(target, Range):
         return GraphOutputs([clip(score, target.low, target.high)])
     return _finish_linear(model, [score])
 
@@ -160,7 +177,7 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
 # -- trees ----------------------------------------------------------------------------------------
 
 
-def _finish_trees(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
+def _finish_trees(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOutputs:
     if isinstance(model, RandomForestRegressor):
         return GraphOutputs(
             [clip(scores[0], model._target_range.lowest, model._target_range.highest)]
@@ -168,7 +185,7 @@ def _finish_trees(model: Any, scores: Sequence[Expression]) -> GraphOutputs:
     if not is_classifier(model):
         return GraphOutputs([exp(scores[0]) if model._link == "log" else scores[0]])
     if len(model.classes_) == 1:
-        probabilities = [scores[0] * 0.0 + 1.0]
+        probabilities = [scores[0] * 0.0 + 1.0]  # Unlike a constant, this can be missing.
     elif model._link == "logit":
         probabilities = softmax(_for_each_class(scores))
     else:
@@ -193,16 +210,20 @@ def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expressio
     ensemble = model._ensemble
     columns = _read_tree_features(model, features)
     trees = ensemble.trees
+    # The first node's column makes sure that there is an operand, even if no tree has a split.
     used = np.union1d(trees.columns[trees.is_split], trees.columns[:1]).tolist()
     operands = tuple(columns[c] for c in used)
-    nodes = _list_splits(ensemble, used)
-    scores = [*map(constant, ensemble.baseline)]
-    values = trees.values.reshape(len(nodes), -1)
-    ends = [*trees.roots[1:, 0], len(nodes)]
+    splits = _list_splits(ensemble, used)
+
+    # A tree's nodes are consecutive, and each has a value for every output that the tree adds to.
+    scores = [constant(value) for value in ensemble.baseline]
+    values = trees.values.reshape(len(splits), -1)
+    ends = [*trees.roots[1:, 0], len(splits)]
     for (root, first_output), end in zip(trees.roots.tolist(), ends, strict=True):
-        for output, leaves in enumerate(values[root:end].T.tolist(), first_output):
-            own: Nodes = [split or v for split, v in zip(nodes[root:end], leaves, strict=True)]
-            scores[output] += tree(operands, own)
+        for output, leaves in enumerate(values[root:end].T.tolist(), start=first_output):
+            pairs = zip(splits[root:end], leaves, strict=True)
+            nodes: Nodes = [leaf if split is None else split for split, leaf in pairs]
+            scores[output] += tree(operands, nodes)
     return scores
 
 
@@ -210,17 +231,19 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
     """Return the binner's features: numbers as they are, and the bins of categorical ones."""
     numbers = []
     for j, feature in enumerate(features.columns):
-        if (codes := model._categories._codes.get(j)) is None:
+        codes = model._categories._codes.get(j)
+        if codes is None:
             numbers.append(as_number(feature))
         else:
             numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
+
     binner = model._ensemble.binner
     columns = []
     for c, j in enumerate(binner.columns.tolist()):
         edges = binner.edges[binner.starts[c] :][: binner.sizes[c] - 1]
         if binner.is_category[c]:
-            bins = {category: b for b, category in enumerate(edges.tolist(), 1)}
-            columns.append(lookup(numbers[j], bins, 0, 0))
+            bins = {category: index for index, category in enumerate(edges.tolist(), start=1)}
+            columns.append(lookup(numbers[j], bins, other=0, missing=0))
         else:
             check_precision(numbers[j], edges[:-1])
             columns.append(numbers[j])
@@ -228,13 +251,14 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
 
 
 def _encode(codes: dict[str, int], values: list[Any]) -> list[float]:
-    return nan_if_negative(read_codes(values, codes, NO_CATEGORY, NO_CATEGORY))
+    return nan_if_negative(read_codes(values, codes, other=NO_CATEGORY, missing=NO_CATEGORY))
 
 
 def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | None]:
     """Convert each node's set of bins to a test, or to None for a leaf.
 
-    Children are numbered within their tree, and features by their position in ``used``.
+    Children are numbered within their tree, and features by their position in ``used``. A split is
+    stored as a bitset of the bins that go left, in which bin 0 is for missing values.
     """
     binner = ensemble.binner
     trees = ensemble.trees
@@ -243,18 +267,25 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
     positions = {column: position for position, column in enumerate(used)}
     splits: list[SplitNode | None] = [None] * len(children)
     for node in np.flatnonzero(trees.is_split).tolist():
-        c = int(trees.columns[node])
-        first = 64 * trees.rules[node]
-        goes_left = bits[first : first + binner.sizes[c]]
-        sides = [children[node], children[node] + 1]
+        column = int(trees.columns[node])
+        first = _WORD_BITS * trees.rules[node]
+        goes_left = bits[first : first + binner.sizes[column]]
+        left = children[node]
+        right = left + 1
+
         # We list the smaller set of categories, and put the lowest numbers on the left.
-        if goes_left.mean() > 0.5 if binner.is_category[c] else not goes_left[1]:
+        swaps_sides = goes_left.mean() > 0.5 if binner.is_category[column] else not goes_left[1]
+        if swaps_sides:
             goes_left = ~goes_left
-            sides = sides[::-1]
+            left, right = right, left
+
         test: float | tuple[int, ...] = math.inf
-        if binner.is_category[c]:
+        if binner.is_category[column]:
             test = tuple(np.flatnonzero(goes_left).tolist())
         elif not goes_left[-1]:
-            test = float(binner.edges[binner.starts[c] + np.count_nonzero(goes_left[1:]) - 1])
-        splits[node] = SplitNode(positions[c], test, bool(goes_left[0]), *sides)
+            last_left_edge = np.count_nonzero(goes_left[1:]) - 1
+            test = float(binner.edges[binner.starts[column] + last_left_edge])
+        splits[node] = SplitNode(
+            positions[column], test, is_missing_left=bool(goes_left[0]), left=left, right=right
+        )
     return splits

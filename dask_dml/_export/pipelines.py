@@ -70,10 +70,10 @@ def list_columns(pipeline: BaseEstimator) -> list[str]:
     if wrapped := get_wrapped(first):
         return list_columns(wrapped[0])
     if isinstance(first, preprocessing.TableVectorizer):
-        return [each.column for each in first._choices]
+        return [choice.column for choice in first._choices]
     # A step that has neither attribute, such as a text vectorizer, is refused later.
     unnamed = default_names(getattr(first, "n_features_in_", 0))
-    return [*map(str, getattr(first, "feature_names_in_", unnamed))]
+    return list(map(str, getattr(first, "feature_names_in_", unnamed)))
 
 
 def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
@@ -119,8 +119,9 @@ def _translate_calibrated(model: CalibratedClassifierCV, features: StepFeatures)
         if fold.method == "temperature":
             by_fold.append(_scale_temperature(float(fold.calibrators[0].beta_), responses))
         else:
-            by_fold.append(one_versus_rest([*map(_calibrate, fold.calibrators, responses)]))
-    probabilities = [reduce(add, each) / len(by_fold) for each in zip(*by_fold, strict=True)]
+            by_fold.append(one_versus_rest(list(map(_calibrate, fold.calibrators, responses))))
+    by_class = zip(*by_fold, strict=True)
+    probabilities = [reduce(add, terms) / len(by_fold) for terms in by_class]
     return GraphOutputs([argmax(probabilities)], labels=model.classes_, probabilities=probabilities)
 
 
@@ -136,23 +137,26 @@ def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expressio
     if not calibrates_probabilities():
         if method == "sigmoid":
             return probabilities
-        return [log(each + _TEMPERATURE_EPSILON) for each in outputs.probabilities]
-    clipped = [clip(each, _MIN_PROBABILITY, 1.0 - _MIN_PROBABILITY) for each in probabilities]
+        return [log(p + _TEMPERATURE_EPSILON) for p in outputs.probabilities]
+    clipped = [clip(p, _MIN_PROBABILITY, 1.0 - _MIN_PROBABILITY) for p in probabilities]
     if method == "sigmoid":
-        return [log(each / (constant(1.0) - each)) for each in clipped]
+        return [log(p / (constant(1.0) - p)) for p in clipped]
     if is_binary:
         clipped.insert(0, constant(1.0) - clipped[0])
-    return [log(each) for each in clipped]
+    return [log(p) for p in clipped]
 
 
 def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
+    """Apply Platt's sigmoid, or interpolate linearly between the knots of an isotonic fit."""
     if not isinstance(calibrator, IsotonicRegression):
         return sigmoid((response * calibrator.a_ + calibrator.b_) * -1.0)
     knots = calibrator.X_thresholds_
     heights = calibrator.y_thresholds_
     slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]
     x = clip(response, knots[0], knots[-1])
-    slope, knot, height = (step_function(x, knots[1:], each) for each in (slopes, knots, heights))
+    slope = step_function(x, knots[1:], slopes)
+    knot = step_function(x, knots[1:], knots)
+    height = step_function(x, knots[1:], heights)
     return slope * (x - knot) + height
 
 
@@ -161,7 +165,7 @@ def _scale_temperature(
 ) -> list[Expression]:
     if len(logits) == 1:
         logits = [logits[0] * -1.0, logits[0]]
-    return softmax([each * inverse_temperature for each in logits])
+    return softmax([logit * inverse_temperature for logit in logits])
 
 
 # -- decision thresholds --------------------------------------------------------------------------
@@ -192,7 +196,7 @@ def _translate_threshold(model: BaseEstimator, features: StepFeatures) -> GraphO
             f"its estimator has no {model.response_method}: use response_method='auto'"
         )
     cutoff = default if threshold is None else float(threshold)
-    index = if_less(response, cutoff, 1 - positive, positive)
+    index = if_less(response, cutoff, then=1 - positive, otherwise=positive)
     return replace(outputs, predictions=[if_missing(response, math.nan, index)])
 
 
@@ -229,7 +233,7 @@ def _inverse_transform(
     """Undo a transformation of the target, or return None if it is not supported."""
     if type(step) is FunctionTransformer:
         inverse = _INVERSE_FUNCTIONS.get(step.inverse_func)
-        return None if inverse is None or step.inv_kw_args else [*map(inverse, targets)]
+        return None if inverse is None or step.inv_kw_args else list(map(inverse, targets))
     if type(step) in (preprocessing.StandardScaler, sklearn.preprocessing.StandardScaler):
         scales = step.scale_ if step.with_std else 1.0
         shifts = step.mean_ if step.with_mean else 0.0

@@ -47,11 +47,10 @@ class Connection(Protocol):
 def run_onnx(content: bytes, graph: Graph, rows: pd.DataFrame) -> Results:
     """Run an ONNX file, with the columns converted as the documentation of `export` says."""
     onnxruntime = import_extra("onnxruntime", "onnx", _PURPOSE)
-    columns = (each.parameter for each in graph.inputs)
-    tensors = {name: _to_tensor(rows[name], kind) for name, kind in columns}
+    tensors = {name: _to_tensor(rows[name], kind) for name, kind in graph.input_columns}
     with _reporting_failure("ONNX Runtime"):
         session = onnxruntime.InferenceSession(content, providers=["CPUExecutionProvider"])
-        return [*session.run(None, tensors)]
+        return list(session.run(None, tensors))
 
 
 def _to_tensor(column: pd.Series[Any], kind: InputKind) -> NDArray[Any]:
@@ -69,8 +68,7 @@ def run_sql(
     dialect: str, connection: Connection | str | None, graph: Graph, rows: pd.DataFrame
 ) -> Results:
     """Run the query of a graph, with each column in the SQL type that is nearest to its dtype."""
-    columns = (each.parameter for each in graph.inputs)
-    arrays = {name: _to_arrow(rows[name], kind) for name, kind in columns}
+    arrays = {name: _to_arrow(rows[name], kind) for name, kind in graph.input_columns}
     table = pa.table({_ROW_NUMBER: np.arange(len(rows))} | arrays)
     unordered = to_sql(graph, DIALECTS[dialect], table=[_TABLE], keep=[_ROW_NUMBER])
     query = f"SELECT * FROM ({unordered}) AS result ORDER BY {_ROW_NUMBER}"
@@ -79,13 +77,14 @@ def run_sql(
         "sqlite": _run_sqlite,
         "postgresql": partial(_run_postgresql, connection),
     }
-    cells = pd.DataFrame(runners[dialect](query, table), dtype=object).to_numpy()[:, 1:]
+    records = runners[dialect](query, table)
+    cells = pd.DataFrame(records, dtype=object).to_numpy()[:, 1:]  # without the row number
     predictions, probabilities = np.hsplit(cells, [len(graph.outputs.predictions)])
     return [predictions, probabilities] if probabilities.size else [predictions]
 
 
 def _to_arrow(column: pd.Series[Any], kind: InputKind) -> pa.Array:
-    if column.isna().all():  # Its dtype means nothing, and a query reads text as anything else.
+    if column.isna().all():  # Its dtype is arbitrary. Text can be read as any kind but a duration.
         return pa.nulls(len(column), pa.duration("s") if kind == "duration" else pa.string())
     if isinstance(value_type(column.dtype), pd.PeriodDtype | pd.IntervalDtype):
         if kind == "text":
@@ -132,13 +131,13 @@ def _run_duckdb(query: str, table: pa.Table) -> Sequence[Any]:
     duckdb = import_extra("duckdb", "sql", _PURPOSE)
     with _reporting_failure("DuckDB"), duckdb.connect() as database:
         database.register(_TABLE, table)
-        return [*database.execute(query).fetchall()]
+        return list(database.execute(query).fetchall())
 
 
 def _run_sqlite(query: str, table: pa.Table) -> Sequence[Any]:
     names = ", ".join(map(quote_name, table.column_names))
     marks = ", ".join("?" * table.num_columns)
-    records = ([*map(_to_sqlite, row.values())] for row in table.to_pylist())
+    records = (list(map(_to_sqlite, row.values())) for row in table.to_pylist())
     with _reporting_failure("SQLite"), closing(sqlite3.connect(":memory:")) as database:
         database.execute(f"CREATE TABLE {_TABLE} ({names})")
         database.executemany(f"INSERT INTO {_TABLE} VALUES ({marks})", records)
@@ -158,7 +157,7 @@ def _run_postgresql(
 ) -> Sequence[Any]:
     """Send the rows inside the query, which then needs no right to write."""
     assert connection is not None
-    records = [[*map(_to_postgresql, row.values())] for row in table.to_pylist()]
+    records = [list(map(_to_postgresql, row.values())) for row in table.to_pylist()]
     document = DIALECTS["postgresql"].quote_text(json.dumps(records))
     columns = ", ".join(
         f"(cells ->> {j})::{_name_sql_type(field.type)} AS {quote_name(field.name)}"

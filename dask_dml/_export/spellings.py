@@ -22,6 +22,9 @@ from dask_dml._export.expressions import CategoryValue
 
 Spelling: TypeAlias = str | CategoryValue
 
+# From here on, float64 no longer holds every integer.
+EXACT_INTEGER_LIMIT = 2**53
+
 _BOOLEANS = {"0": FALSE, "1": TRUE, "False": [*FALSE, "0"], "True": [*TRUE, "1"]}
 # These match what `str` makes of a date, a Timestamp and a Timedelta.
 _TIME = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d(\.\d+)?([-+]\d\d:\d\d)?)?", re.ASCII)
@@ -45,7 +48,8 @@ def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
 def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     """Like `list_spellings`, for an encoder that compares text exactly.
 
-    It gets values only if all its categories have one, since their column may then not be text.
+    Values and other spellings are added only if every category has some, since only then may the
+    column be of another type than text.
     """
     if not all(_read_values(name) or _respell(name) for name in categories):
         return {name: name for name in categories}
@@ -67,7 +71,7 @@ def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
 
 
 def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]:
-    """Spell the integers in each width to which any of the categories is filled with zeros."""
+    """Pad the integer categories with zeros, to each width that a zero-padded category has."""
     integers = [name for name in categories if name.isascii() and name.isdecimal()]
     widths = sorted({len(name) for name in integers if name != plain_name(name)})
     filled = (plain_name(name).zfill(width) for name in integers for width in widths)
@@ -95,7 +99,7 @@ def _pad(spellings: Collection[Spelling]) -> Iterator[str]:
 
 def read_number_value(text: str) -> CategoryValue | None:
     """Return the number in a text, unless there is none or a float cannot tell it from others."""
-    if PLAIN_NUMBER.fullmatch(text) and abs(float(text)) < 2**53:
+    if PLAIN_NUMBER.fullmatch(text) and abs(float(text)) < EXACT_INTEGER_LIMIT:
         return CategoryValue("number", float(text))
     return None
 
@@ -116,7 +120,9 @@ def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
 
 
 def _read_values(name: str) -> list[CategoryValue]:
-    if (number := read_number_value(name)) and not _WRITTEN_NUMBER.match(name):
+    """Return the values that have this category name: a number may also arrive as a float32."""
+    number = read_number_value(name)
+    if number is not None and not _WRITTEN_NUMBER.match(name):
         widened = float(np.float32(number.value))
         if widened != number.value and category_name(widened) == name:
             return [number, CategoryValue("number", widened)]

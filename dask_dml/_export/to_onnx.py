@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import ArrayLike, DTypeLike
 
 from dask_dml._export.expressions import (
     Expression,
@@ -20,34 +21,43 @@ from dask_dml._utils.lazy_import import import_extra
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError
 
+if TYPE_CHECKING:
+    from onnx import NodeProto, TensorProto, ValueInfoProto
+
 _ML = "ai.onnx.ml"
 # These are the first versions in which trees have float64 values and sets of categories.
 _IR_VERSION = 10
 _OPSETS = {"": 21, _ML: 5}
-_AT_MOST, _MEMBER = 0, 6  # modes of the splits of a TreeEnsemble
+# Modes of the splits of a TreeEnsemble.
+_AT_MOST = 0
+_MEMBER = 6
 _OPERATORS = {
     "add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div",
     "floor": "Floor", "absolute": "Abs", "exp": "Exp", "log": "Log", "maximum": "Max",
 }  # fmt: skip
-_OUTPUTS = "prediction", "probabilities"
+_PREDICTION = "prediction"
+_PROBABILITIES = "probabilities"
 
 
 def to_onnx(graph: Graph) -> bytes:
     """Return the contents of an ONNX file."""
     onnx = _import_onnx()
-    names = [each.parameter.name for each in graph.inputs]
-    if reserved := [name for name in names if name in ("", *_OUTPUTS)]:
+    names = graph.input_names
+    if reserved := [name for name in names if name in ("", _PREDICTION, _PROBABILITIES)]:
         raise IncompatibleError(
             f"column {reserved[0]!r} cannot be an input in ONNX, where a name must not be empty or "
             "that of an output: rename the column, and fit again"
         )
-    writer = _OnnxWriter("_" * (1 + max(len(name) - len(name.lstrip("_")) for name in names)))
+    most_underscores = max(len(name) - len(name.lstrip("_")) for name in names)
+    writer = _OnnxWriter(prefix="_" * (most_underscores + 1))
     for expression in graph.topological_order():
         writer.tensors[expression] = writer.translate(expression)
     outputs = _declare_outputs(writer, graph.outputs)
-    inputs = [_declare_input(*each.parameter) for each in graph.inputs]
+    inputs = [_declare_input(name, kind) for name, kind in graph.input_columns]
     model = onnx.helper.make_model(
-        onnx.helper.make_graph(writer.nodes, "pipeline", inputs, outputs, writer.constants),
+        onnx.helper.make_graph(
+            writer.nodes, "pipeline", inputs, outputs, initializer=writer.constants
+        ),
         producer_name="dask_dml",
         producer_version=__version__,
         ir_version=_IR_VERSION,
@@ -60,13 +70,13 @@ def _import_onnx() -> Any:
     return import_extra("onnx", "onnx", "export to ONNX")
 
 
-def _declare_input(name: str, kind: str) -> Any:
+def _declare_input(name: str, kind: str) -> ValueInfoProto:
     onnx = _import_onnx()
     dtype = onnx.TensorProto.STRING if kind == "text" else onnx.TensorProto.DOUBLE
     return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
 
 
-def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[Any]:
+def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[ValueInfoProto]:
     double = _import_onnx().TensorProto.DOUBLE
     prediction = writer.tensors[outputs.predictions[0]]
     dtype = double
@@ -74,39 +84,41 @@ def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[Any]:
     if outputs.is_matrix:
         prediction = writer.stack(outputs.predictions)
         shape.append(len(outputs.predictions))
-    elif (labels := outputs.labels) is not None:
-        labels = np.array(labels.tolist()) if labels.dtype == object else labels
-        known = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
+    elif outputs.labels is not None:
+        labels = outputs.labels
+        if labels.dtype == object:
+            labels = np.array(labels.tolist())  # NumPy infers the type of the objects.
+        classes = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
         dtype = writer.constants[-1].data_type
         # A label cannot be missing in ONNX, so that case gives the first one.
         is_missing = writer.add("IsNaN", prediction)
         index = writer.add("Where", is_missing, writer.constant(0.0), prediction)
-        prediction = writer.add("Gather", known, writer.cast(index, np.int64))
-    declared = [writer.output(prediction, _OUTPUTS[0], dtype, shape)]
+        prediction = writer.add("Gather", classes, writer.cast(index, np.int64))
+    declared = [writer.output(prediction, _PREDICTION, dtype, shape)]
     if outputs.probabilities:
         matrix = writer.stack(outputs.probabilities)
         shape = ["n", len(outputs.probabilities)]
-        declared.append(writer.output(matrix, _OUTPUTS[1], double, shape))
+        declared.append(writer.output(matrix, _PROBABILITIES, double, shape))
     return declared
 
 
 class _OnnxWriter:
-    """Collects nodes and constants. No column's name starts with ``prefix``, and all others do."""
+    """Collects nodes and constants. Their names start with ``prefix``, which no column's may."""
 
     def __init__(self, prefix: str) -> None:
         self._onnx = _import_onnx()
-        self.nodes = list[Any]()
-        self.constants = list[Any]()
+        self.nodes: list[NodeProto] = []
+        self.constants: list[TensorProto] = []
         self.tensors: dict[Expression, str] = {}
         self._prefix = prefix
-        self._matrices = dict[tuple[Expression, ...], str]()
+        self._matrices: dict[tuple[Expression, ...], str] = {}
 
-    def constant(self, values: Any, dtype: Any = np.float64) -> str:
+    def constant(self, values: ArrayLike, dtype: DTypeLike = np.float64) -> str:
         name = f"{self._prefix}c{len(self.constants)}"
         self.constants.append(self._onnx.numpy_helper.from_array(np.array(values, dtype), name))
         return name
 
-    def add(self, operator: str, *inputs: str, domain: str = "", **attributes: Any) -> str:
+    def add(self, operator: str, *inputs: str, domain: str = "", **attributes: object) -> str:
         name = f"{self._prefix}{len(self.nodes)}"
         for key, value in attributes.items():
             if isinstance(value, np.ndarray):
@@ -116,20 +128,22 @@ class _OnnxWriter:
         )
         return name
 
-    def output(self, tensor: str, name: str, dtype: int, shape: Sequence[Any]) -> Any:
+    def output(
+        self, tensor: str, name: str, dtype: int, shape: Sequence[str | int]
+    ) -> ValueInfoProto:
         self.nodes.append(self._onnx.helper.make_node("Identity", [tensor], [name]))
         return self._onnx.helper.make_tensor_value_info(name, dtype, shape)
 
-    def cast(self, tensor: str, dtype: Any = np.float64) -> str:
-        return self.add(
-            "Cast", tensor, to=self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
-        )
+    def cast(self, tensor: str, dtype: DTypeLike = np.float64) -> str:
+        onnx_dtype = self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
+        return self.add("Cast", tensor, to=onnx_dtype)
 
     def stack(self, expressions: Sequence[Expression]) -> str:
         """Return a matrix with these columns."""
-        if (key := tuple(expressions)) not in self._matrices:
+        key = tuple(expressions)
+        if key not in self._matrices:
             axis = self.constant([1], np.int64)
-            columns = [self.add("Unsqueeze", self.tensors[each], axis) for each in key]
+            columns = [self.add("Unsqueeze", self.tensors[column], axis) for column in key]
             self._matrices[key] = self.add("Concat", *columns, axis=1)
         return self._matrices[key]
 
@@ -140,7 +154,7 @@ class _OnnxWriter:
         """Add the nodes of an expression whose operands are done, and return its tensor's name."""
         operands = expression.operands
         parameter = expression.parameter
-        x = [self.tensors[each] for each in operands]
+        x = [self.tensors[operand] for operand in operands]
         match expression.operation:
             case "input":
                 return str(parameter.name)
@@ -153,9 +167,11 @@ class _OnnxWriter:
             case "float32":
                 return self.cast(self.cast(x[0], np.float32))
             case "if_less":
-                return self.add("Where", self.add("Less", *x[:2]), *x[2:])
+                left, right, then, otherwise = x
+                return self.add("Where", self.add("Less", left, right), then, otherwise)
             case "if_missing":
-                return self.add("Where", self.add("IsNaN", x[0]), *x[1:])
+                value, then, otherwise = x
+                return self.add("Where", self.add("IsNaN", value), then, otherwise)
             case "equals":
                 return self.cast(self.add("Equal", x[0], self.constant(parameter)))
             case "lookup":
@@ -173,7 +189,7 @@ class _OnnxWriter:
                 return self.add(_OPERATORS[operation], *x)
 
     def _asinh(self, x: str) -> str:
-        """Compute asinh from the logarithm, since ONNX Runtime has it only for float32."""
+        """Compute sign(x) * log(|x| + sqrt(x**2 + 1)); ONNX Runtime has asinh only for float32."""
         size = self.add("Abs", x)
         root = self.add("Sqrt", self.add("Add", self.add("Mul", x, x), self.constant(1.0)))
         # The square overflows for huge values, which then equal the root anyway.
@@ -181,40 +197,50 @@ class _OnnxWriter:
         return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", size, root)))
 
     def _lookup(self, x: Expression, table: LookupTable) -> str:
-        known = dict(table.known)
+        results = dict(table.known)
         tensor = self.tensors[x]
         if x.is_text:
-            known = {key: value for key, value in known.items() if isinstance(key, str)}
-            if not np.array_equal(known.setdefault("", table.missing), table.missing, True):
+            results = {key: value for key, value in results.items() if isinstance(key, str)}
+            of_empty_string = results.setdefault("", table.missing)
+            if not np.array_equal(of_empty_string, table.missing, equal_nan=True):
                 raise IncompatibleError(
                     f"column {x.parameter.name!r} has the empty string as a category, but in ONNX "
                     "it stands for a missing value: replace it with None, and fit again"
                 )
-            keys: dict[str, Any] = {"keys_strings": [*known]}
+            keys: dict[str, Any] = {"keys_strings": list(results)}
         else:
-            known[math.nan] = table.missing
-            keys = {}
-            keys["keys_tensor"] = np.array([*known], np.float64)
-        at = self.add(
+            results[math.nan] = table.missing
+            keys = {"keys_tensor": np.array(list(results), np.float64)}
+        positions = self.add(
             "LabelEncoder",
             tensor,
             domain=_ML,
             **keys,
-            values_tensor=np.arange(len(known), dtype=np.int64),
-            default_tensor=np.array([len(known)], np.int64),
+            values_tensor=np.arange(len(results), dtype=np.int64),
+            default_tensor=np.array([len(results)], np.int64),
         )
-        return self.add("Gather", self.constant([*known.values(), table.other]), at)
+        return self.add("Gather", self.constant([*results.values(), table.other]), positions)
 
     def _tree(self, matrix: str, nodes: Nodes) -> str:
         if len(nodes) == 1:  # ONNX has no tree without a split.
-            nodes = [SplitNode(0, 0.0, False, 1, 2), nodes[0], nodes[0]]
+            root = SplitNode(operand=0, test=0.0, is_missing_left=False, left=1, right=2)
+            nodes = [root, nodes[0], nodes[0]]
         splits = [node for node in nodes if isinstance(node, SplitNode)]
         # ONNX numbers the splits and the leaves separately.
         is_leaf = np.array([not isinstance(node, SplitNode) for node in nodes])
         numbers = np.where(is_leaf, is_leaf.cumsum(), (~is_leaf).cumsum()) - 1
         left, right = np.array([(split.left, split.right) for split in splits]).T
-        has_set = [isinstance(split.test, tuple) for split in splits]
-        members = [m for s in splits if isinstance(s.test, tuple) for m in (*s.test, math.nan)]
+
+        modes = np.full(len(splits), _AT_MOST, np.uint8)
+        thresholds = np.zeros(len(splits))
+        members: list[float] = []  # all sets of categories, each followed by NaN
+        for i, split in enumerate(splits):
+            if isinstance(split.test, tuple):
+                modes[i] = _MEMBER
+                members += [*split.test, math.nan]
+            else:
+                thresholds[i] = split.test
+
         column = self.add(
             "TreeEnsemble",
             matrix,
@@ -222,8 +248,8 @@ class _OnnxWriter:
             n_targets=1,
             tree_roots=[0],
             nodes_featureids=[split.operand for split in splits],
-            nodes_modes=np.where(has_set, _MEMBER, _AT_MOST).astype(np.uint8),
-            nodes_splits=np.array([0.0 if isinstance(s.test, tuple) else s.test for s in splits]),
+            nodes_modes=modes,
+            nodes_splits=thresholds,
             nodes_missing_value_tracks_true=[int(split.is_missing_left) for split in splits],
             nodes_truenodeids=numbers[left].tolist(),
             nodes_trueleafs=is_leaf[left].astype(int).tolist(),

@@ -47,31 +47,40 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
     expressions = graph.topological_order()
     _check_size(expressions)
     roots = [*graph.outputs.predictions, *graph.outputs.probabilities]
-    n_uses = Counter([*roots, *roots])
-    for each in expressions:
-        n_uses.update(each.operands * (1 + (each.operation in _REPEATING)))
     kept = [writer.define(_Sql(_read_column(name))) for name in keep]
-    for each in expressions:
-        if n_uses[each]:
-            sql = writer.translate(each)
-            is_column = n_uses[each] > 1 or sql.cost >= _MAX_COST
-            is_column &= each.operation not in ("constant", "input")
-            writer.done[each] = writer.define(sql) if is_column else sql
-    results = [*kept, *(writer.done[each] for each in roots)]
-    texts = [each.text for each in results]
+    outputs = writer.translate_all(expressions, roots)
+    results = kept + outputs
+
+    texts = [result.text for result in results]
     if graph.outputs.labels is not None:
         labels = [_write_label(label, dialect) for label in graph.outputs.labels.tolist()]
         cases = " ".join(f"WHEN {k} THEN {label}" for k, label in enumerate(labels))
-        texts[len(keep)] = f"CASE {texts[len(keep)]} {cases} END"
+        texts[len(kept)] = f"CASE {outputs[0].text} {cases} END"
     names = _name_outputs(graph, keep, dialect)
-    selected = ",\n  ".join(f"{t} AS {quote_name(n)}" for t, n in zip(texts, names, strict=True))
+    _check_input_names(graph)
+    selected = ",\n  ".join(
+        f"{text} AS {quote_name(name)}" for text, name in zip(texts, names, strict=True)
+    )
+
     stages = writer.write_stages(".".join(map(quote_name, table)), results)
     source = dialect.last_stage.format(f"dml_stage_{len(stages) - 1}")
     return f"WITH {', '.join(stages)}\nSELECT\n  {selected}\nFROM {source}\n"
 
 
+def _count_uses(
+    expressions: Sequence[Expression], roots: Sequence[Expression]
+) -> Counter[Expression]:
+    """Count how often each expression would be written. Roots count twice, to become columns."""
+    n_uses = Counter([*roots, *roots])
+    for expression in expressions:
+        n_repeats = 2 if expression.operation in _REPEATING else 1
+        n_uses.update(expression.operands * n_repeats)
+    return n_uses
+
+
 def _check_size(expressions: Sequence[Expression]) -> None:
-    n_branches = sum(len(each.parameter) // 2 for each in expressions if each.operation == "tree")
+    trees = [expression.parameter for expression in expressions if expression.operation == "tree"]
+    n_branches = sum(len(nodes) // 2 for nodes in trees)
     if n_branches > _MAX_BRANCHES:
         raise IncompatibleError(
             f"its trees need {n_branches:,} branches in SQL, and a database can plan about "
@@ -80,9 +89,11 @@ def _check_size(expressions: Sequence[Expression]) -> None:
 
 
 def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[str]:
-    names = [*keep, "prediction"]
+    names = list(keep)
     if graph.outputs.is_matrix:
-        names[-1:] = [f"prediction_{k}" for k in range(len(graph.outputs.predictions))]
+        names += [f"prediction_{k}" for k in range(len(graph.outputs.predictions))]
+    else:
+        names.append("prediction")
     if graph.outputs.labels is not None and graph.outputs.probabilities:
         names += [f"probability_{label}" for label in graph.outputs.labels.tolist()]
     n_named = Counter(map(dialect.fold_name, names))
@@ -95,13 +106,16 @@ def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[s
             f"this database cannot tell the columns {', '.join(map(repr, confused))} apart: "
             "rename or merge these classes and fit again, or export to ONNX"
         )
-    read = [each.parameter.name for each in graph.inputs]
-    if alike := [name for name, n in Counter(map(str.lower, read)).items() if n > 1]:
+    return names
+
+
+def _check_input_names(graph: Graph) -> None:
+    counts = Counter(name.lower() for name in graph.input_names)
+    if alike := [name for name, count in counts.items() if count > 1]:
         raise IncompatibleError(
             f"the names of several columns differ from {alike[0]!r} only in case, which most "
             "databases ignore: rename them, and fit again"
         )
-    return names
 
 
 def _read_column(name: str) -> str:
@@ -124,8 +138,8 @@ class _Sql(NamedTuple):
 
 def _combine(text: str, parts: Collection[_Sql], cost: int = 0) -> _Sql:
     """Return the SQL for a text that contains those of ``parts``."""
-    stage = max((each.stage for each in parts), default=0)
-    columns = frozenset[str]().union(*(each.columns for each in parts))
+    stage = max((part.stage for part in parts), default=0)
+    columns = frozenset[str]().union(*(part.columns for part in parts))
     return _Sql(text, stage, columns, cost)
 
 
@@ -133,9 +147,9 @@ class _SqlWriter:
     """Collects the columns of the stages."""
 
     def __init__(self, dialect: Dialect) -> None:
-        self.done: dict[Expression, _Sql] = {}
+        self._translated: dict[Expression, _Sql] = {}
         self._dialect = dialect
-        self._columns = dict[str, _Sql]()
+        self._columns: dict[str, _Sql] = {}
         self._derived: dict[_Sql, _Sql] = {}
 
     def define(self, sql: _Sql) -> _Sql:
@@ -146,27 +160,53 @@ class _SqlWriter:
 
     def write_stages(self, table: str, results: Sequence[_Sql]) -> list[str]:
         """Return the stages, each with only the columns that later ones need."""
-        needed = {name for each in results for name in each.columns}
-        stages = list[str]()
-        for stage in reversed(range(max(each.stage for each in results))):
+        needed = {name for result in results for name in result.columns}
+        stages: list[str] = []
+        for stage in reversed(range(max(result.stage for result in results))):
             if len(needed) > self._dialect.max_columns:
                 raise IncompatibleError(
                     f"it needs {len(needed):,} columns at once, and this database allows "
                     f"{self._dialect.max_columns:,}: use fewer features, DuckDB or ONNX"
                 )
             wanted = {name: sql for name, sql in self._columns.items() if name in needed}
-            own = {name: sql for name, sql in wanted.items() if sql.stage == stage}
-            passed = ", ".join(name for name in wanted if name not in own)
-            lines = [passed] * bool(passed) + [f"{sql.text} AS {name}" for name, sql in own.items()]
-            source = f"dml_stage_{stage - 1}" if stage else f"{table} AS raw"
-            selected = ",\n  ".join(lines)
-            query = f"SELECT\n  {selected}\nFROM {source}{self._dialect.fence}"
-            query = query if stage else self._dialect.first_stage.format(query)
-            stages.append(f"dml_stage_{stage} AS ({query})")
-            needed = (needed - own.keys()).union(*(sql.columns for sql in own.values()))
+            computed = {name: sql for name, sql in wanted.items() if sql.stage == stage}
+            passed_on = [name for name in wanted if name not in computed]
+            stages.append(self._write_stage(stage, table, passed_on, computed))
+
+            # The stage before this one must provide what it passes on, and what it reads.
+            needed = set(passed_on)
+            for sql in computed.values():
+                needed |= sql.columns
         return stages[::-1]
 
-    def translate(self, expression: Expression) -> _Sql:
+    def _write_stage(
+        self, stage: int, table: str, passed_on: Sequence[str], computed: Mapping[str, _Sql]
+    ) -> str:
+        lines = [", ".join(passed_on)] if passed_on else []
+        lines += [f"{sql.text} AS {name}" for name, sql in computed.items()]
+        selected = ",\n  ".join(lines)
+        source = f"{table} AS raw" if stage == 0 else f"dml_stage_{stage - 1}"
+        query = f"SELECT\n  {selected}\nFROM {source}{self._dialect.fence}"
+        if stage == 0:
+            query = self._dialect.first_stage.format(query)
+        return f"dml_stage_{stage} AS ({query})"
+
+    def translate_all(
+        self, expressions: Sequence[Expression], roots: Sequence[Expression]
+    ) -> list[_Sql]:
+        """Translate expressions that are in topological order, and return the SQL of the roots."""
+        n_uses = _count_uses(expressions, roots)
+        for expression in expressions:
+            if not n_uses[expression]:
+                continue
+            sql = self._translate(expression)
+            is_trivial = expression.operation in ("constant", "input")
+            if not is_trivial and (n_uses[expression] > 1 or sql.cost >= _MAX_COST):
+                sql = self.define(sql)
+            self._translated[expression] = sql
+        return [self._translated[root] for root in roots]
+
+    def _translate(self, expression: Expression) -> _Sql:
         """Return the SQL for an expression whose operands are done."""
         operation = expression.operation
         parameter = expression.parameter
@@ -176,19 +216,21 @@ class _SqlWriter:
             return self._read(expression.operands[0].parameter.name, "has_zone")
         if operation == "lookup" and expression.operands[0].is_text:
             return self._look_up_category(expression.operands[0].parameter.name, parameter)
-        operands = [self.done[each] for each in expression.operands]
+
+        operands = [self._translated[operand] for operand in expression.operands]
         if operation == "tree":
-            splits = (node for node in parameter if isinstance(node, SplitNode))
-            for j in {split.operand for split in splits if isinstance(split.test, tuple)}:
-                operands[j] = self._derive(
-                    self._dialect.member.format(operands[j].text), [operands[j]]
-                )
-        texts = [each.text for each in operands]
-        own_cost = _WIDE_COST if operation in ("tree", "dot", "maximum") else _COST
-        costs = [each.cost + own_cost for each in operands]
-        if operation == "add" and operands[0].cost and expression.operands[0].operation == "add":
-            # Sums are evaluated from the left anyway, so these parentheses are not needed.
-            texts[0], costs[0] = texts[0][1:-1], operands[0].cost + 1
+            for j in _list_categorical_operands(parameter):
+                as_member = self._dialect.member.format(operands[j].text)
+                operands[j] = self._derive(as_member, [operands[j]])
+        texts = [operand.text for operand in operands]
+        added_cost = _WIDE_COST if operation in ("tree", "dot", "maximum") else _COST
+        costs = [operand.cost + added_cost for operand in operands]
+
+        continues_sum = operation == "add" and expression.operands[0].operation == "add"
+        if continues_sum and operands[0].cost > 0:  # A column would have no cost.
+            # Sums are evaluated from the left anyway, so the inner parentheses are not needed.
+            texts[0] = texts[0][1:-1]
+            costs[0] = operands[0].cost + 1
         return _combine(self._write(operation, texts, parameter), operands, max(costs, default=0))
 
     def _derive(self, text: str, parts: Collection[_Sql]) -> _Sql:
@@ -217,11 +259,14 @@ class _SqlWriter:
                 by_text[key] = result
             elif not _is_same(result, table.other):
                 by_value[key.kind][key.value] = result
+
         parts = []
         otherwise = self._double(table.other)
-        for kind, known in by_value.items():
-            parts.append(self._read(column, f"{kind}_category"))
-            otherwise = self._switch(parts[-1].text, known, otherwise)
+        for kind, results in by_value.items():
+            value = self._read(column, f"{kind}_category")
+            parts.append(value)
+            otherwise = self._switch(value.text, results, otherwise)
+
         if _ignores_padding(by_text, table.other):
             text = self._read(column, "trimmed")
             by_text = {key: by_text[key] for key in by_text if key == key.strip(WHITESPACE)}
@@ -233,14 +278,14 @@ class _SqlWriter:
         return _combine(self._unless_missing(text.text, table, sql), parts, _COST * len(parts))
 
     def _write(self, operation: str, x: Sequence[str], parameter: Any) -> str:
+        """Write an operation, given the SQL of its operands in ``x``."""
         match operation:
             case "constant":
                 return self._double(parameter)
             case "exp":  # PostgreSQL would raise an error on underflow and overflow.
-                limits = (
-                    f"WHEN {x[0]} < -700 THEN 0 WHEN {x[0]} > 709.782 THEN {self._dialect.infinity}"
-                )
-                return f"CASE {limits} ELSE EXP({x[0]}) END"
+                underflow = f"WHEN {x[0]} < -700 THEN 0"
+                overflow = f"WHEN {x[0]} > 709.782 THEN {self._dialect.infinity}"
+                return f"CASE {underflow} {overflow} ELSE EXP({x[0]}) END"
             case "float32":
                 # Veltkamp's splitting rounds to 24 bits. A cast would fail on overflow, and SQLite
                 # has no float32.
@@ -259,15 +304,18 @@ class _SqlWriter:
                 switch = self._switch(x[0], parameter.known, self._double(parameter.other))
                 return self._unless_missing(x[0], parameter, switch)
             case "tree":
-                return self._tree(x, parameter, _count_nesting(parameter), 0)
+                return self._tree(x, parameter, _count_nesting(parameter), root=0)
             case "dot":
                 pairs = zip(x, parameter, strict=True)
-                terms = [t if w == 1.0 else f"{t} * {self._literal(w)}" for t, w in pairs]
+                terms = [
+                    term if weight == 1.0 else f"{term} * {self._literal(weight)}"
+                    for term, weight in pairs
+                ]
                 return _group(terms, "({})", " + ")
             case "maximum":
                 return _group(x, f"{self._dialect.greatest}({{}})", ", ")
             case "index_of":
-                cases = " ".join(f"WHEN {each} THEN {k}" for k, each in enumerate(x[1:]))
+                cases = " ".join(f"WHEN {value} THEN {k}" for k, value in enumerate(x[1:]))
                 return f"CASE {x[0]} {cases} END"
             case _ if operation in _FUNCTIONS:
                 return f"{_FUNCTIONS[operation]}({x[0]})"
@@ -277,8 +325,11 @@ class _SqlWriter:
     def _literal(self, value: float | str) -> str:
         if isinstance(value, str):
             return self._dialect.quote_text(value)
-        if not math.isfinite(value):
-            return "NULL" if math.isnan(value) else "-" * (value < 0) + self._dialect.infinity
+        if math.isnan(value):
+            return "NULL"
+        if math.isinf(value):
+            sign = "-" if value < 0 else ""
+            return sign + self._dialect.infinity
         # Without an exponent, DuckDB would read a decimal, and SQLite an integer.
         text = self._dialect.write_float(float(value)).removesuffix(".0")
         return text if "e" in text else f"{text}e0"
@@ -288,8 +339,8 @@ class _SqlWriter:
         literal = self._literal(value)
         return literal if math.isinf(value) else self._dialect.double.format(literal)
 
-    def _switch(self, x: str, known: Mapping[Any, float], otherwise: str) -> str:
-        cases = [f"WHEN {self._literal(key)} THEN {self._literal(known[key])}" for key in known]
+    def _switch(self, x: str, results: Mapping[Any, float], otherwise: str) -> str:
+        cases = [f"WHEN {self._literal(key)} THEN {self._literal(results[key])}" for key in results]
         return f"CASE {x} {' '.join(cases)} ELSE {otherwise} END" if cases else otherwise
 
     def _unless_missing(self, x: str, table: LookupTable, switch: str) -> str:
@@ -297,41 +348,51 @@ class _SqlWriter:
             return switch
         return f"CASE WHEN {x} IS NULL THEN {self._literal(table.missing)} ELSE {switch} END"
 
-    def _tree(self, operands: Sequence[str], nodes: Nodes, nesting: Sequence[int], at: int) -> str:
+    def _tree(
+        self, operands: Sequence[str], nodes: Nodes, nesting: Sequence[int], root: int
+    ) -> str:
         """Write a subtree. The deeper child continues the same CASE, which limits the nesting."""
         cases = []
-        while isinstance(split := nodes[at], SplitNode):
-            is_left = nesting[split.left] <= nesting[split.right]
-            inner, at = (split.left, split.right) if is_left else (split.right, split.left)
-            if isinstance(child := nodes[inner], SplitNode):
-                result = self._tree(operands, nodes, nesting, inner)
+        node = nodes[root]
+        while isinstance(node, SplitNode):
+            nests_left = nesting[node.left] <= nesting[node.right]
+            nested = node.left if nests_left else node.right
+            child = nodes[nested]
+            if isinstance(child, SplitNode):
+                result = self._tree(operands, nodes, nesting, root=nested)
             else:
                 result = self._literal(child)
-            cases.append(
-                f"WHEN {self._test(operands[split.operand], split, is_left)} THEN {result}"
-            )
-        last = self._double(split)
+            condition = self._test(operands[node.operand], node, is_left=nests_left)
+            cases.append(f"WHEN {condition} THEN {result}")
+            node = nodes[node.right if nests_left else node.left]
+        last = self._double(node)
         return f"CASE {' '.join(cases)} ELSE {last} END" if cases else last
 
     def _test(self, x: str, split: SplitNode, is_left: bool) -> str:
         """Return the condition under which a row goes to the left child, or to the right one."""
         if isinstance(split.test, tuple):  # Here x is a bin, which is never missing.
             members = ",".join(map(str, split.test))
-            return "NOT " * (not is_left) + self._dialect.is_member.format(x, members)
+            is_member = self._dialect.is_member.format(x, members)
+            return is_member if is_left else f"NOT {is_member}"
         test = f"{x} {'<=' if is_left else '>'} {self._literal(split.test)}"
         return f"{test} OR {x} IS NULL" if split.is_missing_left == is_left else test
+
+
+def _list_categorical_operands(nodes: Nodes) -> set[int]:
+    splits = (node for node in nodes if isinstance(node, SplitNode))
+    return {split.operand for split in splits if isinstance(split.test, tuple)}
 
 
 def _is_same(first: float, second: float) -> bool:
     return first == second or (math.isnan(first) and math.isnan(second))
 
 
-def _ignores_padding(known: Mapping[str, float], other: float) -> bool:
+def _ignores_padding(results: Mapping[str, float], other: float) -> bool:
     """Whether a table of text gives the same results with and without whitespace around a key."""
-    for key, result in known.items():
+    for key, result in results.items():
         plain = key.strip(WHITESPACE)
         counterpart = f"{key} " if key == plain else plain
-        if not _is_same(result, known.get(counterpart, other)):
+        if not _is_same(result, results.get(counterpart, other)):
             return False
     return True
 
@@ -345,17 +406,17 @@ def _follows_from_value(text: str, table: LookupTable) -> bool:
 def _count_nesting(nodes: Nodes) -> list[int]:
     """For each node, count how deeply its CASEs nest; at most log2 of its number of leaves."""
     nesting = [0] * len(nodes)
-    for at, node in reversed([*enumerate(nodes)]):
+    for index, node in reversed(list(enumerate(nodes))):
         if isinstance(node, SplitNode):
             low, high = sorted((nesting[node.left], nesting[node.right]))
-            nesting[at] = max(low + 1, high)
+            nesting[index] = max(low + 1, high)
     return nesting
 
 
 def _group(items: Sequence[str], template: str, separator: str) -> str:
     """Join items with an associative operation, at most `_GROUP` at a time."""
-    while True:
-        groups = (items[first : first + _GROUP] for first in range(0, len(items), _GROUP))
-        items = [template.format(separator.join(g)) if len(g) > 1 else f"({g[0]})" for g in groups]
-        if len(items) == 1:
-            return items[0]
+    joined = []
+    for start in range(0, len(items), _GROUP):
+        group = items[start : start + _GROUP]
+        joined.append(template.format(separator.join(group)) if len(group) > 1 else f"({group[0]})")
+    return joined[0] if len(joined) == 1 else _group(joined, template, separator)

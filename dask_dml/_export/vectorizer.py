@@ -6,19 +6,22 @@ import math
 import re
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from dask_dml._data.columns import dates, encoders
 from dask_dml._data.columns.category_table import CategoryTable
 from dask_dml._data.columns.encoders import (
     CategoryEncoder,
+    CoarseColumn,
     FrameEncoder,
     HighCardinalityEncoder,
     NumberEncoder,
     Pair,
+    TableEncoder,
     TimeEncoder,
 )
 from dask_dml._data.columns.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
@@ -36,6 +39,7 @@ from dask_dml._export.expressions import (
     float32,
     floor,
     has_zone,
+    if_equal,
     if_less,
     if_missing,
     lookup,
@@ -51,9 +55,7 @@ from dask_dml._export.features import (
 )
 from dask_dml._export.spellings import list_spellings
 from dask_dml._matrix.categorical import NO_CATEGORY
-
-# The numeric features and the category codes of one column.
-_Encoded = tuple[list[Expression], list[Expression]]
+from dask_dml.preprocessing import TableVectorizer
 
 # An exported model knows the UTC offsets of a time zone between these dates.
 _ZONE_RANGE = "1900-01-01", "2100-01-01"
@@ -64,25 +66,44 @@ _BYTES = re.compile("b'.*'|b\".*\"")
 _TEXT_TYPES = ("text", "mixed")
 # The number of days from 1 March of the year 0 to 1 January 1970.
 _EPOCH_DAYS = 719_468
+# The calendar repeats after 400 years. From March on, the lengths of the months repeat after 5.
+_400_YEARS_DAYS = 146_097
+_4_YEARS_DAYS = 1_461
+_5_MONTHS_DAYS = 153
 
 
-def translate_vectorizer(vectorizer: Any, features: StepFeatures) -> StepFeatures:
+class _EncodedColumn(NamedTuple):
+    numbers: list[Expression]
+    codes: list[Expression]
+
+
+class _Date(NamedTuple):
+    year: Expression
+    month: Expression
+    day: Expression
+
+
+def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) -> StepFeatures:
     """Return the output of a fitted `TableVectorizer`."""
-    names = (each.column for each in vectorizer._choices)
+    names = (choice.column for choice in vectorizer._choices)
     columns = dict(zip(names, features.columns, strict=True))
     schema = vectorizer._schema
     table = vectorizer._encoder
-    table_names = {each.column: each.table_names for each in vectorizer._choices}
-    times = {name: _read_time(e, columns[name], schema[name]) for name, e in table.times.items()}
-    numbers = list[Expression]()
-    codes = list[Expression]()
+    table_names = {choice.column: choice.table_names for choice in vectorizer._choices}
+    times = {
+        name: _read_time(encoder, columns[name], schema[name])
+        for name, encoder in table.times.items()
+    }
+
+    numbers: list[Expression] = []
+    codes: list[Expression] = []
     for encoder in table.encoders:
         name = encoder.column
         if isinstance(encoder, NumberEncoder):
             encoded = _encode_number(encoder, _read_number(encoder, columns[name], schema[name]))
         elif isinstance(encoder, CategoryEncoder):
             _refuse_bytes(name, encoder.categories, schema[name])
-            encoded = [], [_encode_category(encoder, columns[name])]
+            encoded = _EncodedColumn(numbers=[], codes=[_encode_category(encoder, columns[name])])
         elif isinstance(encoder, HighCardinalityEncoder):
             encoded = _encode_high_cardinality(
                 encoder, table_names[name], columns[name], schema[name]
@@ -91,23 +112,29 @@ def translate_vectorizer(vectorizer: Any, features: StepFeatures) -> StepFeature
             encoded = _encode_time(encoder, times[name])
             if interval := encoder.interval:
                 days = times[name] / _DAY_US - times[interval.start] / _DAY_US
-                encoded[0].append(fill((days - interval.center) / interval.scale, 0.0))
+                encoded.numbers.append(fill((days - interval.center) / interval.scale, 0.0))
         else:
             raise CannotExportError(
                 f"the words of column {name!r} are hashed, which only Python can do: fit "
                 "TableVectorizer(text='drop'), or leave that column out"
             )
-        numbers += map(float32, encoded[0])
-        codes += encoded[1]
+        numbers += map(float32, encoded.numbers)
+        codes += encoded.codes
     codes += [_encode_pair(pair, codes) for pair in table.pairs]
-    categorical: list[Feature] = []
+    return StepFeatures(features.table, [*numbers, *_expand_codes(table, codes)], is_float32=True)
+
+
+def _expand_codes(table: TableEncoder, codes: Sequence[Expression]) -> list[Feature]:
+    """Turn each column of codes into a pandas categorical, or into one-hot features."""
     if isinstance(table, FrameEncoder):
-        categorical += map(Categorical, codes, (t.categories.tolist() for t in table._types))
-    else:
-        categorical += (
-            equals(x, k) for x, n in zip(codes, table.sizes, strict=True) for k in range(n)
-        )
-    return StepFeatures(features.table, [*numbers, *categorical], is_float32=True)
+        return [
+            Categorical(code, dtype.categories.tolist())
+            for code, dtype in zip(codes, table._types, strict=True)
+        ]
+    one_hot: list[Feature] = []
+    for code, size in zip(codes, table.sizes, strict=True):
+        one_hot += [equals(code, k) for k in range(size)]
+    return one_hot
 
 
 def _refuse_bytes(column: str, categories: Sequence[str], schema: ColumnSchema) -> None:
@@ -119,8 +146,8 @@ def _refuse_bytes(column: str, categories: Sequence[str], schema: ColumnSchema) 
 
 
 def _encode_category(encoder: CategoryEncoder, feature: Feature) -> Expression:
-    known = list_spellings(encoder._codes_by_spelling)
-    return map_categories(feature, known, partial(_get_codes, encoder))
+    spellings = list_spellings(encoder._codes_by_spelling)
+    return map_categories(feature, spellings, partial(_get_codes, encoder))
 
 
 def _encode_high_cardinality(
@@ -128,7 +155,7 @@ def _encode_high_cardinality(
     packed: PackedNames | None,
     feature: Feature,
     schema: ColumnSchema,
-) -> _Encoded:
+) -> _EncodedColumn:
     table = encoder.table
     if packed is None:
         raise CannotExportError(
@@ -138,34 +165,42 @@ def _encode_high_cardinality(
         )
     names = packed.unpack()
     _refuse_bytes(encoder.column, names, schema)
-    known = list_spellings(dict.fromkeys([*names, *map(plain_name, names)]))
+    spellings = list_spellings(dict.fromkeys([*names, *map(plain_name, names)]))
     numbers = [
-        map_categories(feature, known, partial(_get_values, table, j))
+        map_categories(feature, spellings, partial(_get_values, table, j))
         for j in range(len(table.features))
     ]
-    return numbers, [_encode_category(encoder.frequent, feature)] if encoder.frequent else []
+    codes = [_encode_category(encoder.frequent, feature)] if encoder.frequent else []
+    return _EncodedColumn(numbers, codes)
 
 
 def _get_values(table: CategoryTable, feature: int, values: list[Any]) -> list[float]:
-    return [*map(float, table.values[0, [*map(table.locate_value, values)], feature])]
+    positions = [table.locate_value(value) for value in values]
+    return [float(value) for value in table.values[0, positions, feature]]
 
 
 def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:
     codes = np.empty((len(values), 1), np.int32)
     encoder.encode(values, np.empty(0), codes)
-    return [*map(float, codes[:, 0])]
+    return list(map(float, codes[:, 0]))
 
 
 def _encode_pair(pair: Pair, codes: Sequence[Expression]) -> Expression:
-    first, second = (
-        lookup(codes[side.column], dict(enumerate(side.coarse_codes)), *[side.coarse_codes[-1]] * 2)
-        for side in (pair.first, pair.second)
-    )
-    return _find(first * (len(pair.second.names) + 1) + second, pair.cells)
+    first = _coarsen(pair.first, codes)
+    second = _coarsen(pair.second, codes)
+    cell = first * (len(pair.second.names) + 1) + second
+    return _locate(cell, pair.cells)
 
 
-def _find(x: Expression, values: Sequence[float]) -> Expression:
-    return lookup(x, {value: code for code, value in enumerate(values)}, NO_CATEGORY, NO_CATEGORY)
+def _coarsen(side: CoarseColumn, codes: Sequence[Expression]) -> Expression:
+    coarse_codes = dict(enumerate(side.coarse_codes))
+    no_category = side.coarse_codes[-1]
+    return lookup(codes[side.column], coarse_codes, other=no_category, missing=no_category)
+
+
+def _locate(x: Expression, values: Sequence[float]) -> Expression:
+    codes = {value: code for code, value in enumerate(values)}
+    return lookup(x, codes, other=NO_CATEGORY, missing=NO_CATEGORY)
 
 
 # -- numbers --------------------------------------------------------------------------------------
@@ -181,31 +216,40 @@ def _read_number(encoder: NumberEncoder, feature: Feature, schema: ColumnSchema)
         )
     x = as_number(feature, "duration" if is_duration else "number")
     if schema.type in ("integer", "float"):  # Integers became floats if any was missing.
-        return if_less(0.0, equals(x, R_MISSING_INTEGER), math.nan, x)
+        return if_equal(x, R_MISSING_INTEGER, then=math.nan, otherwise=x)
     return x
 
 
-def _encode_number(encoder: NumberEncoder, x: Expression) -> _Encoded:
+def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
     if encoder.is_plain:
-        return [x], []
+        return _EncodedColumn(numbers=[x], codes=[])
     x = finite(x)
     numbers = [(x - encoder.center) / encoder.scale]
     if encoder.logarithm or encoder.categories:
         numbers = [clip(numbers[0], -encoders.CLIP_STDS, encoders.CLIP_STDS)]
     if log := encoder.logarithm:
         numbers.append((asinh((x - log.origin) / log.spread) - log.center) / log.scale)
-    numbers = [fill(each, 0.0) for each in numbers]
-    if not encoder.groups:
-        return numbers, []
+    codes = [_compute_number_code(encoder, x)] if encoder.groups else []
+    return _EncodedColumn([fill(number, 0.0) for number in numbers], codes)
+
+
+def _compute_number_code(encoder: NumberEncoder, x: Expression) -> Expression:
     missing = len(encoder.groups[0]) - 1 if encoder.has_missing else NO_CATEGORY
     if encoder.edges:
         edges = np.array(encoder.edges, np.float32).tolist()
-        return numbers, [fill(step_function(float32(x), edges, range(len(edges) + 1)), missing)]
-    known = dict(zip(*(each.tolist() for each in encoder._codes), strict=True))
+        return fill(step_function(float32(x), edges, range(len(edges) + 1)), missing)
     if encoder.form == DURATION:  # Programs round a fraction of a second in different ways.
-        known = {math.floor(s * 1e6 + 0.5): code for code, s in enumerate(encoder.categories)}
-        x = floor(x * 1e6 + 0.5)
-    return numbers, [lookup(x, known, NO_CATEGORY, missing)]
+        by_microseconds = {
+            math.floor(seconds * 1e6 + 0.5): code for code, seconds in enumerate(encoder.categories)
+        }
+        return lookup(_round_to_microseconds(x), by_microseconds, NO_CATEGORY, missing)
+    values, codes = encoder._codes
+    by_value = dict(zip(values.tolist(), codes.tolist(), strict=True))
+    return lookup(x, by_value, NO_CATEGORY, missing)
+
+
+def _round_to_microseconds(seconds: Expression) -> Expression:
+    return floor(seconds * 1e6 + 0.5)
 
 
 # -- times ----------------------------------------------------------------------------------------
@@ -220,19 +264,21 @@ def _read_time(encoder: TimeEncoder, feature: Feature, schema: ColumnSchema) -> 
             f"{encoder.form!r}) and fit again"
         )
     seconds = as_number(feature, "instant" if encoder.zone or schema.has_offset else "time")
-    microseconds = floor(seconds * 1e6 + 0.5)
+    microseconds = _round_to_microseconds(seconds)
     if encoder.zone is None:
         return microseconds
-    offset_s = step_function(seconds, *_list_offsets(encoder.zone))
+    changes_s, offsets_s = _list_offsets(encoder.zone)
+    offset_s = step_function(seconds, changes_s, offsets_s)
     return microseconds + offset_s * has_zone(seconds) * 1e6
 
 
 def _list_offsets(zone: str) -> tuple[list[float], list[float]]:
     """Return the instants at which a zone's UTC offset changes, and all its offsets, in seconds."""
 
-    def get_offsets(seconds: Any) -> Any:
+    def get_offsets(seconds: NDArray[np.int64]) -> NDArray[np.int64]:
         instants = pd.DatetimeIndex(seconds.astype("M8[s]"), tz="UTC")
-        return instants.tz_convert(zone).tz_localize(None).to_numpy().astype(np.int64) - seconds
+        local_times = instants.tz_convert(zone).tz_localize(None).to_numpy()
+        return np.asarray(local_times, np.int64) - seconds
 
     days = np.arange(*_ZONE_RANGE, dtype="M8[D]").astype(np.int64) * _DAY_S
     offsets = get_offsets(days)
@@ -247,84 +293,118 @@ def _list_offsets(zone: str) -> tuple[list[float], list[float]]:
     return after.tolist(), offsets[[0, *(changes + 1)]].tolist()
 
 
-def _split_date(days: Expression) -> tuple[Expression, Expression, Expression]:
+def _split_date(days: Expression) -> _Date:
     """Return the year, month and day of the month (Neri and Schneider, 2023).
 
     The calculation uses years that start in March, so that a leap day is the last of its year.
+    Counting in quarters and fifths of a day makes the mean length of a century, a year and a month
+    a whole number.
     """
     quarters = (floor(days) + _EPOCH_DAYS) * 4 + 3
-    in_century = quarters % 146_097 // 4 * 4 + 3
-    fifths = in_century % 1_461 // 4 * 5 + 2
-    after_march = fifths // 153
-    year = quarters // 146_097 * 100 + in_century // 1_461 + after_march // 10
-    return year, (after_march + 2) % 12 + 1, fifths % 153 // 5 + 1
+    century = quarters // _400_YEARS_DAYS
+    day_of_century = quarters % _400_YEARS_DAYS // 4
+
+    quarters_of_century = day_of_century * 4 + 3
+    year_of_century = quarters_of_century // _4_YEARS_DAYS
+    day_of_year = quarters_of_century % _4_YEARS_DAYS // 4
+
+    fifths = day_of_year * 5 + 2
+    months_after_march = fifths // _5_MONTHS_DAYS
+    return _Date(
+        # January and February belong to the next calendar year.
+        year=century * 100 + year_of_century + months_after_march // 10,
+        month=(months_after_march + 2) % 12 + 1,
+        day=fifths % _5_MONTHS_DAYS // 5 + 1,
+    )
 
 
 def _join_date(year: Expression, month: Expression, day: Expression) -> Expression:
     """Invert `_split_date`. 29 February of an ordinary year is 1 March."""
-    after_march = (month + 9) % 12
-    year = year - after_march // 10
+    months_after_march = (month + 9) % 12
+    year = year - months_after_march // 10
     leap_days = year // 4 - year // 100 + year // 400
-    return year * 365 + leap_days + (after_march * 153 + 2) // 5 + day - (_EPOCH_DAYS + 1)
+    days_before_month = (months_after_march * _5_MONTHS_DAYS + 2) // 5
+    return year * 365 + leap_days + days_before_month + day - (_EPOCH_DAYS + 1)
 
 
-def _map_into_period(
-    period: dates.TrainingPeriod, days: Expression, date: Sequence[Expression]
-) -> Expression:
+def _map_into_period(period: dates.TrainingPeriod, days: Expression, date: _Date) -> Expression:
     """Mirror `TrainingPeriod.counterparts`."""
     nearest = clip(days, period.first, period.last)
     if period.has_short_trend:
         return nearest
     distance = absolute(days - nearest)
     if not period.repeats("month"):
-        return if_less(period.margin, distance, math.nan, nearest)
+        return if_less(period.margin, distance, then=math.nan, otherwise=nearest)
     # This is the negated number of years to move by, since -ceil(x) is floor(-x).
     years = clip(floor((distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS), -math.inf, -1.0)
-    year = if_less(days, nearest, date[0] - years, date[0] + years)
-    moved = _join_date(year, *date[1:]) + days % 1.0
-    return if_less(period.margin, distance, clip(moved, period.first, period.last), nearest)
+    year = if_less(days, nearest, then=date.year - years, otherwise=date.year + years)
+    moved = clip(_join_date(year, date.month, date.day) + days % 1.0, period.first, period.last)
+    return if_less(period.margin, distance, then=moved, otherwise=nearest)
 
 
-def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _Encoded:
+def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColumn:
     days = microseconds / _DAY_US
-    period = encoder.training
-    year, month, day = date = _split_date(days)
-    weekday = (floor(days) + 3) % 7
-    hour = microseconds // _HOUR_US % 24
+    date = _split_date(days)
     parts = {
-        "year": year,
-        "month": month,
-        "weekday": weekday,
-        "hour": hour,
-        dates.DAY_OF_MONTH: day,
+        "year": date.year,
+        "month": date.month,
+        "weekday": (floor(days) + 3) % 7,  # day 0 was a Thursday
+        "hour": microseconds // _HOUR_US % 24,
+        dates.DAY_OF_MONTH: date.day,
     }
     if encoder.is_plain:
-        return [*(parts[part] for part in encoder.parts), days - encoder.center], []
-    inside = days if period is None else _map_into_period(period, days, date)
-    years = year + 0.5 - 1970 - encoder.center / dates.YEAR_DAYS
-    slopes = {
-        dates.DAYS: (inside - encoder.center) / encoder.scale,
-        dates.TREND: years * (2.0 * dates.YEAR_DAYS / encoder.scale),
-        dates.DAY_OF_MONTH: (day - encoders.MEAN_DAY) / encoders.DAY_DEVIATION,
-    }
-    if period is not None and period.has_short_trend:
-        parts["month"] = _split_date(inside)[1]
-    if period is not None and dates.STEADY_TREND in encoder.slopes:
-        reached = clip(days, *period.horizon)
-        if period.repeats(dates.DAY_OF_MONTH):
-            year, month, _ = _split_date(reached)
-            reached = ((year - 1970) * 12 + month - 0.5) * dates.MONTH_DAYS
-        slopes[dates.STEADY_TREND] = (reached - encoder.center) * (2.0 / encoder.scale)
-    cycles = encoder.parts if period is None else period.choose_cycles(encoder.parts)
-    parts["year"] = _split_date(inside)[0]
-    codes = []
-    for part, values in encoder.parts.items():
-        known = parts[part] if part in cycles else if_missing(inside, math.nan, parts[part])
-        codes.append(_find(known, values))
+        numbers = [parts[part] for part in encoder.parts]
+        return _EncodedColumn(numbers=[*numbers, days - encoder.center], codes=[])
+
+    period = encoder.training
+    counterpart = days if period is None else _map_into_period(period, days, date)
+    numbers = []
+    for slope in encoder.slopes:
+        slope_days = counterpart if slope == dates.DAYS else days
+        numbers.append(fill(_compute_slope(encoder, slope, slope_days, date), 0.0))
+    codes = _encode_parts(encoder, parts, counterpart)
     if encoder.periods:
-        first = int(np.datetime64(encoder.first, "D").astype(int))
-        n_periods = len(encoder.periods)
-        codes.append(_find((inside - first) // encoder.periods[1], range(n_periods)))
+        first_day = int(np.datetime64(encoder.first, "D").astype(int))
+        period_days = encoder.periods[1]  # The first period starts at 0.
+        codes.append(_locate((counterpart - first_day) // period_days, range(len(encoder.periods))))
     if encoder.has_missing:
-        codes.append(if_missing(days, 0.0, NO_CATEGORY))
-    return [fill(slopes[slope], 0.0) for slope in encoder.slopes], codes
+        codes.append(if_missing(days, then=0.0, otherwise=NO_CATEGORY))
+    return _EncodedColumn(numbers, codes)
+
+
+def _compute_slope(encoder: TimeEncoder, slope: str, days: Expression, date: _Date) -> Expression:
+    """Mirror `TimeEncoder._compute_slope`."""
+    if slope == dates.DAYS:
+        return (days - encoder.center) / encoder.scale
+    if slope == dates.STEADY_TREND:
+        assert encoder.training is not None
+        trend_days = clip(days, *encoder.training.horizon)
+        if encoder.training.repeats(dates.DAY_OF_MONTH):
+            year, month, _ = _split_date(trend_days)
+            trend_days = ((year - 1970) * 12 + month - 0.5) * dates.MONTH_DAYS
+        return (trend_days - encoder.center) * (encoders.TREND_DEVIATION / encoder.scale)
+    if slope == dates.TREND:
+        centered_years = date.year + 0.5 - 1970 - encoder.center / dates.YEAR_DAYS
+        return centered_years * (encoders.TREND_DEVIATION * dates.YEAR_DAYS / encoder.scale)
+    return (date.day - encoders.MEAN_DAY) / encoders.DAY_DEVIATION
+
+
+def _encode_parts(
+    encoder: TimeEncoder, parts: dict[str, Expression], counterpart: Expression
+) -> list[Expression]:
+    """Mirror `TimeEncoder._write_parts`."""
+    period = encoder.training
+    cycles = encoder.parts if period is None else period.choose_cycles(encoder.parts)
+    has_short_trend = period is not None and period.has_short_trend
+    codes = []
+    for part, training_values in encoder.parts.items():
+        if part == "year":
+            value = _split_date(counterpart).year
+        elif part == "month" and has_short_trend:
+            value = _split_date(counterpart).month
+        else:
+            value = parts[part]
+        if part not in cycles:
+            value = if_missing(counterpart, then=math.nan, otherwise=value)
+        codes.append(_locate(value, training_values))
+    return codes
