@@ -8,18 +8,18 @@ once, since it may hold a vocabulary of millions of words.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from operator import call
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 import dask
 import dask.array as da
 import numpy as np
 import pandas as pd
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.dask_arrays import known_lengths, with_whole_samples
@@ -34,10 +34,16 @@ from dask_dml._data.dtypes import is_missing_value, value_type
 from dask_dml._matrix.operations import max_row_nbytes
 from dask_dml.errors import DataError
 
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
 Converter = Callable[[Any], Any]
+DocumentTypes = type | tuple[type, ...]
+
+_ADVICE = "choose a column with text, or convert this one with astype(str)"
 
 
-def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[Any]:
+def open_documents(X: Any, kinds: DocumentTypes = (str, bytes)) -> FrameEncoding | list[Any]:
     """Return Dask input as a one-column `FrameEncoding`, and in-memory input as a list.
 
     ``kinds`` are the accepted types of a document. Raises DataError for a single string, for
@@ -49,39 +55,43 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
         raise DataError(
             "Iterable over raw text documents expected, string object received: give a list, [X]"
         )
-    lengths = None
-    parts = None
     if type(X).__module__.startswith("dask.bag"):
-        parts = X.to_delayed()
-    # With a custom analyzer, a list may hold dicts as documents; do not read them as table rows.
-    elif not (kinds is object and isinstance(X, list | tuple)):
-        X = unwrap_array(X, "X")
-        if isinstance(X, EncodedRows) and not X.is_persisted:  # e.g. the output of an imputer
-            X = X.to_frame([*X.columns])
-        X = _take_column(X)
-    if isinstance(X, da.Array):
-        lengths = known_lengths(X)
-        parts = X.to_delayed().tolist()
-    if parts is not None:
-        import dask.dataframe as dd
+        return _open_parts(X.to_delayed(), lengths=None)
 
-        frames = [delayed(_as_frame, pure=True)(part) for part in parts]
-        with dask.config.set({"dataframe.convert-string": False}):  # documents may be bytes
-            X = dd.from_delayed(frames, meta=_as_frame([]), verify_meta=False)[0]
+    # With a custom analyzer, a list may hold dicts as documents; do not read them as table rows.
+    if kinds is object and isinstance(X, list | tuple):
+        return read_documents(X, kinds)
+    X = unwrap_array(X, "X")
+    if isinstance(X, EncodedRows) and not X.is_persisted:  # e.g. the output of an imputer
+        X = X.to_frame(list(X.columns))
+    X = _take_column(X)
+
+    if isinstance(X, da.Array):
+        return _open_parts(X.to_delayed().tolist(), known_lengths(X))
     if not is_dask_frame(X):
         return read_documents(X, kinds)
     dtype = value_type(X.dtype)
     if dtype.kind in "biufcmM" and kinds is not object:
         raise DataError(f"{_name(X)} has {dtype} values, where text is needed: {_ADVICE}")
-    frame = X.to_frame()
-    encoding = FrameEncoding(frame, unchanged, frame.columns, np.dtype(object), np.nan, lengths)
-    return replace(encoding, is_of_frame=parts is None)
+    return _open_series(X)
 
 
-_ADVICE = "choose a column with text, or convert this one with astype(str)"
+def _open_series(documents: dd.Series) -> FrameEncoding:
+    frame = documents.to_frame()
+    return FrameEncoding(frame, unchanged, frame.columns, dtype=np.dtype(object), row_nbytes=np.nan)
 
 
-def _name(column: Any) -> str:
+def _open_parts(parts: Iterable[Delayed], lengths: tuple[int, ...] | None) -> FrameEncoding:
+    """Open the partitions of a Dask Bag, or the chunks of an array."""
+    import dask.dataframe as dd
+
+    frames = [delayed(_as_frame, pure=True)(part) for part in parts]
+    with dask.config.set({"dataframe.convert-string": False}):  # documents may be bytes
+        documents = dd.from_delayed(frames, meta=_as_frame([]), verify_meta=False)[0]
+    return replace(_open_series(documents), lengths=lengths, is_of_frame=False)
+
+
+def _name(column: object) -> str:
     name = getattr(column, "name", None)
     return f"the column {name!r} of X" if isinstance(name, str) else "X"
 
@@ -102,11 +112,11 @@ def _take_column(X: Any) -> Any:
     return X[X.columns[0]] if hasattr(X, "columns") else X[:, 0]
 
 
-def _as_frame(documents: Any) -> pd.DataFrame:
+def _as_frame(documents: Iterable[object]) -> pd.DataFrame:
     return pd.DataFrame({0: pd.Series(list(documents), dtype=object)})
 
 
-def read_documents(values: Any, kinds: Any = (str, bytes)) -> list[Any]:
+def read_documents(values: Any, kinds: DocumentTypes = (str, bytes)) -> list[Any]:
     """Return in-memory documents as a list, with "" in place of missing ones."""
     documents = values.tolist() if hasattr(values, "tolist") else list(values)
     for row, value in enumerate(documents):
@@ -130,7 +140,7 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
     """
     step: Any = partial(_encode_block, converter, empty)
     is_sparse = not isinstance(empty, np.ndarray)
-    if is_sparse:
+    if is_sparse:  # The converter may hold a vocabulary, which a task of its own sends only once.
         step = delayed(pickle.loads, pure=True)(cloudpickle.dumps(step))
     if isinstance(rows, da.Array):
         chunks = rows.chunks[0], (empty.shape[1],)
@@ -138,12 +148,17 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
         return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
     if not rows.is_raw:
         step = compose_converters(rows.converter, step)
-    row_nbytes = max_row_nbytes(empty)
     encoding = FrameEncoding(
-        rows.frame, step, pd.RangeIndex(empty.shape[1]), empty.dtype, row_nbytes, rows.lengths
+        frame=rows.frame,
+        converter=step,
+        columns=pd.RangeIndex(empty.shape[1]),
+        dtype=empty.dtype,
+        row_nbytes=max_row_nbytes(empty),
+        lengths=rows.lengths,
+        meta=empty if is_sparse else None,
+        is_of_frame=rows.is_of_frame,
     )
-    meta = empty if is_sparse else None
-    return EncodedRows.of_frame(replace(encoding, meta=meta, is_of_frame=rows.is_of_frame))
+    return EncodedRows.of_frame(encoding)
 
 
 def _encode_block(converter: Converter, empty: Any, block: Any) -> Any:

@@ -101,7 +101,7 @@ class TextEmbedder(  # type: ignore[call-arg]
     model: Any = field(default="Xenova/all-MiniLM-L6-v2", kw_only=False)
     max_tokens: Count = 256
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: object = None) -> Self:
         """Load the model, downloading it if it is not cached. Nothing is learned from X.
 
         Raises
@@ -115,7 +115,7 @@ class TextEmbedder(  # type: ignore[call-arg]
         if not isinstance(self.model, str | Path):
             raise wrong_argument(self, "model", "the name of a model or a folder", TypeError)
         open_documents(X)
-        folder = _fetch_model_files(str(self.model), "")
+        folder = _fetch_model_files(str(self.model), revision="")
         self.revision_ = "" if Path(self.model).is_dir() else folder.name
         self._n_features_out = self._load().width
         return self
@@ -147,11 +147,11 @@ class TextEmbedder(  # type: ignore[call-arg]
         with _loading:  # The lock stops a worker's threads from each loading the model.
             return _load_once(str(self.model), self.revision_, int(self.max_tokens))
 
-    def _embed_partition(self, part: Any) -> Vectors:
+    def _embed_partition(self, part: pd.DataFrame) -> Vectors:
         return self._load().embed(read_documents(part.iloc[:, 0]))
 
     @property
-    def _names_out(self) -> Any:
+    def _names_out(self) -> pd.Index[str]:
         return pd.Index(self.get_feature_names_out(), dtype=object)
 
     def _state(self) -> dict[str, Any]:
@@ -168,34 +168,41 @@ class EmbeddingModel:
         from onnxruntime import InferenceSession, SessionOptions
         from tokenizers import Tokenizer
 
-        settings: list[dict[str, Any]] = [
-            json.loads(path.read_text("utf-8")) if (path := folder / name).exists() else {}
-            for name in _SETTINGS
-        ]
-        config, tokens, pooling = settings
-        self._takes_first = pooling.get("pooling_mode_cls_token", False)
+        config, tokenizer_config, pooling = (_read_settings(folder / name) for name in _SETTINGS)
+        self._uses_cls_token = pooling.get("pooling_mode_cls_token", False)
         self._padding = config.get("pad_token_id") or 0
-        limits = tokens.get("model_max_length"), config.get("max_position_embeddings"), max_tokens
+
         options = SessionOptions()
-        options.intra_op_num_threads = options.inter_op_num_threads = 1
-        path = next(path for name in _MODELS if (path := folder / name).exists())
+        options.intra_op_num_threads = 1
+        options.inter_op_num_threads = 1
+        path = next(folder / name for name in _MODELS if (folder / name).exists())
         self._session = InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+
+        limits = [
+            tokenizer_config.get("model_max_length"),
+            config.get("max_position_embeddings"),
+            max_tokens,
+        ]
         self._tokenizer = Tokenizer.from_file(str(folder / _TOKENIZER))
         self._tokenizer.no_padding()
-        self._tokenizer.enable_truncation(int(min(filter(None, limits))))
+        self._tokenizer.enable_truncation(int(min(limit for limit in limits if limit)))
         self.width = self._run([self._tokenizer.encode("a").ids]).shape[1]
 
     def embed(self, texts: Sequence[str | bytes], n_threads: int = 1) -> Vectors:
         """Return one embedding per text; empty texts give zeros."""
-        plain = [t.decode("utf-8", "replace") if isinstance(t, bytes) else t for t in texts]
+        decoded = [
+            text.decode("utf-8", "replace") if isinstance(text, bytes) else text for text in texts
+        ]
         # Texts are tokenized one at a time, since batch tokenization would use all cores.
         tokens: list[list[int]] = [
-            self._tokenizer.encode(text).ids if text.strip() else [] for text in plain
+            self._tokenizer.encode(text).ids if text.strip() else [] for text in decoded
         ]
-        lengths = np.array([*map(len, tokens)], np.intp)
+        lengths = np.array(list(map(len, tokens)), np.intp)
         # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
         order = np.argsort(lengths, kind="stable")[np.count_nonzero(lengths == 0) :]
-        batches = [order[at : at + _BATCH_SIZE] for at in range(0, len(order), _BATCH_SIZE)]
+        batches = [
+            order[start : start + _BATCH_SIZE] for start in range(0, len(order), _BATCH_SIZE)
+        ]
         vectors = np.zeros((len(texts), self.width), np.float32)
         with ThreadPoolExecutor(n_threads) as pool:
             results = pool.map(lambda batch: self._run([tokens[i] for i in batch]), batches)
@@ -205,23 +212,29 @@ class EmbeddingModel:
 
     def _run(self, tokens: Sequence[Sequence[int]]) -> Vectors:
         """Embed a batch of texts, given their token ids."""
-        n_tokens = np.array([*map(len, tokens)])
+        n_tokens = np.array(list(map(len, tokens)))
         mask = np.arange(n_tokens.max()) < n_tokens[:, None]
         token_ids = np.full(mask.shape, self._padding, np.int64)
         token_ids[mask] = np.concatenate(tokens)
-        given = {
+        offered = {
             "input_ids": token_ids,
             "attention_mask": mask.astype(np.int64),
             "token_type_ids": np.zeros_like(token_ids),
         }
-        inputs = {each.name: given[each.name] for each in self._session.get_inputs()}
-        token_vectors = next(each for each in self._session.run(None, inputs) if each.ndim == 3)
-        pooled = (
-            token_vectors[:, 0]
-            if self._takes_first
-            else (token_vectors * mask[:, :, None]).sum(axis=1)
-        )
+        inputs = {needed.name: offered[needed.name] for needed in self._session.get_inputs()}
+        outputs = self._session.run(None, inputs)
+
+        # These have the shape (n_texts, n_tokens, width).
+        token_vectors = next(output for output in outputs if output.ndim == 3)
+        if self._uses_cls_token:
+            pooled = token_vectors[:, 0]
+        else:
+            pooled = (token_vectors * mask[:, :, None]).sum(axis=1)
         return np.asarray(pooled / np.linalg.norm(pooled, axis=1, keepdims=True), np.float32)
+
+
+def _read_settings(path: Path) -> dict[str, Any]:
+    return json.loads(path.read_text("utf-8")) if path.exists() else {}
 
 
 _loading = Lock()

@@ -32,7 +32,7 @@ _BATCH_TOKENS = 2**17
 
 @dataclass(frozen=True, eq=False)
 class TermCounts(SizedByAttributes):
-    """The sorted terms of a corpus. With a fixed vocabulary, they are the numbers of columns."""
+    """The sorted terms of a corpus, or their column indices if the vocabulary is fixed."""
 
     lengths: tuple[int, ...]  # number of documents in each partition
     terms: Values
@@ -70,7 +70,9 @@ def count_terms(documents: TokenizedDocuments) -> PartialTermCounts:
     for tokens, offsets in _read_batches(documents):
         columns, terms = factorize_values(tokens)
         matrix = _to_matrix(columns, offsets, len(terms))
-        total += PartialCounts.of(terms, np.bincount(matrix.indices), np.bincount(columns))
+        document_counts = np.bincount(matrix.indices)
+        occurrences = np.bincount(columns)
+        total += PartialCounts.of(terms, document_counts, occurrences)
         n_documents += matrix.shape[0]
     return PartialTermCounts((n_documents,), total)
 
@@ -87,10 +89,9 @@ def encode_terms(documents: TokenizedDocuments, vocabulary: CodeLookup) -> csr_m
     for tokens, offsets in _read_batches(documents):
         positions, terms = factorize_values(tokens)
         columns = vocabulary.get_codes(terms)[positions]
-        known = np.flatnonzero(columns != ABSENT)
-        blocks.append(
-            _to_matrix(columns[known], known.searchsorted(offsets), len(vocabulary.codes))
-        )
+        kept_tokens = np.flatnonzero(columns != ABSENT)
+        kept_offsets = kept_tokens.searchsorted(offsets)
+        blocks.append(_to_matrix(columns[kept_tokens], kept_offsets, len(vocabulary.codes)))
     counts: csr_matrix = vstack(blocks, format="csr")
     return counts
 

@@ -18,7 +18,7 @@ import numpy as np
 import pandas as pd
 import sklearn.feature_extraction.text as sklearn_text
 from dask.delayed import delayed
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
@@ -33,7 +33,7 @@ from dask_dml._compat.sklearn import (
     set_tfidf_transformer,
     validate_params,
 )
-from dask_dml._data.columns.summarize import sum_partitions
+from dask_dml._data.columns.summarize import Summarizer, sum_partitions
 from dask_dml._data.compute import compute_sum
 from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
@@ -42,7 +42,12 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml.errors import DataError
-from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
+from dask_dml.feature_extraction._documents import (
+    DocumentTypes,
+    encode_blocks,
+    open_documents,
+    read_documents,
+)
 from dask_dml.feature_extraction._embedding import TextEmbedder
 from dask_dml.feature_extraction._terms import (
     PartialTermCounts,
@@ -65,7 +70,7 @@ __all__ = [
 class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
     """Mixin that lets a scikit-learn vectorizer accept DataFrames and Dask collections."""
 
-    def fit(self, raw_documents: Any, y: Any = None) -> Self:
+    def fit(self, raw_documents: Any, y: object = None) -> Self:
         """Learn the vocabulary, in a single pass if the documents are lazy.
 
         Parameters
@@ -87,7 +92,7 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
             super().fit(documents, y)
         return self
 
-    def fit_transform(self, raw_documents: Any, y: Any = None) -> Any:
+    def fit_transform(self, raw_documents: Any, y: object = None) -> Any:
         """Learn the vocabulary and return the document-term matrix; see `fit` and `transform`."""
         documents = open_documents(raw_documents, self._kinds)
         if isinstance(documents, FrameEncoding):
@@ -109,7 +114,7 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return super().transform(documents)
 
     @property
-    def _kinds(self) -> Any:
+    def _kinds(self) -> DocumentTypes:
         """The Python types that a document may have.
 
         Normally these are str and bytes. Any object is accepted if the vectorizer reads files, or
@@ -131,7 +136,7 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         empty = csr_matrix((0, self.n_features), dtype=self.dtype)
         return encode_blocks(documents, self._encode_partition, empty)
 
-    def _encode_partition(self, part: Any) -> Any:
+    def _encode_partition(self, part: pd.DataFrame) -> Any:
         return super().transform(read_documents(part.iloc[:, 0], self._kinds))
 
 
@@ -158,9 +163,10 @@ class _WordCounter(_Vectorizer):
     inverse_transform = supervised(sklearn_text.CountVectorizer.inverse_transform)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        counts = documents.surrogate
-        if (count := self._summarizer(documents)) is None:
+        count = self._summarizer(documents)
+        if count is None:
             return documents
+        counts = documents.surrogate  # A ColumnTransformer may have made the pass already.
         if not isinstance(counts, TermCounts):
             counts = sum_partitions(count, documents.frame)
         if self.fixed_vocabulary_:
@@ -173,7 +179,9 @@ class _WordCounter(_Vectorizer):
         self._fit_idf(frequencies, sum(counts.lengths))
         return replace(documents, lengths=counts.lengths)
 
-    def _summarizer(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(
+        self, documents: FrameEncoding, later: Sequence[BaseEstimator] = ()
+    ) -> Summarizer | None:
         """Return a function that counts the words in a partition.
 
         Returns None if no counts are needed, because the vocabulary is fixed and there are no IDF
@@ -193,11 +201,11 @@ class _WordCounter(_Vectorizer):
 
     def _copy_for_workers(self) -> Self:
         """Return a copy without the vocabulary, which workers receive as arrays."""
-        plain = copy(self)
+        stripped = copy(self)
         if type(self).__module__ == __name__:  # The analyzer of a user's subclass may read it.
-            plain.vocabulary = None
-            plain.__dict__.pop("vocabulary_", None)
-        return plain
+            stripped.vocabulary = None
+            stripped.__dict__.pop("vocabulary_", None)
+        return stripped
 
     def _tokenize(self, part: pd.DataFrame) -> TokenizedDocuments:
         return map(self.build_analyzer(), read_documents(part.iloc[:, 0], self._kinds))
@@ -223,7 +231,7 @@ class _WordCounter(_Vectorizer):
         return counts
 
     def _with_summary(
-        self, documents: FrameEncoding, counts: TermCounts, later: Sequence[Any] = ()
+        self, documents: FrameEncoding, counts: TermCounts, later: Sequence[BaseEstimator] = ()
     ) -> FrameEncoding:
         """Attach word counts to the documents, so that `fit` need not read the documents again."""
         return replace(documents, surrogate=counts)
@@ -234,17 +242,16 @@ class _WordCounter(_Vectorizer):
             raise DataError("empty vocabulary; perhaps the documents only contain stop words")
         n_rows = sum(counts.lengths)
         documents = counts.documents.astype(np.int64)
-        min_count, max_count = (
-            int(limit) if isinstance(limit, Integral) else limit * n_rows
-            for limit in (self.min_df, self.max_df)
-        )
+        min_count = _as_document_count(self.min_df, n_rows)
+        max_count = _as_document_count(self.max_df, n_rows)
         kept = np.flatnonzero((documents >= min_count) & (documents <= max_count))
         if self.max_features is not None and len(kept) > self.max_features:
             occurrences = documents if self.binary else counts.occurrences
             # Sorting in the same dtype as scikit-learn breaks ties between words in the same way.
             sum_dtype = np.zeros(0, self.dtype).sum().dtype
             frequency = occurrences[kept].astype(sum_dtype)
-            kept = np.sort(kept[(-frequency).argsort()[: self.max_features]])
+            most_frequent = (-frequency).argsort()[: self.max_features]
+            kept = np.sort(kept[most_frequent])
         if not len(kept):
             raise DataError(
                 "After pruning, no terms remain. Try a lower min_df or a higher max_df: the most "
@@ -255,7 +262,7 @@ class _WordCounter(_Vectorizer):
     def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
         """Learn the IDF weights. This does nothing here; `TfidfVectorizer` overrides it."""
 
-    def _empty_block(self) -> Any:
+    def _empty_block(self) -> csr_matrix:
         check_vocabulary(self)
         return csr_matrix((0, len(self.vocabulary_)), dtype=self.dtype)
 
@@ -296,10 +303,13 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
     _has_weights = True
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        names = ("norm", "use_idf", "smooth_idf", "sublinear_tf")
-        set_tfidf_transformer(
-            self, TfidfTransformer(**{name: getattr(self, name) for name in names})
+        transformer = TfidfTransformer(
+            norm=self.norm,
+            use_idf=self.use_idf,
+            smooth_idf=self.smooth_idf,
+            sublinear_tf=self.sublinear_tf,
         )
+        set_tfidf_transformer(self, transformer)
         return super()._learn(documents)
 
     def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
@@ -310,7 +320,7 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
         weighted: csr_matrix = get_tfidf_transformer(self).transform(counts, copy=False)
         return weighted
 
-    def _empty_block(self) -> Any:
+    def _empty_block(self) -> csr_matrix:
         check_is_fitted(self)
         return super()._empty_block().astype(_float_type(self.dtype))
 
@@ -332,7 +342,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
     [1.0, 1.69]
     """
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: object = None) -> Self:
         """Learn the IDF weights from a count matrix of shape (n_samples, n_features)."""
         rows = open_rows(X)
         refuse_extra_dimensions(rows.X)
@@ -363,15 +373,21 @@ class TfidfTransformer(  # type: ignore[call-arg]
         empty = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
         return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), empty)
 
-    def _fit_idf(self, documents: NDArray[Any], n_rows: int, dtype: Any) -> None:
+    def _fit_idf(self, documents: NDArray[Any], n_rows: int, dtype: DTypeLike) -> None:
         """Set the IDF weights, given the document frequency of each word."""
         self.n_features_in_ = len(documents)
         if self.use_idf:
-            smoothed = documents.astype(dtype) + float(self.smooth_idf)
-            self.idf_ = np.log(np.full_like(smoothed, n_rows + self.smooth_idf) / smoothed) + 1.0
+            n_extra = 1 if self.smooth_idf else 0  # Smoothing adds a document that has all words.
+            smoothed = documents.astype(dtype) + float(n_extra)
+            self.idf_ = np.log(np.full_like(smoothed, n_rows + n_extra) / smoothed) + 1.0
 
 
-def _float_type(dtype: Any) -> Any:
+def _as_document_count(limit: float, n_documents: int) -> float:
+    """Convert ``min_df`` or ``max_df``, which is a fraction unless it is an integer."""
+    return int(limit) if isinstance(limit, Integral) else limit * n_documents
+
+
+def _float_type(dtype: DTypeLike) -> np.dtype[Any]:
     return np.dtype(dtype if dtype in (np.float32, np.float64) else np.float64)
 
 
