@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 import sklearn.compose
 from dask.sizeof import sizeof
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
-from sklearn.base import clone
+from sklearn.base import BaseEstimator, clone
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.validation import validate_data
 
 from dask_dml._base.set_output import in_container, names_out
 from dask_dml._data.columns.branches import (
+    BlockFormat,
     BranchOutput,
     has_integers,
     has_non_numeric_values,
@@ -27,7 +28,7 @@ from dask_dml._data.columns.branches import (
     stack_frames,
 )
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.summarize import finish, sum_partitions
+from dask_dml._data.columns.summarize import Summarizer, finish, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
 from dask_dml._data.conversion import is_frame, open_single_target
 from dask_dml._data.dask_frames import (
@@ -49,6 +50,9 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, open_for_transformer
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 
@@ -90,7 +94,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     # output feature would have in scikit-learn. It is None if the output has no category codes.
     _order: NDArray[np.intp] | None = None
 
-    def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
+    def get_feature_names_out(self, input_features: ArrayLike | None = None) -> NDArray[np.object_]:
         """Return the output feature names; numeric features come before one-hot features."""
         names: NDArray[np.object_] = super().get_feature_names_out(input_features)
         return names if self._order is None else names[self._order]
@@ -100,16 +104,18 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         try:
             return names_out(self)
         except AttributeError:  # a transformer such as `HashingVectorizer` has no feature names
-            features = self.output_indices_.values()
-            ends = (each.stop if isinstance(each, slice) else each.max() + 1 for each in features)
+            ends = [
+                indices.stop if isinstance(indices, slice) else indices.max() + 1
+                for indices in self.output_indices_.values()
+            ]
             return pd.RangeIndex(max(ends))
 
     @property
     def _needs_target(self) -> bool:  # type: ignore[override]
-        return any(_needs_target(each) for _, each in self._named_branches())
+        return any(_needs_target(branch) for _, branch in self._named_branches())
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
-        return any(_uses_target(each, source) for _, each in self._named_branches())
+        return any(_uses_target(branch, source) for _, branch in self._named_branches())
 
     def _get_target(self, table: FrameEncoding, y: Any) -> Any:
         if self._needs_target:
@@ -118,31 +124,37 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
-        steps = (step for _, each in self._named_branches() for step in flatten_pipeline(each))
+        steps = (step for _, branch in self._named_branches() for step in flatten_pipeline(branch))
         return any(getattr(step, "_needs_counts", False) for step in steps)
 
     def _csv_options(self) -> CsvOptions:
-        own_options = super()._csv_options()
         # Transformers that were given no columns are never fitted, so we skip them.
-        used = self._iter(True, False, skip_drop=True, skip_empty_columns=True)
-        options = [own_options, *(get_csv_options(each) for _, each, *_ in used)]
-        return CsvOptions(
-            as_text=[name for each in options for name in each.as_text],
-            known_decimals={n: mark for each in options for n, mark in each.known_decimals.items()},
-        )
+        of_branches = [get_csv_options(entry.transformer) for entry in self._list_used(fitted=True)]
+        as_text: list[str] = []
+        known_decimals: dict[str, str] = {}
+        for options in (super()._csv_options(), *of_branches):
+            as_text.extend(options.as_text)
+            known_decimals.update(options.known_decimals)
+        return CsvOptions(as_text=as_text, known_decimals=known_decimals)
 
-    def _named_branches(self) -> list[tuple[str, Any]]:
-        return [
-            *((name, each) for name, each, _ in self.transformers),
-            ("remainder", self.remainder),
-        ]
+    def _list_used(self, fitted: bool) -> list[_Entry]:
+        """List the transformers that have columns, and are not set to "drop"."""
+        entries = self._iter(
+            fitted, column_as_labels=False, skip_drop=True, skip_empty_columns=True
+        )
+        return [_Entry(*entry) for entry in entries]
+
+    def _named_branches(self) -> list[tuple[str, BaseEstimator | str]]:
+        named = [(name, transformer) for name, transformer, _ in self.transformers]
+        return [*named, ("remainder", self.remainder)]
 
     def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
         """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does."""
         self._validate_params()
         self._validate_transformers()
         for name, transformer in self._named_branches():
-            if (foreign := next(_foreign_steps(transformer), None)) is not None:
+            foreign = next(_foreign_steps(transformer), None)
+            if foreign is not None:
                 raise IncompatibleError(
                     f"{type(foreign).__name__}, in the branch {name!r}, cannot be fitted on Dask "
                     "data within a ColumnTransformer: use a transformer from dask_dml, such as "
@@ -151,23 +163,21 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         validate_data(self, table.source, skip_check_array=True)
         self._validate_column_callables(table.source)
         self._validate_remainder(table.source)
+
         branches = []
         for branch in self._branches(table, fitted=False):
             if isinstance(branch.transformer, str):
-                passing = FunctionTransformer(
+                passthrough = FunctionTransformer(
                     accept_sparse=True, check_inverse=False, feature_names_out="one-to-one"
                 )
-                transformer = passing.fit(branch.table.source)
+                transformer = passthrough.fit(branch.table.source)
             else:
                 transformer = clone(branch.transformer)
             branches.append(branch._replace(transformer=transformer))
         return branches
 
     def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
-        """Pair each transformer with its input columns of ``table``.
-
-        Transformers that are set to "drop" or have no columns are left out.
-        """
+        """Pair each transformer that is used with its input columns of ``table``."""
         frame = table.frame
         names = table.columns
         if not table.is_raw:
@@ -178,37 +188,40 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         if fitted:
             frame = self._select(frame)
             names = pd.Index(getattr(self, "feature_names_in_", names))
-        chosen = [*self._iter(fitted, False, skip_drop=True, skip_empty_columns=True)]
-        if not chosen:
+
+        entries = self._list_used(fitted)
+        if not entries:
             raise DataError(
                 "ColumnTransformer would drop all columns of X: give a transformer some columns, "
                 "or use remainder='passthrough'"
             )
         indices = self._transformer_to_input_indices
-        frame = frame[[*names[sorted({j for name, *_ in chosen for j in indices[name]})]]]
+        used_positions = sorted({j for entry in entries for j in indices[entry.name]})
+        shared = frame[list(names[used_positions])]
+
         branches = []
-        for name, transformer, given, weight in chosen:
-            columns = names[indices[name]]
-            surrogate = None
-            if isinstance(table.surrogate, SurrogateSample) and not fitted:
-                surrogate = table.surrogate.iloc[:, indices[name]]
-                # Discard the target statistics. They were computed per cross-fitting fold, and a
-                # row's fold depends on all input columns, of which this transformer sees a subset.
-                surrogate.targets = {}
-            # We select the columns inside a function to hide the selection from Dask's optimizer.
-            # Otherwise, Dask would push it into the reader and read the data once per transformer.
-            selection = map_partitions(partial(_take, columns), frame, table.lengths)
-            dtype = float_type(selection.dtypes)
-            rows = FrameEncoding(
-                selection, unchanged, columns, dtype, np.nan, table.lengths, surrogate
+        for entry in entries:
+            positions = indices[entry.name]
+            surrogate = None if fitted else _select_surrogate(table, positions)
+            branch = _Branch(
+                name=entry.name,
+                transformer=entry.transformer,
+                table=_select_input(shared, names[positions], table.lengths, surrogate),
+                is_scalar=np.isscalar(entry.columns),
+                weight=entry.weight,
+                shared=shared,
             )
-            branches.append(_Branch(name, transformer, rows, np.isscalar(given), weight, frame))
+            branches.append(branch)
         return branches
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(
+        self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()
+    ) -> Summarizer | None:
         return _shared_summarizer(self._open_branches(table))
 
-    def _with_summary(self, table: FrameEncoding, summary: Any, later: Sequence[Any] = ()) -> Any:
+    def _with_summary(
+        self, table: FrameEncoding, summary: Any, later: Sequence[BaseEstimator] = ()
+    ) -> FrameEncoding:
         return replace(table, lengths=summary.lengths, surrogate=summary)
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
@@ -218,54 +231,61 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         branches = self._open_branches(table)
         target = self._get_target(table, y)
-        # Later steps may use y even if the shared pass does not.
-        y = y if target is None else target
+        if target is not None:  # Otherwise y stays, since later steps may use it.
+            y = target
+
+        # One pass serves all branches, unless an enclosing ColumnTransformer has made it already.
         summary = table.surrogate if isinstance(table.surrogate, _SharedSummary) else None
-        if summary is None and (summarize := _shared_summarizer(branches)):
+        summarize = _shared_summarizer(branches) if summary is None else None
+        if summarize is not None:
             with track_call(self) as call:
                 call.begin("learning the columns")
                 summary = sum_partitions(summarize, branches[0].shared, target)
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)
+
         summaries = {} if summary is None else summary.branches
-        features = [branch.fit_transform(summaries.get(branch.name), y) for branch in branches]
-        metas = [each.meta for each in features]
+        outputs = [branch.fit_transform(summaries.get(branch.name), y) for branch in branches]
+        metas = [output.meta for output in outputs]
         self._update_fitted_transformers([branch.transformer for branch in branches])
         self._record_output_indices(metas)
+
+        # The density of sparse outputs is estimated from a sample of the rows.
         if any(map(issparse, metas)):
-            summary = summary or sum_partitions(partial(_summarize, {}), branches[0].shared)
+            if summary is None:
+                only_sample = partial(_summarize, {})
+                summary = sum_partitions(only_sample, branches[0].shared)
             table = replace(table, lengths=summary.lengths)
             blocks = [
                 branch.transform_rows(summary.sample) if issparse(meta) else meta
                 for branch, meta in zip(branches, metas, strict=True)
             ]
             self._choose_sparsity(blocks)
-        return self._join(features, table)
+        return self._join(outputs, table)
 
     def _transform_table(self, before: FrameEncoding) -> Any:
         branches = self._branches(before, fitted=True)
         positions = np.arange(len(self._names_out))
-        features = [
-            each.transform(len(positions[self.output_indices_[each.name]])) for each in branches
-        ]
-        return self._join(features, before)
+        outputs = []
+        for branch in branches:
+            n_features = len(positions[self.output_indices_[branch.name]])
+            outputs.append(branch.transform(n_features))
+        return self._join(outputs, before)
 
-    def _join(self, features: Sequence[BranchOutput], table: FrameEncoding) -> Any:
-        layout = "sparse" if self.sparse_output_ else "dense"
-        if self._order is not None and _have_codes([each.meta for each in features]):
+    def _join(self, outputs: Sequence[BranchOutput], table: FrameEncoding) -> Any:
+        layout: BlockFormat = "sparse" if self.sparse_output_ else "dense"
+        if self._order is not None and _have_codes([output.meta for output in outputs]):
             layout = "codes"
-        return join_features(features, table, self._names_out, layout)
+        return join_features(outputs, table, self._names_out, layout)
 
     def _select(self, frame: Any) -> Any:
         """Select the columns that the fitted transformers use; X may have them in any order."""
         if not hasattr(self, "feature_names_in_"):
             return super()._select(frame)
-        used = {
-            name
-            for branch, transformer, _ in self.transformers_
-            if transformer != "drop"
-            for name in self.feature_names_in_[self._transformer_to_input_indices[branch]]
-        }
+        used = set()
+        for branch, transformer, _ in self.transformers_:
+            if transformer != "drop":
+                used.update(self.feature_names_in_[self._transformer_to_input_indices[branch]])
         absent = sorted(used.difference(frame.columns))
         if absent:
             raise DataError(f"columns are missing: X lacks {', '.join(map(repr, absent))}")
@@ -281,29 +301,26 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             density = sum(map(_values_per_row, Xs)) / sum(X.shape[1] for X in Xs)
             self.sparse_output_ = bool(density < self.sparse_threshold)
 
-    def _record_output_indices(self, Xs: Any) -> None:
+    def _record_output_indices(self, Xs: Sequence[Any]) -> None:
         """Record each transformer's output indices, with numeric features before one-hot ones."""
         super()._record_output_indices(Xs)
         self._choose_sparsity(Xs)
         self._order = None
         if not _have_codes(Xs):
             return
-        is_code = [np.arange(X.shape[1]) >= getattr(X, "numbers", X).shape[1] for X in Xs]
-        self._order = np.argsort(np.concatenate(is_code), kind="stable")
-        positions = np.argsort(self._order)
+        is_one_hot = np.concatenate([_mark_one_hot(X) for X in Xs])
+        self._order = np.argsort(is_one_hot, kind="stable")
+        new_positions = np.argsort(self._order)
         for name, columns in self.output_indices_.items():
-            at = positions[columns]
-            start, stop = (int(at.min()), int(at.max()) + 1) if len(at) else (0, 0)
-            self.output_indices_[name] = slice(start, stop) if stop - start == len(at) else at
+            self.output_indices_[name] = _as_slice_if_contiguous(new_positions[columns])
 
-    def _hstack(self, Xs: Any, *, n_samples: int) -> Any:
+    def _hstack(self, Xs: Sequence[Any], *, n_samples: int) -> Any:
         if _have_codes(Xs):
             block = stack_codes(Xs)
             return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
-        frames = [*filter(is_frame, Xs)]
-        if not self.sparse_output_ and any(
-            has_non_numeric_values(X) or has_integers(X) for X in frames
-        ):
+        frames = list(filter(is_frame, Xs))
+        needs_dtypes = any(has_non_numeric_values(X) or has_integers(X) for X in frames)
+        if needs_dtypes and not self.sparse_output_:
             return stack_frames(Xs, frames[0].index, self._names_out)
         Xs = [expand_codes(X) for X in Xs]
         return super()._hstack(Xs, n_samples=n_samples)
@@ -311,32 +328,46 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _state(self) -> dict[str, Any]:
         """Return the state to save, with column selectors replaced by the columns they chose."""
         state = super()._state()
-        if "transformers_" in state:
-            state["transformers"] = [
-                (name, fitted if _is_nested(given) else given, columns)
-                for (_, given, _), (name, fitted, columns) in zip(
-                    self.transformers, self.transformers_, strict=False
-                )
-            ]
+        if "transformers_" not in state:
+            return state
+        transformers = []
+        # `transformers_` may have one more entry, for the remainder.
+        entries = zip(self.transformers, self.transformers_, strict=False)
+        for (_, unfitted, _), (name, fitted, columns) in entries:
+            # A nested ColumnTransformer can resolve its own selectors only if it is fitted.
+            transformers.append((name, fitted if _is_nested(unfitted) else unfitted, columns))
+        state["transformers"] = transformers
         return state
+
+
+class _Entry(NamedTuple):
+    """What scikit-learn's ``_iter`` yields for a transformer."""
+
+    name: str
+    transformer: BaseEstimator
+    columns: object
+    weight: float | None
 
 
 class _Branch(NamedTuple):
     """A transformer and its input, a subset of the columns of the ``shared`` Dask DataFrame."""
 
     name: str
-    transformer: Any
+    transformer: BaseEstimator
     table: FrameEncoding
     is_scalar: bool  # whether one column was given without a list, so that the input is a Series
     weight: float | None
-    shared: Any
+    shared: dd.DataFrame
 
-    def summarizer(self) -> Any:
+    def summarizer(self) -> Summarizer | None:
         """Return a function that computes the first step's statistics on one partition.
 
         Returns None if that step does not need such statistics to be fitted.
         """
-        first, *later = flatten_pipeline(self.transformer) or [None]
+        steps = flatten_pipeline(self.transformer)
+        if not steps:
+            return None
+        first, *later = steps
         if self.is_scalar and isinstance(first, LazyTransformer):
             open_for_transformer(self._input)  # raises, since this step needs 2D input
         return first._summarizer(self.table, later) if hasattr(first, "_summarizer") else None
@@ -348,10 +379,11 @@ class _Branch(NamedTuple):
         They are passed on as a `SurrogateSample`, a small table with the same statistics as the
         data, so that later pipeline steps can be fitted without another pass.
         """
-        first, *_ = flatten_pipeline(self.transformer) or [None]
-        is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
-        is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)
-        return is_passed_on and not (is_known or has_non_numeric_values(self.table.source))
+        steps = flatten_pipeline(self.transformer)
+        if not steps or self.table.surrogate is not None or isinstance(steps[0], ColumnTransformer):
+            return False
+        is_passed_on = isinstance(steps[0], FunctionTransformer | LazyTransformer)
+        return is_passed_on and not has_non_numeric_values(self.table.source)
 
     def fit_transform(self, summary: Any, y: Any) -> BranchOutput:
         """Fit and apply the transformer's pipeline steps in order.
@@ -363,22 +395,23 @@ class _Branch(NamedTuple):
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
         elif summary is not None:
-            table = replace(
-                table, surrogate=SurrogateSample.of_summary(summary, table.source, False)
-            )
+            surrogate = SurrogateSample.of_summary(summary, table.source, was_counted=False)
+            table = replace(table, surrogate=surrogate)
         if _passes_through(self.transformer):
-            return BranchOutput(table.frame, unchanged, table.source, table.surrogate).weighted(
-                self.weight
-            )
-        is_opened = summary is not None or isinstance(steps[0], LazyTransformer)
-        X: Any = table if is_opened else self._input
+            output = BranchOutput(table.frame, unchanged, table.source, table.surrogate)
+            return output.weighted(self.weight)
+
+        takes_encoding = summary is not None or isinstance(steps[0], LazyTransformer)
+        X: Any = table if takes_encoding else self._input
         for step in steps:
-            is_combined = hasattr(step, "fit_transform")
-            X = step.fit_transform(X, y) if is_combined else step.fit(X, y).transform(X)
+            if hasattr(step, "fit_transform"):
+                X = step.fit_transform(X, y)
+            else:
+                X = step.fit(X, y).transform(X)
             # Give the next step a DataFrame, as it would get if the data were in memory.
             if isinstance(step, LazyTransformer):
                 X = in_container(X, table.frame, step)
-        return self._features(X, X.shape[1])
+        return self._wrap_result(X, X.shape[1])
 
     def transform(self, n_features: int) -> BranchOutput:
         """Apply the fitted transformer lazily."""
@@ -386,38 +419,76 @@ class _Branch(NamedTuple):
             return BranchOutput(self.table.frame, unchanged, self.table.source).weighted(
                 self.weight
             )
-        is_lazy = next(_foreign_steps(self.transformer), None) is None
-        return self._features(
-            self.transformer.transform(self._input) if is_lazy else None, n_features
-        )
+        has_foreign_step = next(_foreign_steps(self.transformer), None) is not None
+        if has_foreign_step:
+            return self._transform_by_partition(n_features)
+        return self._wrap_result(self.transformer.transform(self._input), n_features)
 
     def transform_rows(self, rows: pd.DataFrame) -> Any:
         """Apply the fitted transformer to in-memory rows."""
-        return _transform_part(self.transformer, self.is_scalar, None, rows[self.table.columns])
+        return _transform_part(
+            self.transformer, self.is_scalar, meta=None, part=rows[self.table.columns]
+        )
 
     @property
     def _input(self) -> Any:
         frame = self.table.frame
         return frame[frame.columns[0]] if self.is_scalar else frame
 
-    def _features(self, result: Any, n_features: int) -> BranchOutput:
-        if has_partitions(result):
-            is_sparse = (
-                getattr(flatten_pipeline(self.transformer)[-1], "sparse_output", False) is True
-            )
-            return BranchOutput.of_result(result, is_sparse).weighted(self.weight)
-        # The transformer does not support lazy data, so it is applied to each partition.
+    def _wrap_result(self, result: object, n_features: int) -> BranchOutput:
+        if not has_partitions(result):
+            return self._transform_by_partition(n_features)
+        last_step = flatten_pipeline(self.transformer)[-1]
+        is_sparse = getattr(last_step, "sparse_output", False) is True
+        return BranchOutput.of_result(result, is_sparse).weighted(self.weight)
+
+    def _transform_by_partition(self, n_features: int) -> BranchOutput:
+        """Apply a transformer that does not support lazy data to each partition."""
         meta = np.empty((0, n_features))
         converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
         return BranchOutput(self.table.frame, converter, meta).weighted(self.weight)
+
+
+def _select_surrogate(table: FrameEncoding, positions: list[int]) -> SurrogateSample | None:
+    if not isinstance(table.surrogate, SurrogateSample):
+        return None
+    surrogate: SurrogateSample = table.surrogate.iloc[:, positions]
+    # Discard the target statistics. They were computed per cross-fitting fold, and a row's fold
+    # depends on all input columns, of which a branch sees a subset.
+    surrogate.targets = {}
+    return surrogate
+
+
+def _select_input(
+    shared: dd.DataFrame,
+    columns: pd.Index[Any],
+    lengths: tuple[int, ...] | None,
+    surrogate: SurrogateSample | None,
+) -> FrameEncoding:
+    # We select the columns inside a function to hide the selection from Dask's optimizer.
+    # Otherwise, Dask would push it into the reader and read the data once per transformer.
+    selection = map_partitions(partial(_take, columns), shared, lengths)
+    return FrameEncoding(
+        frame=selection,
+        converter=unchanged,
+        columns=columns,
+        dtype=float_type(selection.dtypes),
+        row_nbytes=np.nan,
+        lengths=lengths,
+        surrogate=surrogate,
+    )
 
 
 def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
     return part[columns]
 
 
-def _transform_part(transformer: Any, is_scalar: bool, meta: Any, part: pd.DataFrame) -> Any:
-    return transformer.transform(part.iloc[:, 0] if is_scalar else part) if len(part) else meta
+def _transform_part(
+    transformer: BaseEstimator, is_scalar: bool, meta: Any, part: pd.DataFrame
+) -> Any:
+    if not len(part):
+        return meta
+    return transformer.transform(part.iloc[:, 0] if is_scalar else part)
 
 
 @dataclass(frozen=True)
@@ -433,16 +504,18 @@ class _SharedSummary:
         return sum(map(sizeof, (self.ranks, self.sample, *self.branches.values())))
 
     def finish(self) -> _SharedSummary:
-        return replace(self, branches={name: finish(each) for name, each in self.branches.items()})
+        return replace(
+            self, branches={name: finish(total) for name, total in self.branches.items()}
+        )
 
     def __add__(self, other: _SharedSummary) -> _SharedSummary:
         ranks = np.concatenate([self.ranks, other.ranks])
         rows = _draw_rows(ranks, self.sample.shape[1])
         return _SharedSummary(
-            self.lengths + other.lengths,
-            {name: summary + other.branches[name] for name, summary in self.branches.items()},
-            ranks[rows],
-            pd.concat([self.sample, other.sample]).iloc[rows],
+            lengths=self.lengths + other.lengths,
+            branches={name: total + other.branches[name] for name, total in self.branches.items()},
+            ranks=ranks[rows],
+            sample=pd.concat([self.sample, other.sample]).iloc[rows],
         )
 
 
@@ -450,66 +523,78 @@ def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
     return choose_rows(ranks, min(_SAMPLE_ROWS, _SAMPLE_VALUES // n_columns + 1))
 
 
-def _shared_summarizer(branches: Sequence[_Branch]) -> Any:
+class _BranchTask(NamedTuple):
+    summarize: Summarizer
+    columns: pd.Index[Any]
+    uses_target: bool
+
+
+def _shared_summarizer(branches: Sequence[_Branch]) -> Summarizer | None:
     """Return a function that computes the statistics for all transformers on one partition.
 
     Returns None if no transformer needs statistics.
     """
-    needed = [branch.summarizer() for branch in branches]
-    if not any(needed):
+    summarizers = [branch.summarizer() for branch in branches]
+    if not any(summarizers):
         return None
     tasks = {}
-    for branch, summarize in zip(branches, needed, strict=True):
+    for branch, summarize in zip(branches, summarizers, strict=True):
         if summarize is not None:
             uses_target = _uses_target(branch.transformer, branch.table.source)
-            tasks[branch.name] = summarize, branch.table.columns, uses_target
+            tasks[branch.name] = _BranchTask(summarize, branch.table.columns, uses_target)
         elif branch.keeps_surrogate:
-            tasks[branch.name] = make_summarizer(branch.table, False), branch.table.columns, False
+            for_surrogate = make_summarizer(branch.table, counts=False)
+            tasks[branch.name] = _BranchTask(for_surrogate, branch.table.columns, uses_target=False)
     return partial(_summarize, tasks)
 
 
-def _summarize(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _SharedSummary:
+def _summarize(
+    tasks: dict[str, _BranchTask], part: pd.DataFrame, number: int, y: Any
+) -> _SharedSummary:
     summaries = {
-        name: summarize(part[columns], number, y=y if uses_target else None)
-        for name, (summarize, columns, uses_target) in tasks.items()
+        name: task.summarize(part[task.columns], number, y=y if task.uses_target else None)
+        for name, task in tasks.items()
     }
     ranks = rank_rows(np.arange(len(part)), seed=number)
     rows = _draw_rows(ranks, part.shape[1])
+    sample = part.iloc[rows].reset_index(drop=True)
     return _SharedSummary(
-        (len(part),), summaries, ranks[rows], part.iloc[rows].reset_index(drop=True)
+        lengths=(len(part),), branches=summaries, ranks=ranks[rows], sample=sample
     )
 
 
-def _passes_through(transformer: Any) -> bool:
+def _passes_through(transformer: BaseEstimator) -> bool:
     return all(
         type(step) is FunctionTransformer and not step.func
         for step in flatten_pipeline(transformer)
     )
 
 
-def _is_nested(transformer: Any) -> bool:
+def _is_nested(transformer: BaseEstimator) -> bool:
     return any(
         isinstance(step, sklearn.compose.ColumnTransformer)
         for step in flatten_pipeline(transformer)
     )
 
 
-def _needs_target(transformer: Any) -> bool:
+def _needs_target(transformer: BaseEstimator) -> bool:
     return any(getattr(step, "_needs_target", False) for step in flatten_pipeline(transformer))
 
 
-def _uses_target(transformer: Any, source: pd.DataFrame) -> bool:
+def _uses_target(transformer: BaseEstimator, source: pd.DataFrame) -> bool:
     """Whether the pass over ``source`` that fits a branch's first step should read the target."""
-    optional = (step for step in flatten_pipeline(transformer)[:1] if hasattr(step, "_uses_target"))
-    return _needs_target(transformer) or any(step._uses_target(source) for step in optional)
+    if _needs_target(transformer):
+        return True
+    steps = flatten_pipeline(transformer)
+    return bool(steps) and hasattr(steps[0], "_uses_target") and steps[0]._uses_target(source)
 
 
-def _foreign_steps(transformer: Any) -> Iterator[Any]:
+def _foreign_steps(transformer: BaseEstimator) -> Iterator[BaseEstimator]:
     """Yield the steps that come from other libraries and would load all rows into memory."""
     for step in flatten_pipeline(transformer):
         if isinstance(step, ColumnTransformer):
-            for _, each in step._named_branches():
-                yield from _foreign_steps(each)
+            for _, branch in step._named_branches():
+                yield from _foreign_steps(branch)
         elif not any(base.__module__.startswith("dask_dml.") for base in type(step).__mro__):
             yield step
         elif hasattr(step, "estimator") and hasattr(step, "fit_transform"):
@@ -517,10 +602,24 @@ def _foreign_steps(transformer: Any) -> Iterator[Any]:
             yield from _foreign_steps(step.estimator)
 
 
-def _have_codes(Xs: Any) -> bool:
+def _have_codes(Xs: Sequence[Any]) -> bool:
     """Whether any of the outputs ``Xs`` contains category codes and none is a sparse matrix."""
     has_codes = any(isinstance(X, CategoricalBlock) and X.sizes for X in Xs)
     return has_codes and not any(map(issparse, Xs))
+
+
+def _mark_one_hot(X: Any) -> NDArray[np.bool_]:
+    """Return a mask of the features that an output stores as category codes."""
+    numbers = X.numbers if isinstance(X, CategoricalBlock) else X
+    return np.arange(X.shape[1]) >= int(numbers.shape[1])
+
+
+def _as_slice_if_contiguous(positions: NDArray[np.intp]) -> slice | NDArray[np.intp]:
+    if not len(positions):
+        return slice(0, 0)
+    start = int(positions.min())
+    stop = int(positions.max()) + 1
+    return slice(start, stop) if stop - start == len(positions) else positions
 
 
 def _values_per_row(X: Any) -> float:
@@ -554,8 +653,8 @@ def make_column_transformer(*transformers: Any, **options: Any) -> ColumnTransfo
     >>> columns.fit(orders).get_feature_names_out().tolist()
     ['standardscaler__amount', 'remainder__weight']
     """
-    made = sklearn.compose.make_column_transformer(*transformers, **options)
-    return ColumnTransformer(**made.get_params(deep=False))
+    template = sklearn.compose.make_column_transformer(*transformers, **options)
+    return ColumnTransformer(**template.get_params(deep=False))
 
 
 class make_column_selector(sklearn.compose.make_column_selector):  # noqa: N801

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import sklearn.impute
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
 from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
@@ -61,23 +61,23 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
                 "in-memory data: for Dask data, use the strategy 'mean', 'median', 'most_frequent' "
                 "or 'constant', and replace other missing-value markers with NaN"
             )
-        known = np.flatnonzero(X.counted.notna().any())
+        non_empty = np.flatnonzero(X.counted.notna().any())
         if self.strategy == "most_frequent":
-            self._fit_modes(X, known)
+            self._fit_modes(X, non_empty)
             return
         self._fit_matrix(X.counted)
         if self.strategy == "mean":
-            self.statistics_[known] = X.moments()[1][known]
+            self.statistics_[non_empty] = X.moments().mean[non_empty]
         elif self.strategy == "median":
             sample = X.sampled_rows.to_numpy(np.float64)
-            self.statistics_[known] = reduce_known(np.median, sample)[known]
+            self.statistics_[non_empty] = reduce_known(np.median, sample)[non_empty]
 
-    def _fit_modes(self, X: SurrogateSample, known: NDArray[np.intp]) -> None:
-        """Fit the strategy "most_frequent". ``known`` lists the columns that have any value."""
+    def _fit_modes(self, X: SurrogateSample, non_empty: NDArray[np.intp]) -> None:
+        """Fit the strategy "most_frequent". ``non_empty`` lists the columns that have any value."""
         matrix = as_matrix(X.counted)
         if matrix is None or matrix.dtype.kind != "f":
             self._fit_matrix(X.counted)
-            for j in known.tolist():
+            for j in non_empty.tolist():
                 self.statistics_[j] = X.totals(j).drop(np.nan, errors="ignore").idxmax()
             return
         # For floats, "mean" sets the same attributes, without a loop over the columns in Python.
@@ -86,7 +86,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         self.__dict__.update(vars(fitted), strategy=self.strategy)
         validate_data(self, X, skip_check_array=True)
         self.statistics_: NDArray[Any] = fitted.statistics_.astype(np.float64)
-        self.statistics_[known] = X.compute_modes(known)
+        self.statistics_[non_empty] = X.compute_modes(non_empty)
 
     def _is_affine(self, X: SurrogateSample) -> bool:
         return bool(pd.isna(self.missing_values))
@@ -99,22 +99,25 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         X = as_pandas(X)
         expects_floats = not in_fit and self._fit_dtype.kind == "f"
         # A partition without NaN may have an integer dtype.
-        if expects_floats and (matrix := as_matrix(X)) is not None:
-            floats = matrix.astype(float_type({*X.dtypes.tolist()}), copy=False)
+        matrix = as_matrix(X) if expects_floats else None
+        if matrix is not None:
+            floats = matrix.astype(float_type(set(X.dtypes.tolist())), copy=False)
             return self._without_names(X)._validate_input(floats, in_fit)
         X = plain_text(X)
         if expects_floats and hasattr(X, "iloc"):
             X = X.astype(float_type(X.dtypes))
         return super()._validate_input(X, in_fit)
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         is_float = self._fit_dtype.kind == "f"
         return super()._empty_output(dtype if is_float else self._fit_dtype)
 
     @property
     def _sources(self) -> list[int]:
-        kept = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
-        return [*kept, *(self.indicator_.features_.tolist() if self.add_indicator else ())]
+        sources: list[int] = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
+        if self.add_indicator:
+            sources += self.indicator_.features_.tolist()
+        return sources
 
 
 def __dir__() -> list[str]:

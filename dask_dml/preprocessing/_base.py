@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import dask
 import dask.array as da
@@ -41,7 +41,7 @@ from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.columns.summaries import TableSummary
-from dask_dml._data.columns.summarize import sum_partitions
+from dask_dml._data.columns.summarize import Summarizer, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
 from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
@@ -75,6 +75,9 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import fit_chunks, map_chunks, transform_chunks
 
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
 # A small table's transformed rows are kept in memory, so that the next pipeline step can be fitted
 # without another pass. This is the maximum number of values (rows times columns) to keep.
 _MAX_SURROGATE_VALUES = 2**21
@@ -91,27 +94,13 @@ def open_for_transformer(X: Any) -> Any:
     rows = open_rows(X, reads_files=True)
     refuse_extra_dimensions(rows.X)
     X = rows.collections("preprocessing").X
-    dataset = rows.dataset
     lengths = None
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
     if isinstance(X, da.Array):
-        if X.ndim != 2:
-            raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
-        if not isinstance(X._meta, np.ndarray):
-            raise DataError(
-                f"X is a dask array of {type(X._meta).__name__}, but dense blocks are required: "
-                "scale sparse rows with Incremental(sklearn.preprocessing.MaxAbsScaler()), or "
-                "convert them with X.map_blocks(lambda rows: rows.toarray())"
-            )
-        import dask.dataframe as dd
-
-        lengths = known_lengths(X)
-        X = with_whole_samples(X)
-        # Every task carries the labels, and a range takes no space.
-        labels = pd.RangeIndex(X.shape[1]) if rows.names is None else rows.names
-        with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
-            X = dd.from_dask_array(X, columns=labels)
+        array = X
+        X = _array_to_frame(array, rows.names)
+        lengths = known_lengths(array)
     if not is_dask_frame(X):
         return X
     if X.ndim != 2:
@@ -120,8 +109,40 @@ def open_for_transformer(X: Any) -> Any:
             f"with that column, frame[[{X.name!r}]]"
         )
     column_names(X)  # raises on duplicate column names
-    dtype = float_type(X.dtypes)
-    return FrameEncoding(X, unchanged, X.columns, dtype, np.nan, lengths, dataset=dataset)
+    return FrameEncoding(
+        frame=X,
+        converter=unchanged,
+        columns=X.columns,
+        dtype=float_type(X.dtypes),
+        row_nbytes=np.nan,
+        lengths=lengths,
+        dataset=rows.dataset,
+    )
+
+
+def _array_to_frame(X: da.Array, names: Sequence[str] | None) -> dd.DataFrame:
+    if X.ndim != 2:
+        raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
+    if not isinstance(X._meta, np.ndarray):
+        raise DataError(
+            f"X is a dask array of {type(X._meta).__name__}, but dense blocks are required: "
+            "scale sparse rows with Incremental(sklearn.preprocessing.MaxAbsScaler()), or "
+            "convert them with X.map_blocks(lambda rows: rows.toarray())"
+        )
+    import dask.dataframe as dd
+
+    X = with_whole_samples(X)
+    # Every task carries the labels, and a range takes no space.
+    labels = pd.RangeIndex(X.shape[1]) if names is None else names
+    with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
+        frame: dd.DataFrame = dd.from_dask_array(X, columns=labels)
+    return frame
+
+
+def _is_empty_table(X: Any) -> bool:
+    if isinstance(X, list):
+        return not X
+    return hasattr(X, "columns") and 0 in X.shape
 
 
 def _rename_columns(table: FrameEncoding, names: pd.Index[Any]) -> FrameEncoding:
@@ -132,8 +153,8 @@ def _rename_columns(table: FrameEncoding, names: pd.Index[Any]) -> FrameEncoding
 
 
 def _list_text_columns(frame: pd.DataFrame) -> list[str]:
-    others = (j for j, dtype in enumerate(frame.dtypes) if dtype.kind in "OU")
-    return [str(frame.columns[j]) for j in others if type_of(frame.iloc[:, j]) == "text"]
+    candidates = (j for j, dtype in enumerate(frame.dtypes) if dtype.kind in "OU")
+    return [str(frame.columns[j]) for j in candidates if type_of(frame.iloc[:, j]) == "text"]
 
 
 def plain_text(frame: Any) -> Any:
@@ -154,7 +175,7 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     """
     if not isinstance(X, pd.DataFrame):
         return None
-    dtypes = {*X.dtypes.tolist()}
+    dtypes = set(X.dtypes.tolist())
     if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         return X.to_numpy(np.result_type(*dtypes))
     return None
@@ -167,7 +188,10 @@ def bind_step(function: Callable[..., Any], before: FrameEncoding) -> Any:
 
 
 def _apply(
-    transform: Callable[[Any], Any], columns: pd.Index[Any], before: Callable[[Any], Any], part: Any
+    transform: Callable[[Any], Any],
+    columns: pd.Index[Any],
+    before: Callable[[Any], Any],
+    part: pd.DataFrame,
 ) -> Any:
     """Transform one partition with the earlier steps, ``before``, and then with ``transform``.
 
@@ -231,7 +255,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         elif isinstance(X, da.Array):
             self._reject_options(options)
             fit_chunks(self, X)
-        elif (hasattr(X, "columns") and 0 in X.shape) or (isinstance(X, list) and not X):
+        elif _is_empty_table(X):
             raise DataError("X has no columns or no rows, and at least 1 of each is needed")
         else:
             super().fit(X, unwrap_if_array(y, "y"), **options)
@@ -242,7 +266,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Fit to X and transform it; see `fit` and `transform`."""
         if self._open_wide(X) is not None:
             return self.fit(X, y, **options).transform(X)
-        given = X
+        original = X
         X = self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
@@ -250,8 +274,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         else:
             with default_output(self):
                 result = super().fit_transform(X, unwrap_if_array(y, "y"), **options)
-        remember_coordinates(self, read_coordinates(given))
-        return in_container(result, given, self)
+        remember_coordinates(self, read_coordinates(original))
+        return in_container(result, original, self)
 
     def transform(self, X: Any, **options: Any) -> Any:
         """Transform X.
@@ -270,21 +294,23 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             same library with the same index, unless the result is stored as category codes.
         """
         check_is_fitted(self)
-        given = X
+        original = X
         X = open_for_model(self, X).frame if are_table_files(X) else X
         wide = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide is None else wide
-        check_coordinates(self, given if is_data_array(given) else X)
+        check_coordinates(self, original if is_data_array(original) else X)
+
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
         if self._coordinates and isinstance(X, FrameEncoding) and X.dataset is not None:
             X = _rename_columns(X, pd.RangeIndex(len(X.columns)))
-        elif hasattr(self, "feature_names_in_") and read_coordinates(given):
+        elif hasattr(self, "feature_names_in_") and read_coordinates(original):
             if isinstance(X, FrameEncoding):
                 X = _rename_columns(X, pd.Index(self.feature_names_in_))
             else:
                 X = pd.DataFrame(X, columns=self.feature_names_in_)
-                given = X  # The next step of a pipeline expects names too.
+                original = X  # The next step of a pipeline expects names too.
+
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._transform_table(X)
@@ -293,7 +319,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             result = transform_chunks(self, wide)
         else:
             result = with_default_output(self)._transform_rows(X, **options)
-        return in_container(result, given, self)
+        return in_container(result, original, self)
 
     @available_if(lambda self: hasattr(super(), "inverse_transform"))
     def inverse_transform(self, X: Any) -> Any:
@@ -316,13 +342,14 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         rows = open_rows(X).X
         if not is_dask_collection(rows):
             return like_rows(super().inverse_transform(rows), X, self, names)
-        n_given = rows.shape[1]
+        n_columns = rows.shape[1]
         n_features = len(self.get_feature_names_out())
-        if n_given != n_features:
+        if n_columns != n_features:
             raise DataError(
-                f"X has {n_given} columns, but {type(self).__name__} produces {n_features}: pass "
+                f"X has {n_columns} columns, but {type(self).__name__} produces {n_features}: pass "
                 "the output of transform to inverse_transform"
             )
+
         dtype = self._inverse_type(rows)
         if not hasattr(self, "feature_names_in_") and self._open_wide(rows) is not None:
             return map_chunks(LazyTransformer._restore_rows, self, rows, dtype)
@@ -363,7 +390,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Return the options that parse CSV files in the same way as the training data."""
         return CsvOptions(as_text=self._text_columns, known_decimals=self._decimals or {})
 
-    def _inverse_type(self, X: Any) -> Any:
+    def _inverse_type(self, X: Any) -> DTypeLike:
         """Return the dtype of the result of `inverse_transform` for lazy input."""
         return float_type(X.dtypes if is_dask_frame(X) else [X.dtype])
 
@@ -381,12 +408,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         step = with_default_output(self)  # A later refit does not affect this copy.
         frame = self._select(before.frame) if before.is_raw else before.frame
         empty = self._empty_output(before.dtype)
-        row_nbytes = max_row_nbytes(empty)
-        surrogate = (
-            step._transform_surrogate(before.surrogate)
-            if isinstance(before.surrogate, SurrogateSample)
-            else None
-        )
+        surrogate = None
+        if isinstance(before.surrogate, SurrogateSample):
+            surrogate = step._transform_surrogate(before.surrogate)
         if isinstance(surrogate, SurrogateSample) and np.float32 in (before.dtype, empty.dtype):
             # The statistics may have been computed in float64, so round them like the data.
             surrogate = surrogate.rounded()
@@ -396,7 +420,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             converter=bind_step(partial(_apply, step._make_transform(before.dtype)), before),
             columns=self._names_out,
             dtype=empty.dtype,
-            row_nbytes=row_nbytes,
+            row_nbytes=max_row_nbytes(empty),
             surrogate=surrogate,
             has_codes=isinstance(empty, CategoricalBlock),
         )
@@ -423,14 +447,17 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         This makes a pass over the data, unless an earlier step has already provided them.
         """
-        if (summarize := self._summarizer(table)) is None:
+        summarize = self._summarizer(table)
+        if summarize is None:
             return table
         with track_call(self) as call:
             call.begin("learning the columns")
             summary = sum_partitions(summarize, table.frame, self._get_target(table, y))
         return self._with_summary(table, summary)
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(
+        self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()
+    ) -> Summarizer | None:
         """Return the function that summarizes a partition, or None if no pass is needed.
 
         If possible, the summary also covers what the ``later`` pipeline steps need.
@@ -449,16 +476,18 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if surrogate is not None and self._can_learn_from(surrogate):
             return None
         needs_quantiles = any(getattr(step, "_needs_quantiles", False) for step in (self, *later))
-        return make_summarizer(table, self._any_needs_counts(later), needs_quantiles)
+        return make_summarizer(
+            table, counts=self._any_needs_counts(later), quantiles=needs_quantiles
+        )
 
     def _with_summary(
-        self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
+        self, table: FrameEncoding, summary: TableSummary, later: Sequence[BaseEstimator] = ()
     ) -> FrameEncoding:
         """Attach the column statistics in ``summary``, so that `fit` needs no further pass."""
         surrogate = SurrogateSample.of_summary(summary, table.source, self._any_needs_counts(later))
         return replace(table, lengths=summary.partitions, surrogate=surrogate)
 
-    def _any_needs_counts(self, later: Sequence[Any]) -> bool:
+    def _any_needs_counts(self, later: Sequence[BaseEstimator]) -> bool:
         return any(getattr(step, "_needs_counts", False) for step in (self, *later))
 
     def _can_learn_from(self, X: SurrogateSample) -> bool:
@@ -474,7 +503,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Return the target if `fit` needs one; a dataset provides its own."""
         if not self._needs_target:
             return None
-        return Rows(EncodedRows.of_frame(table), unwrap_array(y, "y")).target_and_weight(self)[0]
+        rows = Rows(EncodedRows.of_frame(table), unwrap_array(y, "y"))
+        target, _ = rows.target_and_weight(self)
+        return target
 
     def _check_types(self, source: pd.DataFrame) -> None:
         """Validate the column dtypes before any data is read."""
@@ -485,6 +516,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return frame
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
+        """Set the fitted attributes from the stand-in for a lazy table; see the module's steps."""
         super().fit(X)
 
     def _fit_matrix(self, X: pd.DataFrame) -> None:
@@ -500,10 +532,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         unnamed.__dict__.pop("feature_names_in_", None)
         return unnamed
 
-    def _transform_surrogate(self, X: SurrogateSample) -> Any:
+    def _transform_surrogate(self, X: SurrogateSample) -> SurrogateSample | CategoricalBlock | None:
         """Derive the column statistics of the output from X, which holds those of the input.
 
-        Returns None if they can only be computed by a pass over the data.
+        Returns None if they can only be computed by a pass over the data. For an output of category
+        codes it returns an empty block, which makes the next step's `_summarizer` raise.
         """
         sources = self._sources
         names = self._names_out
@@ -512,7 +545,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
                 return None
             rows = self._transform_rows(X.sampled_rows)
             return SurrogateSample.of_rows(as_dense(rows), names)
-        if isinstance(empty := self._empty_output(np.float64), CategoricalBlock):
+        empty = self._empty_output(np.float64)
+        if isinstance(empty, CategoricalBlock):
             return empty
         if not (X.selected_is_counted.all() or self._is_affine(X)):
             return None
@@ -533,9 +567,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         Subclasses set this to None if the statistics of an output column cannot be derived from
         those of one input column, as for polynomials or quantiles.
         """
-        return [*range(self.n_features_in_)]
+        return list(range(self.n_features_in_))
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         """Return an output with zero rows, without calling scikit-learn, which rejects empty X."""
         return np.empty((0, len(self.get_feature_names_out())), dtype)
 
@@ -550,6 +584,7 @@ class NumberTransformer(LazyTransformer):
         self._fit_matrix(X)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
-        if (matrix := as_matrix(X)) is None:
+        matrix = as_matrix(X)
+        if matrix is None:
             return super()._transform_rows(X, **options)
         return self._without_names(X)._transform_rows(matrix, **options)

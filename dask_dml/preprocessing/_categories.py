@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 import sklearn.preprocessing
 from dask.delayed import delayed
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
@@ -37,12 +37,12 @@ from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 
 
-def with_categories(column: pd.Series[Any], dtype: Any) -> pd.Series[Any]:
+def with_categories(column: pd.Series[Any], dtype: pd.CategoricalDtype) -> pd.Series[Any]:
     """Cast a column to a categorical dtype; values outside its categories become missing."""
     return column.astype("category").cat.set_categories(dtype.categories, ordered=dtype.ordered)
 
 
-def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, Any]) -> pd.DataFrame:
+def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, pd.CategoricalDtype]) -> pd.DataFrame:
     """Cast columns to the given categorical dtypes; column names need not be strings."""
     converted = part.copy(deep=False)
     for name, dtype in dtypes.items():
@@ -57,19 +57,20 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     columns_: pd.Index[Any]
     _names_out: pd.Index[Any]
 
-    def get_feature_names_out(self, input_features: Any = None) -> Any:
+    def get_feature_names_out(self, input_features: ArrayLike | None = None) -> NDArray[np.object_]:
         """Return the names of the columns after `transform`."""
         check_is_fitted(self)
         return np.asarray(self._names_out, dtype=object)
 
-    def fit_transform(self, X: Any, y: Any = None) -> Any:
+    def fit_transform(self, X: Any, y: object = None) -> Any:
         """Fit to a DataFrame and transform it; y is ignored."""
         return self.fit(X, y).transform(X)
 
     def transform(self, X: Any) -> Any:
         """Transform a DataFrame into one of the same library; a Dask result is lazy."""
         check_is_fitted(self)
-        if absent := [*self.columns_.difference([*self._open(X).columns])]:
+        absent = list(self.columns_.difference(list(self._open(X).columns)))
+        if absent:
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
@@ -132,32 +133,35 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         self.categories = categories
         self.columns = columns
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: object = None) -> Self:
         """Learn the categories of each column; y is ignored."""
         X = self._open(X)
-        self._names_out = pd.Index([*X.columns])
+        self._names_out = pd.Index(list(X.columns))
         if self.categories is not None:
             self.categories_ = {
-                name: each if hasattr(each, "categories") else pd.CategoricalDtype(*each)
-                for name, each in self.categories.items()
+                name: dtype if hasattr(dtype, "categories") else pd.CategoricalDtype(*dtype)
+                for name, dtype in self.categories.items()
             }
         else:
-            non_numeric = [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
-            columns = non_numeric if self.columns is None else self.columns
-            X = X[[*columns]]
-            if is_dask_frame(X) and len(X.columns):
-                with using_cluster():
-                    X = X.categorize(columns=[*columns], index=False)
-            else:
-                X = X.astype("category")
-            # Dask names the categories after their column and changes their string dtype, so the
-            # dtypes are rebuilt from plain lists.
-            self.categories_ = {
-                name: pd.CategoricalDtype(each.categories.tolist(), each.ordered)
-                for name, each in X.dtypes.items()
-            }
-        self.columns_ = pd.Index([*self.categories_])
+            self.categories_ = self._learn_dtypes(X)
+        self.columns_ = pd.Index(list(self.categories_))
         return self
+
+    def _learn_dtypes(self, X: Any) -> dict[Any, pd.CategoricalDtype]:
+        non_numeric = [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
+        columns = non_numeric if self.columns is None else list(self.columns)
+        X = X[columns]
+        if is_dask_frame(X) and columns:
+            with using_cluster():
+                X = X.categorize(columns=columns, index=False)
+        else:
+            X = X.astype("category")
+        # Dask names the categories after their column and changes their string dtype, so the
+        # dtypes are rebuilt from plain lists.
+        return {
+            name: pd.CategoricalDtype(dtype.categories.tolist(), dtype.ordered)
+            for name, dtype in X.dtypes.items()
+        }
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
         return _convert_columns(part, self.categories_)
@@ -199,7 +203,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         self.columns = columns
         self.drop_first = drop_first
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: object = None) -> Self:
         """Take the categories from the column dtypes, without reading data; y is ignored."""
         X = self._open(X)
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
@@ -207,7 +211,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         # silently pass through unencoded.
         texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
         columns = texts if self.columns is None else self.columns
-        self.dtypes_ = meta.dtypes[[*columns]].to_dict()
+        self.dtypes_ = meta.dtypes[list(columns)].to_dict()
         for name, dtype in self.dtypes_.items():
             is_category = isinstance(dtype, pd.CategoricalDtype)
             if not is_category or (is_dask_frame(X) and not X[name].cat.known):
@@ -216,8 +220,9 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
                     f"{dtype}: put Categorizer() before DummyEncoder(), or name the other "
                     "columns in DummyEncoder(columns=...)"
                 )
-        self.columns_ = pd.Index([*X.columns])
-        self.transformed_columns_ = self._names_out = pd.Index([*self._convert(meta).columns])
+        self.columns_ = pd.Index(list(X.columns))
+        self.transformed_columns_ = pd.Index(list(self._convert(meta).columns))
+        self._names_out = self.transformed_columns_
         return self
 
     def inverse_transform(self, X: Any) -> Any:
@@ -226,23 +231,25 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         return self._map(copy(self)._decode, X)
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
-        part = _convert_columns(part[[*self.columns_]], self.dtypes_)
-        return pd.get_dummies(part, columns=[*self.dtypes_], drop_first=self.drop_first)
+        part = _convert_columns(part[list(self.columns_)], self.dtypes_)
+        return pd.get_dummies(part, columns=list(self.dtypes_), drop_first=self.drop_first)
 
     def _decode(self, part: pd.DataFrame) -> pd.DataFrame:
-        if {*self.transformed_columns_} <= {*part.columns}:
-            part = part[[*self.transformed_columns_]]
+        if set(self.transformed_columns_) <= set(part.columns):
+            part = part[list(self.transformed_columns_)]
         decoded = part.copy(deep=False)
-        stop = len(self.columns_) - len(self.dtypes_)
+        n_dropped = 1 if self.drop_first else 0
+        start = len(self.columns_) - len(self.dtypes_)  # The dummy columns come last.
         for name, dtype in self.dtypes_.items():
-            start = stop
-            stop = stop + max(len(dtype.categories) - self.drop_first, 0)
-            one_hot = part.iloc[:, start:stop].to_numpy(bool)
+            n_dummies = max(len(dtype.categories) - n_dropped, 0)
+            one_hot = part.iloc[:, start : start + n_dummies].to_numpy(bool)
+            start += n_dummies
             # A row with no True is the first category if `drop_first`, and otherwise missing (-1).
             no_category = np.zeros((len(part), 1), bool)
-            codes = np.hstack([no_category, one_hot]).argmax(axis=1) - (not self.drop_first)
+            positions = np.hstack([no_category, one_hot]).argmax(axis=1)
+            codes = positions if self.drop_first else positions - 1
             decoded[name] = pd.Categorical.from_codes(codes, dtype=dtype)
-        return decoded[[*self.columns_]]
+        return decoded[list(self.columns_)]
 
 
 class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
@@ -286,7 +293,9 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         if isinstance(getattr(y, "dtype", None), pd.CategoricalDtype) and self.use_categorical:
             self.dtype_ = (y.cat.as_known() if is_dask_frame(y) else y).dtype
             self.classes_ = np.asarray(self.dtype_.categories)
-        elif isinstance(y := _as_blocks(y), da.Array):
+            return self
+        y = _as_blocks(y)
+        if isinstance(y, da.Array):
             count = delayed(_count_labels, pure=False)
             counts = compute_sum([count(chunk) for chunk in delayed_chunks(y)[0]]).finish()
             self.classes_ = np.asarray(counts.values)
@@ -309,7 +318,8 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         if is_lazy_text and self.dtype_ is None:
             # For each block, scikit-learn would build a dict of all classes.
             codes = np.arange(len(self.classes_), dtype=np.int32)
-            return _map(partial(_encode_text, CodeLookup(pack_values(self.classes_), codes)), y)
+            lookup = CodeLookup(pack_values(self.classes_), codes)
+            return _map(partial(_encode_text, lookup), y)
         return _map(self._encode, y)
 
     def inverse_transform(self, y: Any) -> Any:
@@ -328,23 +338,26 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
             return encoded.astype(np.intp, copy=False)  # empty input would give floats
         codes = with_categories(pd.Series(y), self.dtype_).cat.codes.to_numpy()
         if (codes < 0).any():
-            new = np.asarray(y)[codes < 0]
-            raise DataError(f"y contains missing or previously unseen labels: {pd.unique(new)}")
+            labels = np.asarray(y)[codes < 0]
+            raise DataError(f"y contains missing or previously unseen labels: {pd.unique(labels)}")
         # pandas gives int8 for no rows, which would become the dtype of a lazy result.
-        return codes.astype(pd.Categorical.from_codes([], dtype=self.dtype_).codes.dtype)
+        code_dtype = pd.Categorical.from_codes([], dtype=self.dtype_).codes.dtype
+        return codes.astype(code_dtype)
 
     def _decode(self, y: Any) -> Any:
         if self.dtype_ is None:
             return super().inverse_transform(y).astype(self.classes_.dtype, copy=False)
-        codes = pd.Categorical.from_codes(np.asarray(y, np.intp), dtype=self.dtype_)
-        return pd.Series(codes, y.index if isinstance(y, pd.Series) else None)
+        labels = pd.Categorical.from_codes(np.asarray(y, np.intp), dtype=self.dtype_)
+        return pd.Series(labels, y.index if isinstance(y, pd.Series) else None)
 
 
 def _one_column(y: Any) -> Any:
     """Return the target y as an array or Series; a single-column DataFrame becomes a Series."""
     y = unwrap_array(y, "y")
-    columns: Any = y.columns if getattr(y, "ndim", 1) == 2 and hasattr(y, "columns") else ()
-    return y[columns[0]] if len(columns) == 1 else y
+    is_table = getattr(y, "ndim", 1) == 2 and hasattr(y, "columns")
+    if is_table and len(y.columns) == 1:
+        return y[y.columns[0]]
+    return y
 
 
 def _as_blocks(y: Any) -> Any:

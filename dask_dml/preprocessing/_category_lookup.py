@@ -24,10 +24,10 @@ class CategoryLookup:
     def __init__(self, categories: NDArray[Any]) -> None:
         is_missing = pd.isna(categories)
         positions = np.flatnonzero(~is_missing).astype(np.int32)
-        known = _pack(categories[positions])
-        self._is_text = isinstance(known, pa.Array) and len(known) > 0
+        values = _pack(categories[positions])
+        self._is_text = isinstance(values, pa.Array) and len(values) > 0
         # Hashes keep long names out of the task graph.
-        self._lookup = CodeLookup(hash_names(known) if self._is_text else known, positions)
+        self._lookup = CodeLookup(hash_names(values) if self._is_text else values, positions)
         self._floats = categories if categories.dtype == np.float64 else np.empty(0)
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
@@ -40,6 +40,7 @@ class CategoryLookup:
         else:
             codes, distinct = pd.factorize(column)
             values = _pack(undo_float32_rounding(np.asarray(distinct), self._floats))
+        # A missing value has the code -1, which selects the appended position.
         return np.append(self._lookup.get_codes(values), self._missing_position).take(codes)
 
 

@@ -37,15 +37,16 @@ class BaseEncoder(LazyTransformer):
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         """Fit, but raise if a column has too many categories and rare ones are not grouped."""
-        names = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
+        uncounted = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
         is_grouped = self.min_frequency is not None or self.max_categories is not None
-        if names and not (is_grouped and self.handle_unknown != "error"):
+        if uncounted and not (is_grouped and self.handle_unknown != "error"):
             name = type(self).__name__
             unknown = "infrequent_if_exist" if name == "OneHotEncoder" else "use_encoded_value"
             raise DataError(
-                f"column {names[0]!r} has more than {MAX_COUNTED_CATEGORIES:,} distinct values, "
-                f"too many for {name}: drop it if it is an id, or keep only frequent values, with "
-                f"{name}(min_frequency=..., handle_unknown={unknown!r}) or TableVectorizer()"
+                f"column {uncounted[0]!r} has more than {MAX_COUNTED_CATEGORIES:,} distinct "
+                f"values, too many for {name}: drop it if it is an id, or keep only frequent "
+                f"values, with {name}(min_frequency=..., handle_unknown={unknown!r}) or "
+                "TableVectorizer()"
             )
         super()._fit_surrogate(X.counted)
 
@@ -65,10 +66,10 @@ class BaseEncoder(LazyTransformer):
             self._fit_infrequent_category_mapping(X.n_rows, counts, missing)
         return fit_results
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         return super()._empty_output(self.dtype)
 
-    def _inverse_type(self, X: Any) -> Any:
+    def _inverse_type(self, X: Any) -> DTypeLike:
         types = {categories.dtype for categories in self.categories_}
         return np.result_type(*types) if self.handle_unknown == "error" else object
 
@@ -77,11 +78,13 @@ class BaseEncoder(LazyTransformer):
 
         ``encode(encoder, X)`` is called with an encoder whose categories are their positions.
         """
-        sizes = [*map(len, self.categories_)]
+        sizes = list(map(len, self.categories_))
         numbered = copy(self)
-        numbered.categories_ = [*map(np.arange, sizes)]
+        numbered.categories_ = list(map(np.arange, sizes))
         numbered.sparse_output = True  # Only `OneHotEncoder` reads this.
         numbered.__dict__.pop("feature_names_in_", None)
+
+        # Row i has category i of each column, or an unknown value if the column has no more.
         rows = np.arange(max(sizes) + 1)[:, None]
         unknown = 0 if self.handle_unknown == "error" else ABSENT
         with warnings.catch_warnings():
@@ -90,65 +93,75 @@ class BaseEncoder(LazyTransformer):
         return [outputs[: size + 1, j].copy() for j, size in enumerate(sizes)]
 
     def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
-        """Return ``(distinct, at)``, where ``distinct`` holds each column's distinct values.
+        """Return a small table of each column's distinct values, and the index that expands it.
 
-        ``X[i, j]`` equals ``distinct[at[i, j], j]``. scikit-learn then only encodes the small
-        table ``distinct``, and ``at`` expands the result to all rows.
+        ``X[i, j]`` equals ``distinct[inverse[i, j], j]``, so scikit-learn need only encode
+        ``distinct``.
         """
         X = as_pandas(X)
         if not hasattr(X, "iloc"):
-            X = np.column_stack(self._check_X(X, ensure_all_finite="allow-nan")[0])
+            columns, *_ = self._check_X(X, ensure_all_finite="allow-nan")
+            X = np.column_stack(columns)
         frame = pd.DataFrame(X)
-        at = np.empty(frame.shape, np.intp)
-        firsts = []
-        for j in range(frame.shape[1]):
-            at[:, j] = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)[0]
-            # Codes are assigned in order of appearance, so the running maximum increases exactly at
-            # the first occurrence of each value.
-            firsts.append(np.flatnonzero(np.diff(np.maximum.accumulate(at[:, j]), prepend=-1)))
-        n_distinct = max(map(len, firsts))
-        rows = [first[np.minimum(np.arange(n_distinct), len(first) - 1)] for first in firsts]
-        if isinstance(X, np.ndarray):
-            distinct = X[np.column_stack(rows), np.arange(X.shape[1])]
-            if distinct.dtype == np.float32:  # It could not hold the restored values.
-                distinct = distinct.astype(np.float64)
-            for values, categories in zip(distinct.T, self.categories_, strict=False):
-                values[:] = undo_float32_rounding(values, categories)
-            return distinct, at
-        return self._as_fitted(frame, rows), at
+        first_rows, inverse = _factorize_columns(frame)
+        if not isinstance(X, np.ndarray):
+            return self._as_fitted(frame, first_rows), inverse
 
-    def _as_fitted(self, frame: pd.DataFrame, rows: Any = None) -> pd.DataFrame:
+        distinct = np.take_along_axis(X, np.column_stack(first_rows), axis=0)
+        if distinct.dtype == np.float32:  # It could not hold the restored values.
+            distinct = distinct.astype(np.float64)
+        for values, categories in zip(distinct.T, self.categories_, strict=False):
+            values[:] = undo_float32_rounding(values, categories)
+        return distinct, inverse
+
+    def _as_fitted(
+        self, frame: pd.DataFrame, rows: Sequence[NDArray[np.intp]] = ()
+    ) -> pd.DataFrame:
         """Cast each column to the type seen during `fit`.
 
         If ``rows`` is given, column j is reduced to the row positions in ``rows[j]``.
         """
-        columns: dict[Any, Any] = {}
+        columns = {}
         for j, name in enumerate(frame.columns):
             values = frame.iloc[:, j]
-            converted = self._plain(values.take(rows[j]) if rows else values, j)
-            columns[name] = pd.Series(
-                converted, dtype=converted.dtype
-            )  # the explicit dtype stops pandas from turning None into NaN
+            converted = self._cast_column(values.take(rows[j]) if rows else values, j)
+            # The explicit dtype stops pandas from turning None into NaN.
+            columns[name] = pd.Series(converted, dtype=converted.dtype)
         return pd.DataFrame(columns)
 
-    def _plain(self, values: pd.Series[Any], j: int) -> Any:
+    def _cast_column(self, values: pd.Series[Any], j: int) -> NDArray[Any]:
         """Cast column ``j`` to the type seen in `fit`, since partitions may differ in dtype."""
-        known = self.categories_[j] if j < len(self.categories_) else []
+        categories = self.categories_[j] if j < len(self.categories_) else []
+        had_missing = len(categories) > 0 and pd.isna(categories[-1])
+        had_text = len(categories) > 0 and isinstance(categories[0], str)
         if isinstance(values.dtype, np.dtype) and values.dtype.kind in "biuf":
-            converted: Any = values.to_numpy()
+            converted: NDArray[Any] = values.to_numpy()
         else:
             # Missing values may be None or NaN, so use whichever of the two `fit` saw.
-            missing = known[-1] if len(known) and pd.isna(known[-1]) else np.nan
+            missing = categories[-1] if had_missing else np.nan
             converted = np.where(values.isna(), missing, values.to_numpy(object))
-        if (
-            len(known)
-            and isinstance(known[0], str)
-            and not isinstance(values.dtype, pd.StringDtype)
-        ):
-            is_known = ~pd.isna(converted)
+        if had_text and not isinstance(values.dtype, pd.StringDtype):
+            has_value = ~pd.isna(converted)
             converted = converted.astype(object)
-            converted[is_known] = [category_name(value) for value in converted[is_known]]
-        return undo_float32_rounding(converted, np.asarray(known))
+            converted[has_value] = [category_name(value) for value in converted[has_value]]
+        return undo_float32_rounding(converted, np.asarray(categories))
+
+
+def _factorize_columns(frame: pd.DataFrame) -> tuple[list[NDArray[np.intp]], NDArray[np.intp]]:
+    """Return the rows in which each column's values first occur, and the code of each cell.
+
+    The lists of rows are padded to the same length, by repeating their last entry.
+    """
+    codes = np.empty(frame.shape, np.intp)
+    first_rows = []
+    for j in range(frame.shape[1]):
+        codes[:, j], _ = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)
+        # Codes are assigned in order of appearance, so the running maximum increases exactly at
+        # the first occurrence of each value.
+        running_maximum = np.maximum.accumulate(codes[:, j])
+        first_rows.append(np.flatnonzero(np.diff(running_maximum, prepend=-1)))
+    all_codes = np.arange(max(map(len, first_rows)))
+    return [rows.take(all_codes, mode="clip") for rows in first_rows], codes
 
 
 @init_accepts_dask_ml_arguments
@@ -182,30 +195,30 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         if not self.sparse_output:
             return super()._transform_rows(self._as_fitted(X) if hasattr(X, "iloc") else X)
-        distinct, at = self._distinct_rows(X)
-        return self._block(np.take_along_axis(self._compute_codes(distinct), at, axis=0))
+        distinct, inverse = self._distinct_rows(X)
+        return self._block(np.take_along_axis(self._compute_codes(distinct), inverse, axis=0))
 
     def _compute_codes(self, X: Any) -> NDArray[np.int32]:
+        """Encode X with scikit-learn, and convert its CSR matrix to a code for each cell of X."""
         one_hot = super()._transform_rows(X)
-        offsets = np.cumsum([0, *self._n_features_outs])
-        group = np.searchsorted(offsets, one_hot.indices, side="right") - 1
-        codes = np.full((one_hot.shape[0], len(self.categories_)), NO_CATEGORY, np.int32)
-        codes[np.repeat(np.arange(len(codes)), np.diff(one_hot.indptr)), group] = (
-            one_hot.indices - offsets[group]
-        )
+        n_rows = one_hot.shape[0]
+        first_features = np.cumsum([0, *self._n_features_outs])
+        rows = np.repeat(np.arange(n_rows), np.diff(one_hot.indptr))
+        columns = np.searchsorted(first_features, one_hot.indices, side="right") - 1
+        codes = np.full((n_rows, len(self.categories_)), NO_CATEGORY, np.int32)
+        codes[rows, columns] = one_hot.indices - first_features[columns]
         return codes
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
         tables = self._tabulate(OneHotEncoder._compute_codes)
         to_codes = partial(_look_up, CategoryLocator(self), tables)
         to_block = partial(_make_block, self._n_features_outs, self.dtype)
-        encode = compose_converters(to_codes, to_block)
-        transform: Callable[[Any], Any] = (
-            encode if self.sparse_output else compose_converters(encode, as_dense)
-        )
+        transform: Callable[[Any], Any] = compose_converters(to_codes, to_block)
+        if not self.sparse_output:
+            transform = compose_converters(transform, as_dense)
         return transform
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         if not self.sparse_output:
             return super()._empty_output(dtype)
         return self._block(np.empty((0, len(self.categories_)), np.int32))
@@ -259,8 +272,8 @@ class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
             )
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
-        distinct, at = self._distinct_rows(X)
-        return np.take_along_axis(np.asarray(super()._transform_rows(distinct)), at, axis=0)
+        distinct, inverse = self._distinct_rows(X)
+        return np.take_along_axis(np.asarray(super()._transform_rows(distinct)), inverse, axis=0)
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
         tables = self._tabulate(sklearn.preprocessing.OrdinalEncoder.transform)
@@ -275,7 +288,7 @@ class CategoryLocator:
     """
 
     def __init__(self, encoder: BaseEncoder) -> None:
-        self._lookups = [*map(CategoryLookup, encoder.categories_)]
+        self._lookups = list(map(CategoryLookup, encoder.categories_))
         self._names = getattr(encoder, "feature_names_in_", range(encoder.n_features_in_))
         handle_unknown = getattr(encoder, "handle_unknown", "ignore")
         checker = OneHotEncoder(
@@ -293,10 +306,12 @@ class CategoryLocator:
         frame = rows if is_frame(rows) else pd.DataFrame(as_dense(rows))
         validate_data(self._checker, frame, reset=False, skip_check_array=True)
         columns = [column for _, column in frame.items()]
-        positions = [*map(CategoryLookup.locate, self._lookups, columns)]
-        if any(ABSENT in own for own in positions):
-            examples = [*map(self._select_unknown, range(len(columns)), columns, positions)]
-            self._checker._compute_codes(self._make_frame(examples))
+        positions = [lookup.locate(columns[j]) for j, lookup in enumerate(self._lookups)]
+        if any(ABSENT in column_positions for column_positions in positions):
+            examples = [
+                self._select_unknown(j, column, positions[j]) for j, column in enumerate(columns)
+            ]
+            self._checker._compute_codes(self._make_frame(examples))  # raises or warns
         return positions
 
     def _select_unknown(
@@ -306,12 +321,16 @@ class CategoryLocator:
         rows = np.flatnonzero(positions == ABSENT)
         if not len(rows):
             return np.asarray(self._checker.categories_[j])
-        if self._checker.handle_unknown != "error":  # Infinity is refused even then.
-            is_infinite = column.dtype.kind == "f" and column.take(rows).isin([np.inf, -np.inf])
-            rows = rows[[np.argmax(is_infinite)]]
-        return np.asarray(self._checker._plain(column.take(rows), j))
+        if self._checker.handle_unknown != "error":
+            # One value is enough for a warning. We prefer infinity, which is refused even then.
+            example = 0
+            if column.dtype.kind == "f":
+                example = int(np.argmax(column.take(rows).isin([np.inf, -np.inf])))
+            rows = rows[[example]]
+        return self._checker._cast_column(column.take(rows), j)
 
     def _make_frame(self, columns: Sequence[NDArray[Any]]) -> pd.DataFrame:
+        """Make a frame with the encoder's column names. Short columns repeat their last value."""
         rows = np.arange(max(map(len, columns)))
         padded = (values.take(rows, mode="clip") for values in columns)
         series = (pd.Series(values, dtype=values.dtype) for values in padded)

@@ -12,6 +12,7 @@ from typing import Any, Self
 import dask.array as da
 import numpy as np
 import sklearn.preprocessing
+from numpy.typing import DTypeLike
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array, has_fit_parameter
 
@@ -43,13 +44,13 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
 
     _sources = None
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> None:
+        """Ask for no pass, since fitting needs only the number of features."""
         super()._summarizer(table, later)  # raises on non-numeric columns
-        return None  # fitting needs only the number of features
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
         table = self._learn(table, y)
-        self._fit_surrogate(SurrogateSample(0.0, [0], table.columns))
+        self._fit_surrogate(SurrogateSample(0.0, index=[0], columns=table.columns))
         return table
 
 
@@ -77,9 +78,9 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
         return isinstance(self.knots, str) and self.knots == "quantile"
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        super()._fit_surrogate(X.sampled_rows if self._needs_quantiles else X)  # type: ignore[arg-type]
+        self._fit_matrix(X.sampled_rows if self._needs_quantiles else X)
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         empty = super()._empty_output(dtype)
         return empty_csr(empty.shape[1], empty.dtype) if self.sparse_output else empty
 
@@ -118,7 +119,7 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
             return super().fit(X, y, sample_weight=sample_weight)
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]
+        self._fit_matrix(X.sampled_rows)
         # scikit-learn's `fit` may have used only part of our random sample. Recompute the
         # quantiles from all of it.
         sample = X.sampled_rows.to_numpy(np.float64)
@@ -155,7 +156,7 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
     def __init__(self, func: Callable[..., Any], *, validate: bool = False, **kw_args: Any) -> None:
         self.func = func
         self.validate = validate
-        self._names = [*kw_args]
+        self._names = list(kw_args)
         self.__dict__.update(kw_args)
 
     def get_params(self, deep: bool = True) -> dict[str, Any]:
@@ -163,7 +164,7 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
         kw_args = {name: getattr(self, name) for name in self._names}
         return {**super().get_params(deep), **kw_args}
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: object = None) -> Self:
         """Record the number of features. `transform` also works without calling `fit`."""
         self.n_features_in_ = X.shape[1]
         remember_coordinates(self, read_coordinates(X))
@@ -178,8 +179,8 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
             return map_partitions(self._apply, X)
         if not isinstance(X, da.Array):
             return self._apply(X)
-        row = self._apply(np.ones((1, X.shape[1]), X.dtype))
-        return map_row_blocks(self._apply, with_whole_samples(X), row.dtype, row.shape[1:])
+        example = self._apply(np.ones((1, X.shape[1]), X.dtype))
+        return map_row_blocks(self._apply, with_whole_samples(X), example.dtype, example.shape[1:])
 
     def _apply(self, rows: Any) -> Any:
         if self.validate and len(rows):

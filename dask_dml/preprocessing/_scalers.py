@@ -37,8 +37,8 @@ class _Scaler(NumberTransformer):
 
 def _infer_float_dtype(X: object) -> str:
     """Return the name of the dtype to which scikit-learn's scalers convert their input."""
-    dtypes = {*X.dtypes} if isinstance(X, pd.DataFrame) else {getattr(X, "dtype", None)}
-    if dtypes and all(isinstance(each, np.dtype) and each.kind in "biuf" for each in dtypes):
+    dtypes = set(X.dtypes) if isinstance(X, pd.DataFrame) else {getattr(X, "dtype", None)}
+    if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         common = np.result_type(*dtypes)
         return common.name if common in FLOAT_DTYPES else "float64"
     return "float64"
@@ -52,9 +52,9 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
     def partial_fit(self: _Scaler, X: Any, *args: Any, **options: Any) -> Any:
         refuse_extra_dimensions(X)
         check_coordinates(self, X)
-        given = signature(method).bind(self, X, *args, **options).arguments
-        del given["self"]
-        arguments = {name: unwrap_if_array(value, name) for name, value in given.items()}
+        bound = signature(method).bind(self, X, *args, **options).arguments
+        del bound["self"]
+        arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
         method(self, **arguments)
         if self._training_dtype is None:  # `fit` has set it, and may call this on a surrogate.
             self._training_dtype = _infer_float_dtype(arguments["X"])
@@ -174,7 +174,8 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
             is_constant = high - low < 10 * np.finfo(high.dtype).eps
             self.scale_ = np.where(is_constant, 1.0, high - low)
             if self.unit_variance:
-                self.scale_ = self.scale_ / np.diff(ndtri(np.divide(self.quantile_range, 100.0)))
+                normal_range = np.diff(ndtri(np.divide(self.quantile_range, 100.0)))
+                self.scale_ = self.scale_ / normal_range
 
     def _is_affine(self, X: SurrogateSample) -> bool:
         return True

@@ -12,6 +12,7 @@ import pandas as pd
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
+from sklearn.utils import Tags
 from sklearn.utils.validation import (
     check_array,
     check_consistent_length,
@@ -49,7 +50,12 @@ from dask_dml._data.columns.schema import (
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarize import has_text_columns, summarize_partition, summarize_table
+from dask_dml._data.columns.summarize import (
+    Summarizer,
+    has_text_columns,
+    summarize_partition,
+    summarize_table,
+)
 from dask_dml._data.columns.trends import choose_trends
 from dask_dml._data.conversion import (
     column_names,
@@ -232,8 +238,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if target_means:
                 table = with_groups(table)
                 encoder = _cross_fit(encoder, target_means)
-            # Pass None to skip validation: `_learn` has already warned about unparsable values.
-            return encode_table(encoder, table, None, lengths)
+            # No check is needed, since `_learn` has already warned about unparsable values.
+            return encode_table(encoder, table, check=None, lengths=lengths)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
@@ -270,7 +276,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             )
         if not hasattr(self, "feature_names_in_") and hasattr(table, "columns"):
             table = self._name_by_position(table)
-        check = BatchCheck(self._schema, self.on_mismatch == "raise")
+        check = BatchCheck(self._schema, raises=self.on_mismatch == "raise")
         if notations := get_notations(X):
             table, check = reconcile(table, notations, self._encoder, check)
         return encode_table(self._encoder, table, check, known_lengths(X))
@@ -282,29 +288,35 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             return frame
         named = frame if hasattr(self, "feature_names_in_") else self._name_by_position(frame)
         check = BatchCheck(self._schema, raises=False)
-        return watch_unusable_columns(self._encoder, check, frame, [*map(str, named.columns)])
+        return watch_unusable_columns(self._encoder, check, frame, list(map(str, named.columns)))
 
     def _name_by_position(self, table: Any) -> Any:
         """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ..."""
-        names = [each.column for each in self._choices]
-        given = [*map(str, table.columns)]
-        is_default = default_names(len(names)) in (names, given)
-        is_unnamed = all(name.removeprefix("x").isdigit() for name in given)
-        if is_default and is_unnamed and len(given) == len(names) and {*given} != {*names}:
-            return table.rename(columns=dict(zip(table.columns, names, strict=True)))
+        fitted = [choice.column for choice in self._choices]
+        labels = [str(label) for label in table.columns]
+        if len(labels) != len(fitted) or set(labels) == set(fitted):
+            return table
+        is_either_default = default_names(len(fitted)) in (fitted, labels)
+        is_unnamed = all(label.removeprefix("x").isdigit() for label in labels)
+        if is_either_default and is_unnamed:
+            return table.rename(columns=dict(zip(table.columns, fitted, strict=True)))
         return table
 
     def _csv_options(self) -> CsvOptions:
         """Return the options that parse CSV files in the same way as the training data."""
         encoders = self._encoder.encoders
-        numbers = [each for each in encoders if isinstance(each, NumberEncoder)]
+        decimals = {
+            encoder.column: encoder.form.decimal
+            for encoder in encoders
+            if isinstance(encoder, NumberEncoder)
+        }
         return CsvOptions(
-            as_text=[each.column for each in encoders if _reads_text(each)],
-            known_decimals=self._decimals | {each.column: each.form.decimal for each in numbers},
+            as_text=[encoder.column for encoder in encoders if _reads_text(encoder)],
+            known_decimals=self._decimals | decimals,
             warns=False,  # `transform` warns instead, and only about the columns that it uses
         )
 
-    def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
+    def get_feature_names_out(self, input_features: object = None) -> NDArray[np.object_]:
         """Return the names of the features, such as "amount" or "country=NL".
 
         Parameters
@@ -331,26 +343,26 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             the strongest first.
         """
         check_is_fitted(self)
-        rows = []
-        for each in self._choices:
-            became = "left out"
-            n_features = 0
-            if each.encoder is not None:
-                became = (
-                    "categorical" if getattr(each.encoder, "categories", ()) else each.encoder.kind
-                )
-                n_features = len(type(self._encoder)([each.encoder]).names)
-            rows.append((became, n_features, each.reason))
-        names = [each.column for each in self._choices]
+        names = [choice.column for choice in self._choices]
+        rows = [self._describe_choice(choice) for choice in self._choices]
         for pair in self._encoder.pairs:
             names.append(f"{pair.first.label} & {pair.second.label}")
             rows.append(("pair", len(pair.names), "more predictive together than separately"))
         return pd.DataFrame(rows, pd.Index(names, name="column"), ["became", "features", "reason"])
 
+    def _describe_choice(self, choice: EncoderChoice) -> tuple[str, int, str]:
+        """Return a row of `describe`."""
+        encoder = choice.encoder
+        if encoder is None:
+            return "left out", 0, choice.reason
+        became = "categorical" if getattr(encoder, "categories", ()) else encoder.kind
+        by_itself = replace(self._encoder, encoders=[encoder], pairs=())
+        return became, len(by_itself.names), choice.reason
+
     def __sklearn_is_fitted__(self) -> bool:
         return "n_features_in_" in vars(self)
 
-    def __sklearn_tags__(self) -> Any:
+    def __sklearn_tags__(self) -> Tags:
         tags = super().__sklearn_tags__()
         tags.input_tags.allow_nan = True
         tags.input_tags.string = True
@@ -366,7 +378,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if are_table_files(X):
                 call.begin("reading the files")
                 X = open_tables(*list_files(X, None), CsvOptions(warns=False)).frame
-            X, summary = (X.frame, X.surrogate) if isinstance(X, FrameEncoding) else (X, None)
+            summary = None
+            if isinstance(X, FrameEncoding):  # A ColumnTransformer has already made the pass.
+                summary = X.surrogate
+                X = X.frame
             table = _as_table(X)
             names = column_names(table)
             n_columns = len(table.columns)
@@ -374,46 +389,31 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
             y = self._open_target(table, y)
-            summary = summary or summarize_table(table, self._summary_options, y)
+            if summary is None:
+                summary = summarize_table(table, self._summary_options, y)
             call.size = summary.n_rows, n_columns, len(summary.partitions)
         if summary.n_rows < 2:
             raise DataError(
                 f"X has n_samples={summary.n_rows}: TableVectorizer needs at least two rows to "
                 "detect which columns vary"
             )
-        frequency = self.min_frequency or min(max(round(0.2 * summary.n_rows**0.5), 2), 50)
-        has_bins = self.splines or self.interactions
-        options = EncoderOptions(
-            min_frequency=frequency,
-            max_categories=self.max_categories,
-            text=self.text,
-            for_trees=self.for_trees,
-            splines=has_bins,
-            interactions=self.interactions,
-            adapts_frequency=self.min_frequency is None,
-        )
+
+        options = self._make_encoder_options(summary.n_rows)
         choices = choose_encoders(summary, options)
         with_groups = partial(with_value_groups, summary=summary)
-        if any(each.target_means and each.target_means.has_clumped_folds for each in choices):
+        if any(means.has_clumped_folds for means in _get_target_means(choices).values()):
             summary = summarize_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)
             with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
         choices, unfollowed_times = choose_trends(choices, summary)
+
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
         self._decimals = get_decimals(X)
-        target_means = {each.column: each.target_means for each in choices if each.target_means}
-        self._set_choices([replace(each, target_means=None) for each in choices])
-        if not self._encoder.encoders:
-            reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
-            raise DataError(
-                f"X has 0 feature(s) (shape={(summary.n_rows, len(self._choices))}) while a "
-                f"minimum of 1 is required, since all columns are left out: {reasons}"
-            )
-        if summary.sampled_rows is not None:
-            pairs = choose_pairs(self._encoder, summary.sampled_rows, frequency)
-            self._set_choices(self._choices, pairs)
+        target_means = _get_target_means(choices)
+        self._fit_encoder(choices, summary, options.min_frequency)
+
         _warn_about_unused_data(self._choices)
         _warn_about_shared_targets(target_means)
         _warn_about_trends(unfollowed_times)
@@ -423,6 +423,32 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
         return _TrainingTable(table, with_groups, summary.partitions, target_means)
+
+    def _make_encoder_options(self, n_rows: int) -> EncoderOptions:
+        return EncoderOptions(
+            min_frequency=self.min_frequency or _choose_min_frequency(n_rows),
+            max_categories=self.max_categories,
+            text=self.text,
+            for_trees=self.for_trees,
+            splines=self.splines or self.interactions,
+            interactions=self.interactions,
+            adapts_frequency=self.min_frequency is None,
+        )
+
+    def _fit_encoder(
+        self, choices: Sequence[EncoderChoice], summary: TableSummary, min_frequency: int
+    ) -> None:
+        """Combine the columns' encoders, and add interactions if rows were sampled for them."""
+        self._set_choices([replace(choice, target_means=None) for choice in choices])
+        if not self._encoder.encoders:
+            reasons = "; ".join(f"{choice.column!r}: {choice.reason}" for choice in choices)
+            raise DataError(
+                f"X has 0 feature(s) (shape={(summary.n_rows, len(choices))}) while a "
+                f"minimum of 1 is required, since all columns are left out: {reasons}"
+            )
+        if summary.sampled_rows is not None:
+            pairs = choose_pairs(self._encoder, summary.sampled_rows, min_frequency)
+            self._set_choices(self._choices, pairs)
 
     @property
     def _needs_target(self) -> bool:
@@ -443,7 +469,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             samples_target=not self.for_trees,
         )
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+    def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> Summarizer:
         """Return the function that summarizes one partition.
 
         `ColumnTransformer` calls it during the single pass that fits all of its transformers.
@@ -452,7 +478,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return partial(summarize_partition, options=self._summary_options, columns=table.columns)
 
     def _with_summary(
-        self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
+        self, table: FrameEncoding, summary: TableSummary, later: Sequence[BaseEstimator] = ()
     ) -> FrameEncoding:
         """Attach ``summary`` to the table, so that `fit` needs no further pass."""
         return replace(table, surrogate=summary)
@@ -467,7 +493,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 target = compute_columns(y=target)["y"]
                 check_consistent_length(table, target)
             return target
-        target = Rows(table, unwrap_array(y, "y")).target_and_weight(self)[0]
+        target, _ = Rows(table, unwrap_array(y, "y")).target_and_weight(self)
         if not is_lazy:
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)
             check_consistent_length(table, target)
@@ -475,16 +501,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
         self._choices = choices
-        kind = FrameEncoder if self.for_trees else TableEncoder
-        encoders = [each.encoder for each in choices if each.encoder is not None]
-        self._encoder = kind(encoders, pairs=pairs)
+        encoder_class = FrameEncoder if self.for_trees else TableEncoder
+        encoders = [choice.encoder for choice in choices if choice.encoder is not None]
+        self._encoder = encoder_class(encoders, pairs=pairs)
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
         for name in ("min_frequency", "max_categories"):
             value = getattr(self, name)
             is_default = name == "min_frequency" and value is None
-            if not is_default and not (isinstance(value, int | np.integer) and value >= 1):
+            is_count = isinstance(value, int | np.integer) and value >= 1
+            if not (is_default or is_count):
                 raise ValueError(
                     f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}"
                 )
@@ -503,7 +530,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if "_encoder" in state:
             # `_encoder` is not saved, since loading rebuilds it from `_choices` and `_pairs`. The
             # `unread` messages are cleared because they quote unparsable values from the data.
-            state["_choices"] = [replace(each, unread="") for each in self._choices]
+            state["_choices"] = [replace(choice, unread="") for choice in self._choices]
             state["_pairs"] = state.pop("_encoder").pairs
         return state
 
@@ -514,32 +541,44 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             self._set_choices(self._choices, pairs)
 
 
-def _cross_fit(encoder: TableEncoder, target_means: Mapping[str, TargetMeans]) -> TableEncoder:
+def _choose_min_frequency(n_rows: int) -> int:
+    """Return the default ``min_frequency``, as the docstring of `TableVectorizer` describes it."""
+    return int(np.clip(round(0.2 * n_rows**0.5), 2, 50))
+
+
+def _get_target_means(choices: Sequence[EncoderChoice]) -> dict[str, TargetMeans]:
+    return {choice.column: choice.target_means for choice in choices if choice.target_means}
+
+
+def _cross_fit(fitted: TableEncoder, target_means: Mapping[str, TargetMeans]) -> TableEncoder:
     """Return the encoder of the training rows, whose tables have the means outside each fold."""
-    encoders = [
-        replace(each, table=target_means[each.column].tabulate(range(N_FOLDS)))
-        if isinstance(each, HighCardinalityEncoder) and each.column in target_means
-        else each
-        for each in encoder.encoders
-    ]
-    return replace(encoder, encoders=encoders)
+    encoders = []
+    for encoder in fitted.encoders:
+        if isinstance(encoder, HighCardinalityEncoder) and encoder.column in target_means:
+            table = target_means[encoder.column].tabulate(folds=range(N_FOLDS))
+            encoder = replace(encoder, table=table)
+        encoders.append(encoder)
+    return replace(fitted, encoders=encoders)
 
 
-def _has_names(X: Any) -> bool:
+def _has_names(X: object) -> bool:
     """Whether X has column names, so that columns are matched by name instead of by position."""
     return are_named_rows(X) or hasattr(X, "columns")
 
 
 def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     """Issue a single warning about all dropped columns and unparsable values."""
-    lost = {each.column: f"left out, {each.reason}" for each in choices if not each.encoder}
-    lost |= {
-        each.column: each.unread + (each.encoder.expected and f"; give {each.encoder.expected}")
-        for each in choices
-        if each.encoder and each.unread
-    }
+    dropped = {}
+    partly_read = {}
+    for choice in choices:
+        if choice.encoder is None:
+            dropped[choice.column] = f"left out, {choice.reason}"
+        elif choice.unread:
+            expected = choice.encoder.expected
+            advice = f"; give {expected}" if expected else ""
+            partly_read[choice.column] = choice.unread + advice
     warn_of_columns(
-        lost,
+        dropped | partly_read,
         "TableVectorizer does not use all of the table. Correct or drop these columns, or encode "
         "them yourself. `describe` shows how each column was encoded.",
     )
@@ -576,7 +615,10 @@ def _as_rows(X: Any) -> Any:
     """Return X as a pandas or Dask DataFrame or, if it has few rows, as a dict of column lists."""
     if type(X) is pd.DataFrame:
         return X
-    if type(X) is dict and all(type(v) in _SCALARS or not np.ndim(v) for v in X.values()):
+    is_one_row = type(X) is dict and all(
+        type(value) in _SCALARS or np.ndim(value) == 0 for value in X.values()
+    )
+    if is_one_row:
         return {str(name): [value] for name, value in X.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
     if is_polars and len(X) <= FEW_ROWS:  # converting to pandas would add a millisecond
@@ -601,5 +643,5 @@ def _as_table(X: Any) -> Any:
 
         return dd.from_dask_array(with_whole_samples(X), columns=default_names(X.shape[1]))
     # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
-    rows = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
-    return pd.DataFrame(rows, columns=default_names(rows.shape[1])).infer_objects()
+    array = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
+    return pd.DataFrame(array, columns=default_names(array.shape[1])).infer_objects()

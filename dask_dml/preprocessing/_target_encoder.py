@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Self
 
 import numpy as np
+import pandas as pd
 import sklearn.preprocessing
 from numpy.typing import DTypeLike, NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
@@ -39,6 +40,7 @@ from dask_dml.preprocessing._base import bind_step
 from dask_dml.preprocessing._encoders import BaseEncoder, CategoryLocator
 
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
+_DEFAULT_FOLDS = 5
 
 
 class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
@@ -74,27 +76,36 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         validate_params(self)
         self._fit(X.counted, **_OPTIONS)
-        labels = X.targets[X.columns[0]].labels
+        self._set_classes(X.targets[X.columns[0]].labels, X.n_rows)
+        self._set_encodings(self._sum_by_category(X), fold=None, n_folds=1)
+        self._warn_of_uncounted(X)
+
+    def _set_classes(self, labels: NDArray[Any] | None, n_rows: int) -> None:
+        """Set ``target_type_`` and ``classes_``. ``labels`` is None if y is continuous."""
         classes = np.array([] if labels is None else labels.tolist())
-        is_many = labels is None or len(classes) > MAX_TARGET_CLASSES
-        self.target_type_ = self.target_type
-        # Build a small stand-in for y, to infer the target type. Each class is repeated, because
-        # scikit-learn warns if most samples have a unique class.
-        some = np.resize(classes, min(X.n_rows, 3 * len(classes)))
-        if self.target_type == "auto":
-            self.target_type_ = "continuous" if labels is None else type_of_target(some)
+        if self.target_type != "auto":
+            self.target_type_ = self.target_type
+        elif labels is None:
+            self.target_type_ = "continuous"
+        else:
+            # Each class is repeated, because scikit-learn warns if most have only one sample.
+            stand_in = np.resize(classes, min(n_rows, 3 * len(classes)))
+            self.target_type_ = type_of_target(stand_in)
+
         is_continuous = self.target_type_ == "continuous"
-        if classes.dtype.kind not in "biuf" if is_continuous else is_many:
+        if is_continuous:
+            is_valid = classes.dtype.kind in "biuf"
+            needed = "numbers"
+        else:
+            is_valid = labels is not None and len(classes) <= MAX_TARGET_CLASSES
+            needed = f"up to {MAX_TARGET_CLASSES} classes"
+        if not is_valid:
             given = "continuous values" if labels is None else f"values such as {classes.item(0)!r}"
             raise DataError(
-                f"y has {given}, and TargetEncoder(target_type="
-                f"{self.target_type_!r}) needs "
-                + ("numbers" if is_continuous else f"up to {MAX_TARGET_CLASSES} classes")
-                + ": choose another target_type"
+                f"y has {given}, and TargetEncoder(target_type={self.target_type_!r}) needs "
+                f"{needed}: choose another target_type"
             )
         self.classes_ = None if is_continuous else classes
-        self._set_encodings(self._sum_by_category(X), None, 1)
-        self._warn_of_uncounted(X)
 
     def _warn_of_uncounted(self, X: SurrogateSample) -> None:
         problems = {
@@ -113,23 +124,30 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
 
         scikit-learn before 1.10 counts values outside user-specified ``categories`` as the first.
         """
-        return self._pool_targets(X, self._transform(X.counted, **_OPTIONS)[0])
+        codes, _ = self._transform(X.counted, **_OPTIONS)
+        return self._pool_targets(X, codes)
 
     def _pool_targets(self, X: SurrogateSample, codes: NDArray[np.intp]) -> list[TargetSums]:
-        """Pool the target sums by the code of each counted value; the code -1 comes last."""
-        sizes = [len(categories) + 1 for categories in self.categories_]
-        return [
-            X.targets[name].pool(np.append(own, -1) % size, size)
-            for name, own, size in zip(X.columns, codes.T, sizes, strict=True)
-        ]
+        """Pool each column's target sums by the codes of its counted values.
+
+        A last set gets the values whose code is -1, and those that were not counted.
+        """
+        pooled = []
+        for name, column_codes, categories in zip(
+            X.columns, codes.T, self.categories_, strict=True
+        ):
+            last_set = len(categories)
+            destinations = np.append(np.where(column_codes < 0, last_set, column_codes), last_set)
+            pooled.append(X.targets[name].pool(destinations, last_set + 1))
+        return pooled
 
     @property
-    def _encoded_labels(self) -> list[Any]:
+    def _encoded_labels(self) -> list[object]:
         """The class of each feature that a column becomes, or None for a continuous target."""
         if self.classes_ is None:
             return [None]
         if self.target_type_ != "binary":
-            return [*self.classes_]
+            return list(self.classes_)
         return [self.classes_[-1] if len(self.classes_) > 1 else np.nan]  # No label equals NaN.
 
     def _set_encodings(self, sums: Sequence[TargetSums], fold: int | None, n_folds: int) -> Self:
@@ -142,13 +160,16 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                 f"X has {n_rows} rows, too few for the {n_folds} folds of TargetEncoder: "
                 "give it more rows, or call fit and then transform"
             )
-        results = [
-            shrink_means(own.compute_moments(label, groups), self.smooth)
-            for own in sums
-            for label in labels
-        ]
-        self.encodings_ = [encoding[:-1] for encoding, _ in results]
-        means = np.array([mean for _, mean in results[: len(labels)]])
+
+        self.encodings_ = []
+        target_means = []
+        for column_sums in sums:
+            for label in labels:
+                moments = column_sums.compute_moments(label, groups)
+                encoding, target_mean = shrink_means(moments, self.smooth)
+                self.encodings_.append(encoding[:-1])  # The last set is for unknown values.
+                target_means.append(target_mean)
+        means = np.array(target_means[: len(labels)])  # All columns have the same.
         self.target_mean_ = means if self.target_type_ == "multiclass" else means[0]
         return self
 
@@ -159,13 +180,15 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         X = table.surrogate
         if self.classes_ is not None:
             sizes = X.targets[X.columns[0]].count_labels()
-            if (fewest := int(sizes.min())) < n_folds <= sizes.max():
+            fewest = int(sizes.min())
+            if fewest < n_folds <= sizes.max():
                 warnings.warn(
                     f"The least populated class in y has only {fewest} members, which is less than "
                     f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
                     UserWarning,
                     stacklevel=3,
                 )
+
         sums = self._sum_by_category(X)
         tables = _stack_encodings(
             [copy(self)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
@@ -177,7 +200,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
             converter=bind_step(partial(_cross_fit, locator, tables), table),
             columns=self._names_out,
             dtype=np.dtype(np.float64),
-            row_nbytes=8 * len(self._sources),
+            row_nbytes=np.dtype(np.float64).itemsize * len(self._sources),
             surrogate=self._cross_fit_surrogate(X, locator, tables),
             has_codes=False,
         )
@@ -190,7 +213,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                 "scikit-learn, and have no effect on Dask data: omit them",
                 FutureWarning,
             )
-        n_folds = 5 if self.cv is None else self.cv
+        n_folds = _DEFAULT_FOLDS if self.cv is None else self.cv
         if isinstance(n_folds, KFold | StratifiedKFold) and n_folds.shuffle:
             n_folds = n_folds.n_splits
         if not (isinstance(n_folds, int | np.integer) and 2 <= n_folds <= N_GROUPS):
@@ -209,25 +232,29 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         """
         by_category = self._pool_targets(X, np.column_stack(locator.locate(X.counted)))
         n_folds = len(tables[0])
-        folds = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
+        fold_groups = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
         label = self._encoded_labels[0]
         columns = []
-        for k, j in enumerate(self._sources):
-            counts = np.array([by_category[j].compute_moments(label, own).weight for own in folds])
+        for output, source in enumerate(self._sources):
+            sums = by_category[source]
+            counts = np.concatenate(
+                [sums.compute_moments(label, groups).weight for groups in fold_groups]
+            )
             columns.append(
-                ColumnValues.of_counts(k, tables[k].ravel(), counts.ravel(), X.n_sampled)
+                ColumnValues.of_counts(output, tables[output].ravel(), counts, X.n_sampled)
             )
         return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
-        distinct, at = self._distinct_rows(X)
+        distinct, inverse = self._distinct_rows(X)
         encoded = np.asarray(super()._transform_rows(distinct))
-        return np.take_along_axis(encoded, at[:, self._sources], axis=0)
+        return np.take_along_axis(encoded, inverse[:, self._sources], axis=0)
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
-        return partial(_encode, CategoryLocator(self), _stack_encodings([self]), 0)
+        only_fold = 0
+        return partial(_encode, CategoryLocator(self), _stack_encodings([self]), only_fold)
 
-    def _empty_output(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: DTypeLike) -> Any:
         return np.empty((0, len(self._sources)))
 
     @property
@@ -241,31 +268,33 @@ def _stack_encodings(encoders: Sequence[TargetEncoder]) -> list[Array]:
 
     A row holds the encodings of the categories, and then the target mean for unknown ones.
     """
-    means = np.array([np.ravel(each.target_mean_) for each in encoders])
-    by_output = zip(*(each.encodings_ for each in encoders), strict=True)
-    return [
-        np.column_stack([np.stack(encodings), means[:, k % means.shape[1]]])
-        for k, encodings in enumerate(by_output)
-    ]
+    target_means = np.array([np.ravel(encoder.target_mean_) for encoder in encoders])
+    n_labels = target_means.shape[1]
+    tables = []
+    for output in range(len(encoders[0].encodings_)):
+        encodings = np.stack([encoder.encodings_[output] for encoder in encoders])
+        tables.append(np.column_stack([encodings, target_means[:, output % n_labels]]))
+    return tables
 
 
 def _encode(
     locator: CategoryLocator, tables: Sequence[Array], folds: NDArray[np.int64] | int, X: Any
 ) -> Array:
+    """Look up each row in the tables of `_stack_encodings`, at the row of its fold."""
     positions = locator.locate(X)
-    n_outputs = len(tables) // len(positions)
+    outputs_per_column = len(tables) // len(positions)
     encoded = np.empty((len(X), len(tables)))
-    for k, table in enumerate(tables):
-        encoded[:, k] = table[folds, positions[k // n_outputs]]
+    for output, table in enumerate(tables):
+        encoded[:, output] = table[folds, positions[output // outputs_per_column]]
     return encoded
 
 
 def _cross_fit(
     locator: CategoryLocator,
     tables: Sequence[Array],
-    columns: Any,
+    columns: pd.Index[Any],
     before: Callable[[Any], Any],
-    part: Any,
+    part: pd.DataFrame,
 ) -> Array:
     """Encode each row of a partition with the encodings that were fitted without its fold."""
     folds = part[GROUP_COLUMN].to_numpy() % len(tables[0])
