@@ -242,7 +242,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
                 call.begin("learning the columns")
                 summary = sum_partitions(summarize, branches[0].shared, target)
             table = replace(table, lengths=summary.lengths)
-            branches = self._open_branches(table)
+            branches = self._open_branches(table)  # again, now with the partitions' lengths
 
         summaries = {} if summary is None else summary.branches
         outputs = [branch.fit_transform(summaries.get(branch.name), y) for branch in branches]

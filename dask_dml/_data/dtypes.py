@@ -24,7 +24,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import parse_text
-from dask_dml._data.columns.parse_text import BOOLEANS, ISO, NumberFormat, Times
+from dask_dml._data.columns.dates import Times
+from dask_dml._data.columns.parse_text import BOOLEANS, ISO, NumberFormat
 from dask_dml._matrix.operations import Csr
 from dask_dml.errors import DataError
 

@@ -73,7 +73,10 @@ def _import_onnx() -> Any:
 def _declare_input(name: str, kind: str) -> ValueInfoProto:
     onnx = _import_onnx()
     dtype = onnx.TensorProto.STRING if kind == "text" else onnx.TensorProto.DOUBLE
-    return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
+    declaration: ValueInfoProto = onnx.helper.make_tensor_value_info(
+        name, dtype, ["n"], doc_string=kind
+    )
+    return declaration
 
 
 def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[ValueInfoProto]:
@@ -132,7 +135,8 @@ class _OnnxWriter:
         self, tensor: str, name: str, dtype: int, shape: Sequence[str | int]
     ) -> ValueInfoProto:
         self.nodes.append(self._onnx.helper.make_node("Identity", [tensor], [name]))
-        return self._onnx.helper.make_tensor_value_info(name, dtype, shape)
+        declaration: ValueInfoProto = self._onnx.helper.make_tensor_value_info(name, dtype, shape)
+        return declaration
 
     def cast(self, tensor: str, dtype: DTypeLike = np.float64) -> str:
         onnx_dtype = self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))

@@ -152,7 +152,8 @@ class TextEmbedder(  # type: ignore[call-arg]
 
     @property
     def _names_out(self) -> pd.Index[str]:
-        return pd.Index(self.get_feature_names_out(), dtype=object)
+        names: pd.Index[str] = pd.Index(self.get_feature_names_out(), dtype=object)
+        return names
 
     def _state(self) -> dict[str, Any]:
         return vars(self) | {"model": str(self.model)}

@@ -322,7 +322,8 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
 
     def _empty_block(self) -> csr_matrix:
         check_is_fitted(self)
-        return super()._empty_block().astype(_float_type(self.dtype))
+        empty: csr_matrix = super()._empty_block().astype(_float_type(self.dtype))
+        return empty
 
 
 class TfidfTransformer(  # type: ignore[call-arg]

@@ -198,7 +198,7 @@ def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
 def _merge_into_bins(group: _Group, bins: NDArray[np.intp]) -> CoarseColumn:
     """Put the ordered categories into ``bins``, and keep the others, such as "missing"."""
     bin_starts = np.flatnonzero(np.diff(bins)) + 1
-    bin_names = name_bins(group.label, [group.lower_edges[code] for code in bin_starts])
+    bin_names = name_bins(group.label, [group.lower_edges[code] for code in bin_starts.tolist()])
     names = [*bin_names, *group.names[len(bins) :]]
     other_codes = range(len(bin_names), len(names) + 1)
     return CoarseColumn(group.position, group.label, names, [*bins.tolist(), *other_codes])

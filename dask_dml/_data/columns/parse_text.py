@@ -578,7 +578,12 @@ def _replace_digits(text: pa.Array) -> pa.Array:
     patterns = _PATTERN_OF.take(characters)
     _keep_leading_zeros(patterns, characters, starts)
     return pa.LargeStringArray.from_buffers(
-        len(text), offsets, pa.py_buffer(patterns), valid, text.null_count, text.offset
+        len(text),
+        offsets,
+        pa.py_buffer(patterns),
+        null_bitmap=valid,
+        null_count=text.null_count,
+        offset=text.offset,
     )
 
 

@@ -290,7 +290,7 @@ class SurrogateSample(pd.DataFrame):
         """Compute each column's moments in the large table, from the weighted values."""
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
-        counts = self.selected_counts.to_numpy() * is_known
+        counts = self.selected_counts.to_numpy() * is_known  # The mask zeroes missing values.
         values = np.where(is_known, values, 0.0)
         n_values, n_columns = values.shape
         column_of_cell = np.tile(np.arange(n_columns), n_values)
