@@ -34,7 +34,7 @@ PAGES = [
     "page",
     [
         # The examples on this page take several minutes.
-        pytest.param(page, marks=[pytest.mark.exhaustive] * (page.stem == "choosing-a-tool"))
+        pytest.param(page, marks=pytest.mark.exhaustive if page.stem == "choosing-a-tool" else ())
         for page in PAGES
     ],
     ids=lambda page: page.stem,
@@ -94,6 +94,26 @@ def test_the_api_reference_lists_every_public_name():
         for entry, mention in re.findall(r"^   (\w+)$|`(\w+)`", section, re.MULTILINE)
     }
     assert set(public_names(dask_dml)) - listed == set()
+
+
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])
+def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
+    text = (ROOT / page).read_text("utf-8")
+    files = [*(ROOT / "dask_dml").rglob("*.py*"), *(ROOT / "tests").rglob("*.py")]
+    code = {
+        file.as_posix(): file.read_text("utf-8") for file in files if file.suffix in (".py", ".pyi")
+    }
+
+    def list_words(path):
+        matching = " ".join(source for name, source in code.items() if f"/{path}" in name)
+        return set(re.findall(r"\w+", matching))
+
+    paths = re.findall(r"`([\w/]+\.pyi?|_[\w/]+/)`", text)
+    assert [path for path in paths if not list_words(path)] == []
+    places = re.findall(r"`(\w+)`\s+(?:in |of |\()`([\w/]+\.py)`", text)
+    assert [(name, path) for name, path in places if name not in list_words(path)] == []
+    private_names = set(re.findall(r"`(_\w+)`", text))
+    assert private_names - list_words("dask_dml/") == set()
 
 
 def test_the_gallery_has_a_card_for_every_notebook():
