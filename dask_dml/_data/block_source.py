@@ -262,7 +262,7 @@ class ArraySource(WholeRows):
 class GraphLoader:
     """Computes one block from its subgraph of a task graph, in the calling process."""
 
-    graph: Mapping[Key, Any]
+    graph: Mapping[Any, Any]
     keys: tuple[Key, ...]
     # The keys that the graph uses but does not compute, and their values or a future of them.
     input_keys: tuple[Key, ...] = ()
@@ -497,7 +497,7 @@ def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Key, Any]:
     return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
 
 
-def get_task_dependencies(graph: Mapping[Key, Any], key: Key) -> Iterable[Key]:
+def get_task_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Key]:
     """Return the keys that a task depends on, whether it is a task object or a legacy tuple."""
     task = graph.get(key)
     if isinstance(task, tuple):

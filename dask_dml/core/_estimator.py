@@ -52,7 +52,7 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import has_partitions, is_of_frame, map_frame
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.integer_features import widen_integers
-from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.parties.federated_dataset import JoinedRows, OwnedDataset
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
@@ -449,6 +449,7 @@ class Estimator(FitsNearWorkers, Storable):
         if rows.parties is not None and returns_features:
             # The result is federated data too, on which the next step of a pipeline can be fitted.
             placement = self._runtime().place(rows.parties)
+            assert isinstance(rows.dataset, JoinedRows)
             return rows.dataset.with_features(apply(widen_integers(rows.dataset.X)), placement)
         return self._apply(apply, rows)
 
@@ -467,7 +468,10 @@ class Estimator(FitsNearWorkers, Storable):
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
-        features = widen_integers(rows.dataset.X) if rows.is_pinned else rows.features(self)
+        if rows.dataset is not None and rows.is_pinned:
+            features = widen_integers(rows.dataset.X)
+        else:
+            features = rows.features(self)
         if features.ndim < 2:
             raise DataError(
                 f"X must have 2 dimensions, found shape {features.shape}: select a single sample "
