@@ -44,7 +44,7 @@ _BLOCK_SAMPLE_ROWS = 2**13
 _SAMPLE_VALUES = 2**25
 
 
-class Summary(NamedTuple):
+class StatisticsTable(NamedTuple):
     """Statistics and displayed quantiles (``SHOWN_RANKS``) of each column, over a set of rows."""
 
     statistics: ColumnStatistics
@@ -61,21 +61,21 @@ class Summary(NamedTuple):
 class Columns:
     """The name, statistics and quantiles of each column of a whole table.
 
-    The quantiles are at the levels in ``RANKS``. ``blocks`` holds one `Summary` per row chunk.
-    ``rare_quantiles`` describes the other values of each column that mostly has one value, and has
-    no values for the remaining columns.
+    The quantiles are at the levels in ``RANKS``. ``blocks`` holds one `StatisticsTable` per row
+    chunk. ``rare_quantiles`` describes the other values of each column that mostly has one value,
+    and has no values for the remaining columns.
     """
 
     names: tuple[str, ...]
     statistics: ColumnStatistics
     quantiles: Quantiles
     rare_quantiles: Quantiles
-    blocks: tuple[Summary, ...]
+    blocks: tuple[StatisticsTable, ...]
 
     @property
-    def summary(self) -> Summary:
+    def summary(self) -> StatisticsTable:
         """The statistics and displayed quantiles of the whole table."""
-        return Summary(self.statistics, self.quantiles.values[SHOWN_RANKS])
+        return StatisticsTable(self.statistics, self.quantiles.values[SHOWN_RANKS])
 
     def select(self, names: Sequence[str]) -> Columns:
         """Return the named columns in the given order, without the per-block summaries."""
@@ -108,7 +108,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     sample_quantiles = [delayed(_summarize_sample)(rows) for rows in stacked]
     by_row, by_column = compute_tasks([summaries, sample_quantiles], is_local)
 
-    blocks = tuple(Summary.concatenate(row) for row in by_row)
+    blocks = tuple(StatisticsTable.concatenate(row) for row in by_row)
     first, *others = (block.statistics for block in blocks)
     quantiles, rare_quantiles = zip(*by_column, strict=True)
     return Columns(
@@ -145,7 +145,7 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
     return quantiles, Quantiles(n_rare, rare_values)
 
 
-def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
+def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable, Any]:
     """Return a block's column statistics, and a random sample of ``n_sampled`` of its rows.
 
     The samples of all blocks are combined to estimate the quantiles of the whole table.
@@ -158,7 +158,7 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
     rows = X[block_sample]
     quantiles = compute_quantiles(rows, RANKS[SHOWN_RANKS]).values
     table_sample = choose_rows(ranks[block_sample], n_sampled)
-    return Summary(column_statistics(X), quantiles), rows[table_sample]
+    return StatisticsTable(column_statistics(X), quantiles), rows[table_sample]
 
 
 def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:

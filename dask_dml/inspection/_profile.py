@@ -14,7 +14,7 @@ from dask_dml._data.block_statistics import (
     RANKS,
     SHOWN_RANKS,
     Columns,
-    Summary,
+    StatisticsTable,
     count_classes,
     summarize,
 )
@@ -277,9 +277,9 @@ def profile(data: Any) -> Profile:
     return Profile(dataset.url, features, response, counts)
 
 
-def _table(summaries: Sequence[Summary], index: pd.Index) -> pd.DataFrame:
+def _table(summaries: Sequence[StatisticsTable], index: pd.Index) -> pd.DataFrame:
     """Return a table of statistics. Each summary adds one row per data column that it describes."""
-    statistics, quantiles = Summary.concatenate(summaries)
+    statistics, quantiles = StatisticsTable.concatenate(summaries)
     has_finite = statistics.n_finite > 0
     return pd.DataFrame(
         {
