@@ -178,7 +178,7 @@ class BlockManager:
         self._run_futures: WeakSet[Future[Any]] = WeakSet()
         self._serial = itertools.count()
         # Maps Dask keys to the futures of input data that was on the cluster before the fit began.
-        self._inputs: dict[Hashable, Future[Any]] = {}
+        self._inputs: dict[Key, Future[Any]] = {}
         # Functions that reload a chunk after its worker has died, by chunk number.
         self._loaders: dict[int, BlockLoader] = {}
 
@@ -270,13 +270,13 @@ class BlockManager:
                 origins[column_block] = ancestor
         return origins
 
-    def _persist_chunks(self, chunk_workers: Mapping[int, str]) -> dict[Hashable, Future[Any]]:
+    def _persist_chunks(self, chunk_workers: Mapping[int, str]) -> dict[Key, Future[Any]]:
         """Load chunks on their workers, and return the futures of their parts by key."""
         parts_by_worker: dict[str, list[Delayed]] = {}
         for chunk, worker in chunk_workers.items():
             for part in self._list_parts_to_load(chunk):
                 parts_by_worker.setdefault(worker, []).append(part)
-        futures: dict[Hashable, Future[Any]] = {}
+        futures: dict[Key, Future[Any]] = {}
         for worker, parts in parts_by_worker.items():
             for future in self._tasks.persist(parts, worker):
                 self._run_futures.add(future)
@@ -326,7 +326,7 @@ class BlockManager:
             wanted = wanted[1:] if self.has_column_parts else ()
         return [part for part in wanted if part.key not in self._inputs]
 
-    def _set_data(self, column_blocks: Iterable[int], futures: Mapping[Any, Future[Any]]) -> None:
+    def _set_data(self, column_blocks: Iterable[int], futures: Mapping[Key, Future[Any]]) -> None:
         """Record where the data of column blocks is, given the futures of their chunks by key."""
         for column_block in column_blocks:
             chunk, rows = self._slices[column_block]
@@ -711,7 +711,7 @@ class BlockManager:
         return None if needs_other_chunks else slice_loader(loader, chunk_slice)
 
     @cached_property
-    def _source_graph(self) -> Mapping[Any, Any]:
+    def _source_graph(self) -> Mapping[Key, Any]:
         """The tasks that read all chunks. There are none if the data is in memory or shuffled."""
         source = self.source
         if not isinstance(source, DaskSource) or source.is_on_cluster or source.mixes_all_chunks:
@@ -894,7 +894,7 @@ def _evaluate_shard(
 
 
 def find_persisted_ancestor(
-    graph: Mapping[Any, Any], key: Any, futures: Mapping[Any, Future[Any]]
+    graph: Mapping[Key, Any], key: Key, futures: Mapping[Key, Future[Any]]
 ) -> Future[Any] | None:
     """Search a task and its ancestors for data already on the cluster, and return its future."""
     pending = [key]
@@ -909,17 +909,15 @@ def find_persisted_ancestor(
 
 
 def join_graphs(
-    graph: Mapping[Any, Any],
-    keys: Iterable[Hashable],
-    recipes: Mapping[Hashable, Mapping[Hashable, Any]],
-) -> dict[Hashable, Any] | None:
+    graph: Mapping[Key, Any], keys: Iterable[Key], recipes: Mapping[Key, Mapping[Key, Any]]
+) -> dict[Key, Any] | None:
     """Build a task graph that computes ``keys`` without using any data persisted on the cluster.
 
     ``graph`` holds the tasks known to the client. ``recipes`` maps the key of each persisted input
     to the graph that computed it, as fetched from the scheduler. Returns None if a required task is
     in neither mapping, or if only the scheduler can run it.
     """
-    joined: dict[Hashable, Any] = {}
+    joined: dict[Key, Any] = {}
     pending = list(keys)
     while pending:
         key = pending.pop()

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
+from dask.typing import Key
 from distributed import Client
 
 from dask_dml._compat.distributed import (
@@ -66,7 +67,7 @@ class FaultReport:
 
     event: FaultEvent
     # Keys of this package's tasks that were assigned to the lost worker, in execution order.
-    processing: tuple[Any, ...] = ()
+    processing: tuple[Key, ...] = ()
     # Whether a task in `processing` may have killed the worker, since no other cause is known.
     blamed: bool = False
     threads: int = 1  # how many tasks in `processing` may have been running concurrently
@@ -191,7 +192,7 @@ class MonitorClient:
             return None
         return Shortage(*reply) if reply else None
 
-    def recipe(self, keys: Iterable[Hashable]) -> dict[Any, Mapping[Any, Any]]:
+    def recipe(self, keys: Iterable[Hashable]) -> dict[Key, Mapping[Key, object]]:
         """Fetch from the scheduler the task graphs that recompute the given keys.
 
         Each graph contains the key's task and all its ancestors. Keys that depend on scattered data
@@ -199,7 +200,7 @@ class MonitorClient:
         """
         if not self.is_watching:
             return {}
-        recipes: dict[Any, Mapping[Any, Any]] = loads(self.call("dml_recipe", keys=list(keys)))
+        recipes: dict[Key, Mapping[Key, object]] = loads(self.call("dml_recipe", keys=list(keys)))
         return recipes
 
     def keep(self, keys: Iterable[Hashable], n_replicas: int) -> None:
