@@ -5,15 +5,38 @@ handles in-memory data. For a Dask DataFrame, a Dask array, files or a dataset, 
 class is fitted on a `SurrogateSample`: a small DataFrame with the same column statistics as the
 full data. Each partition is then transformed when it is computed.
 
-To add a transformer:
+To add a transformer (`MinMaxScaler` is a short example):
 
-1. Put it in `_scalers.py`, `_encoders.py` or `_nonlinear.py`, whichever fits. Derive it from
-   `NumberTransformer` if it accepts only numbers. `MinMaxScaler` is a short example.
-2. Override `_fit_surrogate` to choose what it learns from: the distinct values, the moments or a
-   random sample of rows (then set `_needs_quantiles`). Override `_sources` unless it maps each
-   column to one output column. If it does, list its `_column_attributes`, so that wide arrays keep
-   their column chunks.
-3. Export it in `__init__.pyi`, list it in `docs/api.md`, and test it in `tests/preprocessing`.
+1. Write ``class Name(NumberTransformer, sklearn.preprocessing.Name)`` in `_scalers.py` or
+   `_nonlinear.py`, with a docstring that has an example. An encoder of categories derives from
+   `BaseEncoder` in `_encoders.py` instead, and anything else from `LazyTransformer`. Do not define
+   ``fit`` or ``transform`` in this class. If scikit-learn has no such transformer, write an
+   ordinary one for data in memory, with ``get_feature_names_out``, and make it the second base.
+2. Override `_fit_surrogate`, since by default the fit gets only the range of each column right.
+   Call ``self._fit_matrix(rows)``, which runs scikit-learn's ``fit``, and then correct what depends
+   on how often values occur, such as ``n_samples_seen_ = X.n_rows``.
+
+   - Minimum and maximum: fit on ``X.counted``.
+   - Mean and variance: fit on ``X.counted``, and take them from ``X.moments()``.
+   - Quantiles: set ``_needs_quantiles = True``, and fit on ``X.sampled_rows``.
+   - Distinct values: set ``_needs_counts = True``, and fit on ``X.counted``. ``X.totals(j)`` has
+     their counts.
+
+3. Say how the output depends on the input. The default is that output column j is a function of
+   input column j alone. If that is not so, set ``_sources = None``, or the next step of a pipeline
+   may be fitted to wrong statistics. If it is, list the `_column_attributes`, so that wide arrays
+   keep their column chunks; and if the function only shifts and scales, override `_is_affine`,
+   which saves the next step a pass. Override `_empty_output` unless the output is dense floats.
+4. If the class inherits ``partial_fit``, wrap it with `_wrap_partial_fit`, and derive from
+   `_Scaler`, as the scalers do.
+5. Export it in `__init__.pyi`, which also lets `save` store it. List it in `docs/api.md`,
+   `docs/tables.md` and `CHANGELOG.md`.
+6. Add it above ``fit_transform`` in `tests/support/entry_points.py`, which gives it the shared
+   tests of faults, federated data and foreign arrays, and to ``FEATURES`` in
+   `tests/fuzzing/programs/catalog.py`. Compare it with scikit-learn in `tests/preprocessing`.
+
+Two features are optional. `export` needs a translation in `_export/transformers.py`, and a search
+shares the output between candidates only for the classes in `model_selection/_shared_work.py`.
 """
 
 from __future__ import annotations
