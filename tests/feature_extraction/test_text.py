@@ -208,7 +208,7 @@ def test_documents_may_be_lists_of_tokens():
 
 
 @pytest.mark.parametrize("kind", [CountVectorizer, HashingVectorizer, TfidfVectorizer])
-def test_values_that_are_no_text_are_named(kind):
+def test_non_text_values_are_named(kind):
     with pytest.raises(DataError, match=r"X has 3\.5 in row 1, a float, where text is needed"):
         kind().fit(["tea", 3.5])
     with pytest.raises(DataError, match=r"X has 3\.5 in row 1, a float, where text is needed"):

@@ -43,7 +43,7 @@ def test_columns_and_categories_can_be_given():
 
 
 @pytest.mark.parametrize("drop_first", [False, True])
-def test_indicators_are_made_and_undone(drop_first):
+def test_dummy_encoding_round_trips(drop_first):
     known = EXPECTED.dropna() if drop_first else EXPECTED
     encoder = DummyEncoder(drop_first=drop_first)
     found = encoder.fit_transform(dd.from_pandas(known, npartitions=3))
@@ -53,7 +53,7 @@ def test_indicators_are_made_and_undone(drop_first):
     pd.testing.assert_frame_equal(encoder.inverse_transform(found).compute(), known)
 
 
-def test_a_new_category_has_no_indicator(tmp_path):
+def test_an_unseen_category_has_no_dummy_column(tmp_path):
     encoder = make_pipeline(Categorizer(), DummyEncoder()).fit(VISITS[["country"]])
     dml.save(encoder, tmp_path / "model.zarr")
     encoder = dml.load_model(tmp_path / "model.zarr").set_output(transform="pandas")
@@ -68,7 +68,7 @@ def test_polars_frames_stay_polars_frames():
     assert {*found.columns} == {"items", "country_DE", "country_NL"}
 
 
-def test_what_has_no_categories_is_refused_with_the_remedy():
+def test_non_categorical_input_is_refused_with_the_remedy():
     with pytest.raises(TypeError, match=r"takes a DataFrame .* got ndarray"):
         Categorizer().fit(np.ones((2, 2)))
     with pytest.raises(DataError, match=r"'country' must be categorical.*Categorizer\(\)"):
@@ -83,7 +83,7 @@ def test_what_has_no_categories_is_refused_with_the_remedy():
         DummyEncoder().fit(EXPECTED).transform(EXPECTED[["country"]])
 
 
-def test_columns_may_be_numbered_and_indicators_in_another_order():
+def test_columns_may_be_numbered_and_dummies_in_another_order():
     table = pd.DataFrame({0: ["a", "b", "c"], 1: ["x", "x", "y"]})
     coded = Categorizer().fit_transform(table)
     encoder = DummyEncoder().fit(coded)

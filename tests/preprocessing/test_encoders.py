@@ -53,7 +53,7 @@ def test_frames_are_encoded_as_by_scikit_learn(name, arguments):
 
 
 @pytest.mark.slow
-def test_indicators_are_codes_between_an_encoder_and_a_model():
+def test_one_hot_features_reach_a_model_as_codes():
     y = (VISITS["country"] == "NL").astype(int)
     y[::10] = 1 - y[::10]
     encoder = OneHotEncoder()
@@ -71,7 +71,7 @@ def test_indicators_are_codes_between_an_encoder_and_a_model():
 
 
 @pytest.mark.slow
-def test_unknown_levels_follow_handle_unknown():
+def test_unknown_categories_follow_handle_unknown():
     frame, _ = count_reads(LEVELS[["country"]])
     new = dd.from_pandas(pd.DataFrame({"country": ["NL", "FR"]}), npartitions=2)
     with pytest.raises(ValueError, match=r"unknown categories \['FR'\] in column 0"):
@@ -118,7 +118,7 @@ def test_ids_are_refused_with_the_remedy():
     assert grouped.compute().sum() == 120_000
 
 
-def test_indicators_are_scaled_only_if_they_are_an_array():
+def test_one_hot_features_are_scaled_only_if_they_are_dense():
     frame, reads = count_reads(LEVELS[["country"]])
     with pytest.raises(IncompatibleError, match="StandardScaler follows a step that outputs categ"):
         make_pipeline(OneHotEncoder(), StandardScaler()).fit(frame)
@@ -143,7 +143,7 @@ def test_an_encoder_passes_scikit_learns_checks(estimator, check):
 
 @pytest.mark.slow
 @parametrize_with_checks([OrdinalEncoder()])
-def test_the_other_one_passes_them_too(estimator, check):
+def test_the_remaining_transformers_pass_scikit_learns_checks(estimator, check):
     check(estimator)
 
 

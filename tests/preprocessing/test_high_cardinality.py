@@ -45,7 +45,7 @@ def make_model(for_trees):
 @pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("spelling", [*SPELLINGS])
-def test_customers_who_return_are_used_and_saved(spelling, for_trees, tmp_path):
+def test_repeated_ids_are_target_encoded_and_saved(spelling, for_trees, tmp_path):
     X, y = make_orders(spelling)
     model = make_model(for_trees).fit(X[:5000], y[:5000])
     assert model.score(X[5000:], y[5000:]) > 0.85

@@ -45,7 +45,7 @@ def model(trips, late):
     return pipeline.fit(trips[0], late)
 
 
-def test_they_predict_what_single_slopes_cannot(trips, late, model):
+def test_bins_and_interactions_predict_what_linear_terms_cannot(trips, late, model):
     X = trips[0]
     half = N // 2
     losses = []
@@ -69,7 +69,7 @@ def test_only_columns_that_act_together_become_pairs(model):
     assert coef[coef.index.str.startswith("carrier=BB & left: hour>=")].max() < -0.5
 
 
-def test_names_say_which_rows_a_range_has(trips, model):
+def test_feature_names_state_the_range_of_each_bin(trips, model):
     X = trips[0]
     names = model[0].get_feature_names_out().tolist()
     features = pd.DataFrame(np.asarray(model[0].transform(X)), columns=names)
@@ -125,7 +125,7 @@ def test_noise_makes_no_pairs():
     assert (described["became"] == "pair").sum() <= 1
 
 
-def test_rows_of_a_day_do_not_feign_pairs():
+def test_correlated_rows_of_a_day_give_no_spurious_interactions():
     """Each day has a level of its own, which columns of the day, such as the weather, give away."""
     rng = np.random.default_rng(0)
     day = rng.permutation(np.repeat(np.arange(100), 40))

@@ -81,7 +81,7 @@ def test_a_function_is_applied_block_by_block():
         made.transform(da.full((4, 2), np.nan)).compute()
 
 
-def test_what_follows_learns_from_the_result():
+def test_the_next_step_is_fitted_on_the_transformed_data():
     frame, reads = count_reads(NUMBERS)
     found = make_pipeline(PolynomialFeatures(), MinMaxScaler()).fit_transform(frame)
     assert len(reads) == 4
@@ -130,7 +130,7 @@ def test_a_transformer_passes_scikit_learns_checks(estimator, check):
 
 @pytest.mark.slow
 @parametrize_with_checks([QuantileTransformer(n_quantiles=10)])
-def test_the_other_one_passes_them_too(estimator, check):
+def test_the_remaining_transformers_pass_scikit_learns_checks(estimator, check):
     check(estimator)
 
 

@@ -83,7 +83,7 @@ def test_a_pipeline_reads_the_data_once_to_learn():
     np.testing.assert_allclose(found.compute(), theirs.fit_transform(NUMBERS), atol=1e-8)
 
 
-def test_steps_of_others_in_between_are_followed_by_another_reading():
+def test_a_third_party_step_in_between_costs_another_pass():
     logarithm = sklearn.preprocessing.FunctionTransformer(np.log)
     frame, reads = count_reads(VISITS[["amount"]])
     found = make_pipeline(MinMaxScaler((1, 2)), logarithm, StandardScaler()).fit_transform(frame)
@@ -101,7 +101,7 @@ def test_datasets_bring_their_target(tmp_path):
     assert model.score(VISITS[["amount", "items"]], y) == model.score(dataset)
 
 
-def test_data_stay_with_their_owners(tmp_path):
+def test_federated_data_stay_with_their_parties(tmp_path):
     stores = [tmp_path / name for name in ("north.zarr", "south.zarr")]
     for store in stores:
         dml.write_dataset(store, VISITS[["amount"]], VISITS["items"])
@@ -128,7 +128,7 @@ def test_pipelines_are_saved_and_searched(tmp_path):
     )
 
 
-def test_what_is_no_number_is_refused_before_reading():
+def test_non_numeric_columns_are_refused_before_reading():
     frame, reads = count_reads(VISITS)
     with pytest.raises(DataError, match=r"'country' \(text\)"):
         StandardScaler().fit(frame)
@@ -154,7 +154,7 @@ def test_a_scaler_passes_scikit_learns_checks(estimator, check):
 
 @pytest.mark.slow
 @parametrize_with_checks([MinMaxScaler(), RobustScaler()])
-def test_others_of_the_same_kind_pass_them_too(estimator, check):
+def test_min_max_and_robust_scalers_pass_scikit_learns_checks(estimator, check):
     check(estimator)
 
 

@@ -59,7 +59,7 @@ def model(orders):
     return make_pipeline(TableVectorizer(), LogisticRegression()).fit(*orders)
 
 
-def test_each_column_becomes_what_it_is(model):
+def test_each_column_gets_the_encoding_of_its_type(model):
     found = model[0].describe()
     assert found["became"].to_dict() == {
         "order_id": "left out",
@@ -79,7 +79,7 @@ def test_each_column_becomes_what_it_is(model):
     assert found["features"].sum() == len(model[0].get_feature_names_out())
 
 
-def test_names_speak_of_columns_and_levels(model):
+def test_feature_names_contain_the_column_and_the_category(model):
     names = model[0].get_feature_names_out().tolist()
     for name in (
         "amount", "amount: logarithm", "is_gift", "country=NL", "country=missing", "merchant=m1",
@@ -101,7 +101,7 @@ def test_the_model_is_that_of_scikit_learns_transformers():
     np.testing.assert_allclose(mine.predict_proba(table), theirs.predict_proba(table), atol=1e-5)
 
 
-def test_later_tables_may_have_other_columns_orders_and_levels(orders, model):
+def test_later_tables_may_have_other_columns_orders_and_categories(orders, model):
     X = orders[0].iloc[:50]
     expected = model.predict_proba(X)
     other = X[X.columns[::-1]].drop(columns=["currency", "order_id"]).assign(more=1)
@@ -129,7 +129,7 @@ def test_a_row_has_the_same_prediction_alone_and_as_a_dict(orders, model):
         np.testing.assert_array_equal(model.predict_proba(X.iloc[row].to_dict()), expected[[row]])
 
 
-def test_the_result_has_codes_and_no_indicators(orders):
+def test_the_result_stores_one_hot_features_as_codes(orders):
     X, _ = orders
     vectorizer = TableVectorizer()
     block = vectorizer.fit_transform(X)
@@ -404,7 +404,7 @@ def test_free_text_can_become_hashed_words():
     assert hashed[0].describe().loc["text", "became"] == "words"
 
 
-def test_levels_named_like_the_encoders_own_belong_to_these():
+def test_categories_named_other_or_missing_join_the_built_in_ones():
     table = pd.DataFrame({"c": ["other", "missing", None, "a", "b", "rare"] * 10 + ["x", "y"]})
     found = TableVectorizer(min_frequency=5).fit(table)
     names = found.get_feature_names_out().tolist()
@@ -469,7 +469,7 @@ def test_scikit_learns_estimators_and_searches_take_it(orders):
     assert search.best_score_ > 0.6
 
 
-def test_a_summary_speaks_of_columns_and_levels(orders):
+def test_a_model_summary_names_columns_and_categories(orders):
     X, _ = orders
     model = make_pipeline(TableVectorizer(), LinearRegression()).fit(
         X[["country", "items"]], X["amount"]
@@ -487,7 +487,7 @@ def test_a_saved_pipeline_takes_raw_rows(orders, model, tmp_path):
     assert [name for name, _ in loaded.steps] == [name for name, _ in model.steps]
 
 
-def test_steps_of_others_are_not_saved(tmp_path):
+def test_third_party_steps_are_not_saved(tmp_path):
     foreign = make_pipeline(StandardScaler(), LogisticRegression()).fit([[0.0], [1.0]], [0, 1])
     with pytest.raises(IncompatibleError, match="StandardScaler"):
         dml.save(foreign, tmp_path / "model.zarr")

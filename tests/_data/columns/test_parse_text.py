@@ -50,7 +50,7 @@ def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
         [],
     ],
 )
-def test_other_text_is_no_column_of_numbers(texts):
+def test_other_text_is_not_taken_for_numbers(texts):
     assert infer_number_format(summarize_text(pa.array(texts, pa.string()))) is None
 
 
@@ -81,7 +81,7 @@ def test_a_given_decimal_mark_is_the_only_one():
     assert infer_number_format(thousands, decimals=".") == NumberFormat(".")
 
 
-def test_a_share_of_the_values_may_be_no_numbers():
+def test_a_fraction_of_the_values_may_be_non_numeric():
     summary = summarize_text(pa.array(["unknown", *(f"{i}.5" for i in range(99))]))
     assert infer_number_format(summary) is None
     assert infer_number_format(summary, min_fraction=0.95) == NumberFormat(".")
@@ -89,7 +89,7 @@ def test_a_share_of_the_values_may_be_no_numbers():
 
 @pytest.mark.slow
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
-def test_every_number_of_python_is_read_to_the_same_bits(values):
+def test_every_python_float_is_parsed_exactly(values):
     column = pa.array([repr(value) for value in values])
     assert infer_number_format(summarize_text(column)) is not None
     np.testing.assert_array_equal(parse_numbers(column, NumberFormat()), values)
@@ -98,7 +98,7 @@ def test_every_number_of_python_is_read_to_the_same_bits(values):
 @given(
     st.lists(st.sampled_from(["1,5", "1.234,5", "x", "NA", "7", "03/04/2024"])), st.integers(0, 9)
 )
-def test_parts_of_a_column_tell_what_all_of_it_tells(texts, cut):
+def test_text_summaries_of_parts_add_up_to_that_of_the_column(texts, cut):
     column = pa.array(texts, pa.string())
     whole = summarize_text(column)
     merged = summarize_text(column[:cut]) + summarize_text(column[cut:])

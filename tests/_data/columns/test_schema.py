@@ -176,7 +176,7 @@ def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees
 
 
 @pytest.mark.parametrize("on_mismatch", ["warn", "raise"])
-def test_what_is_normal_is_no_mismatch(plans, on_mismatch):
+def test_ordinary_batches_are_not_reported_as_mismatches(plans, on_mismatch):
     fitted = TableVectorizer(on_mismatch=on_mismatch).fit(plans)
     odd = plans.assign(plan="new", age=np.nan)
     features(fitted, odd.iloc[0].to_dict())

@@ -62,7 +62,7 @@ def test_partitions_add_up_to_the_table(cuts):
     np.testing.assert_array_equal(np.sort(merged.sampled("x")), table["x"])
 
 
-def test_a_summary_has_the_figures_of_pandas(table):
+def test_a_summary_has_the_statistics_of_pandas(table):
     found = summarize_frame(table).columns
     number, level, time = (found[name] for name in table.columns)
     assert number.n_missing == table["number"].isna().sum()
@@ -107,7 +107,7 @@ def test_numbers_in_text_have_the_moments_of_the_sample(monkeypatch):
     assert found.deviation == pytest.approx(3.0, rel=0.05)
 
 
-def test_only_the_most_frequent_levels_are_counted(monkeypatch):
+def test_only_the_most_frequent_categories_are_counted(monkeypatch):
     monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 3)
     names = pd.Series(["a"] * 9 + ["b"] * 8 + ["c"] * 7 + [f"x{i}" for i in range(5)])
     part = summarize_frame(names.to_frame("n"), counted=["n"])

@@ -59,7 +59,7 @@ def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, rep
 
 @pytest.mark.slow
 @given(values=st.lists(st.sampled_from(["a", "b", "c", None]), min_size=2, max_size=50))
-def test_levels_have_their_counts(values):
+def test_categories_have_their_counts(values):
     found = surrogate_of(pd.Series(values, dtype=object))
     expected = pd.Series(values).value_counts(dropna=False)
     totals = found.totals(0)
