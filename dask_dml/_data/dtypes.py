@@ -521,10 +521,25 @@ def category_name(value: object) -> str:
     return str(value)
 
 
+def list_float32_aliases(
+    categories: NDArray[np.float64],
+) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
+    """Return the values that fractional categories take in float32, and the index of each category.
+
+    A value that is a category itself is no alias. Of categories that round alike, the first wins.
+    """
+    fractional = np.flatnonzero(np.floor(categories) < categories)
+    rounded = categories[fractional].astype(np.float32).astype(np.float64)
+    aliases, firsts = np.unique(rounded, return_index=True)
+    is_new = ~np.isin(aliases, categories)
+    return aliases[is_new], fractional[firsts[is_new]]
+
+
 def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
-    """Also list each fractional category rounded to float32, so that float32 input matches it."""
-    rounded = {float(np.float32(x)): code for x, code in codes.items() if x % 1.0}
-    return rounded | codes
+    """Add the `list_float32_aliases` of the categories, so that float32 input matches them."""
+    aliases, indices = list_float32_aliases(np.array(list(codes), np.float64))
+    alias_codes = np.array(list(codes.values()))[indices]
+    return dict(zip(aliases.tolist(), alias_codes.tolist(), strict=True)) | codes
 
 
 def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[Any]:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.columns.category_keys import ABSENT, hash_names
 from dask_dml._data.distinct_values import CodeLookup, Values, are_numbers, pack_values
-from dask_dml._data.dtypes import read_categories
+from dask_dml._data.dtypes import list_float32_aliases, read_categories
 
 
 class CategoryLookup:
@@ -45,21 +45,17 @@ class CategoryLookup:
 
 
 def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
-    """Replace each unknown value that is a fractional category in float32 by that category.
+    """Replace each value that is a category rounded to float32 by the category itself.
 
     A pass over Dask data counts both under one name; see `category_name`.
     """
     if categories.dtype != np.float64 or values.dtype.kind not in "fO":
         return values
-    fractions = categories[np.floor(categories) < categories]
-    if not len(fractions):
+    aliases, indices = list_float32_aliases(categories)
+    if not len(aliases):
         return values
-    by_rounded = pd.Series(fractions, fractions.astype(np.float32).astype(np.float64))
-    by_rounded = by_rounded[~(by_rounded.index.isin(categories) | by_rounded.index.duplicated())]
-    if by_rounded.empty:
-        return values
-    positions = by_rounded.index.get_indexer(pd.Index(values))
-    return np.where(positions < 0, values, by_rounded.to_numpy()[positions])
+    positions = pd.Index(aliases).get_indexer(pd.Index(values))
+    return np.where(positions < 0, values, categories[indices[positions]])
 
 
 def _pack(values: NDArray[Any]) -> Values:

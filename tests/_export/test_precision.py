@@ -17,7 +17,7 @@ from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingRegressor
 from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer
-from dask_dml.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
+from dask_dml.preprocessing import MinMaxScaler, OrdinalEncoder, RobustScaler, StandardScaler
 
 # Models are fitted on the even rows, so that the odd ones lie on their thresholds.
 TABLE = pd.DataFrame({"depth": np.float32(np.arange(400) / 10 + 0.3), "floor": 1})
@@ -68,3 +68,9 @@ def test_float32_that_no_step_has_recorded_is_refused(tmp_path):
     model.fit(TABLE[::2].astype("float32"), Y)
     with pytest.raises(IncompatibleError, match=r"scaled in float32.*dask_dml\.preprocessing"):
         dml.export(model, tmp_path / "model.onnx")
+
+
+def test_categories_that_round_to_the_same_float32_are_matched_as_in_python(tmp_path):
+    table = pd.DataFrame({"rate": [0.3, 0.1 + 0.2] * 100})
+    model = make_pipeline(OrdinalEncoder(), clone(TREES)).fit(table, Y)
+    assert_same_branches(model, table.astype("float32"), tmp_path)
