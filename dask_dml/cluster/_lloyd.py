@@ -43,7 +43,7 @@ def choose_origin(centers: Array) -> Array:
     return np.array(np.partition(centers, middle, axis=0)[middle], np.float64)
 
 
-def dense(rows: BlockMatrix) -> Array:
+def dense(rows: object) -> Array:
     """Convert a small dense or sparse matrix to a dense float64 array."""
     return np.asarray(as_dense(rows), np.float64)
 

@@ -285,6 +285,7 @@ class BaseForest(TreeEstimator):
                 UserWarning,
             )
         if callable(self.oob_score):
+            assert isinstance(training.source, ArraySource | DaskSource)
             y, predicted = compute(training.source.y, predictions)
             has_votes = ~np.isnan(predicted.reshape(len(y), -1)[:, 0])
             if is_classifier(self):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._matrix.operations import BlockMatrix, Csr
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
@@ -94,7 +94,7 @@ class Trees:
         stop_node, stop_word = self._locate(stop)
         nodes = slice(first_node, stop_node)
         return type(self)(
-            roots=self.roots[first:stop] - [first_node, 0],
+            roots=self.roots[first:stop] - np.array([first_node, 0], np.int64),
             columns=self.columns[nodes],
             children=self.children[nodes] - first_node,
             rules=self.rules[nodes] - first_word,
@@ -169,7 +169,9 @@ class Trees:
         require(np.array_equal(self.rules, expected), "rules")
         check_arrays(np.uint64, (starts[-1] + lengths[-1],), words=self.words)
 
-    def add_predictions(self, bins: BlockMatrix, layout: BinLayout, raw_predictions: Array) -> None:
+    def add_predictions(
+        self, bins: NDArray[np.uint8] | Csr, layout: BinLayout, raw_predictions: Array
+    ) -> None:
         """Add each tree's leaf values for the binned samples to ``raw_predictions`` (K, n)."""
         from dask_dml.ensemble._kernels.predictions import add_predictions
 

@@ -172,6 +172,7 @@ class ALS(RunParameters, Estimator):
         self.item_ids_ = ids.items
         assert state.solved is not None
         self.user_factors_, self.user_biases_ = _split_biases(state.solved, n_factors)
+        assert state.items is not None
         self.item_factors_, self.item_biases_ = _split_biases(state.items, n_factors)
         self.mean_ = objective.mean
         self.regularization_ = objective.regularization
@@ -367,7 +368,7 @@ class ALS(RunParameters, Estimator):
         y = da.concatenate([da.arange(part, n_rows, n_parts, chunks=-1) for part in range(n_parts)])
         # Every chunk depends on the whole table, so it is computed once and kept.
         client = self._runtime()._client()
-        scheduler = client
+        scheduler: object = client
         if client in (None, "local"):
             scheduler = None if is_dask_frame(frame) else "threads"
         X, y = dask.persist(X, y, scheduler=scheduler, optimize_graph=False)

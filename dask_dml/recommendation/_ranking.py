@@ -32,8 +32,8 @@ def check_k(k: object) -> int:
 
 
 def find_best(
-    queries: NDArray[np.float32],
-    items: NDArray[np.float32],
+    queries: NDArray[np.floating[Any]],
+    items: NDArray[np.floating[Any]],
     excluded: csr_array,
     k: int,
     allowed: NDArray[np.intp] | None = None,

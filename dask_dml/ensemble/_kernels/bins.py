@@ -129,7 +129,7 @@ def map_stored_values_to_bins(
         while step > 0:
             n_below = _descend(thresholds, n_below, step, value)
             step = step >> np.uint64(1)
-        is_known = not np.isnan(value)
+        is_known: bool | np.bool_ = not np.isnan(value)
         if is_category[c]:
             is_known = n_below < len(thresholds) and thresholds[n_below] == value
         bins[i] = np.int64(n_below) + 1 if is_known else 0
