@@ -170,7 +170,6 @@ class ALS(RunParameters, Estimator):
         self.__dict__.pop("_user_cache", None)  # It would keep the previous factors in memory.
         self.user_ids_ = ids.users
         self.item_ids_ = ids.items
-        assert state.solved is not None
         self.user_factors_, self.user_biases_ = _split_biases(state.solved, n_factors)
         assert state.items is not None
         self.item_factors_, self.item_biases_ = _split_biases(state.items, n_factors)
