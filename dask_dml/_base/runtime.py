@@ -201,7 +201,8 @@ class Runtime:
         self._secede_if_waiting(source)
         if self.groups is not None:
             cluster = _cluster(client)
-            require_synchronous(cluster)
+            if cluster is not None:
+                require_synchronous(cluster)
             check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
         if client is None or client == "local":
             return LocalExecutor(source, cache=cache)

@@ -415,3 +415,9 @@ def test_the_repr_of_a_runtime_shows_what_differs_from_the_default():
     given = {"client": "local", "consistency": "async", "faults": dml.FaultPolicy(retries=5)}
     assert repr(dml.Runtime(**given)).startswith("Runtime(client='local', faults=FaultPolicy(")
     assert "topology" not in repr(dml.Runtime(**given))
+
+
+def test_groups_of_workers_are_refused_without_a_cluster():
+    runtime = dml.Runtime(client="local", topology="hybrid", groups=[["tcp://nowhere:1"]])
+    with pytest.raises(ValueError, match="does not exist; the workers are threads of this process"):
+        LogisticRegression(runtime=runtime).fit([[0.0], [1.0]], [0, 1])
