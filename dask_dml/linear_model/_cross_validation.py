@@ -164,7 +164,7 @@ class JointlySolved(CrossValidated):
         """Return a target's refitted model, which has converged only if the folds' models have."""
         problem = solver.problems[grid_state.best]
         if isinstance(refit, Minimization):
-            solution = Solution(problem, refit_state, passes, *refit.last_hessian)
+            solution = refit.build_solution(problem, refit_state, passes)
             is_certified = refit_state.gap <= self.tol  # False for NaN
             if not is_certified:
                 run.executor.derive(solver.encoder)

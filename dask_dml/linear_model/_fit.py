@@ -160,7 +160,7 @@ def solve_sample(
             max_iter=_MAX_ITER,
             tol=tol,
         )
-        outcome = minimize(
+        solution = minimize(
             problem,
             newton,
             first=start,
@@ -170,7 +170,7 @@ def solve_sample(
             listeners=(),
             passes=0.0,
         )
-    return outcome.state.point, 1.0 + outcome.passes * sample.fraction
+    return solution.state.point, 1.0 + solution.passes * sample.fraction
 
 
 def solve(
@@ -199,21 +199,29 @@ def solve(
 
     with sample_context as sample:
         wrapped = _wrap_executor(run, problem, start, summary=summary, sample=sample)
-        kept_fraction = 0.0 if sample is None else sample.fraction
+        local_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
         if not plan.is_synchronous:
             from dask_dml.linear_model._asynchronous.minimize import minimize_asynchronously
 
             problem.check_hessian_fits(problem.n_coordinates)
             spec = run.describe(plan.name, loss, _REQUESTED)
-            outcome = minimize_asynchronously(
-                plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
+            solution = minimize_asynchronously(
+                plan,
+                problem,
+                start,
+                executor=wrapped,
+                run=spec,
+                summary=summary,
+                listeners=run.callbacks,
+                passes=passes,
+                local_fraction=local_fraction,
             )
-            return recheck_certificate(executor, outcome, run.tol)
+            return recheck_certificate(executor, solution, run.tol)
         choice, setup_passes = _choose(
-            method, problem, run, summary=summary.total, local_fraction=kept_fraction
+            method, problem, run, summary=summary.total, local_fraction=local_fraction
         )
-        outcome = minimize(
+        solution = minimize(
             problem,
             choice.optimizer,
             first=start,
@@ -226,11 +234,11 @@ def solve(
         )
 
     if not problem.has_affordable_hessian:
-        outcome = certify_perfect_fit(executor, outcome, run.tol)
+        solution = certify_perfect_fit(executor, solution, run.tol)
     if _has_whole_rows(run):
-        outcome = recheck_certificate(executor, outcome, run.tol)
-        outcome = with_likelihood(executor, outcome)
-    return outcome
+        solution = recheck_certificate(executor, solution, run.tol)
+        solution = with_likelihood(executor, solution)
+    return solution
 
 
 def _has_whole_rows(run: Run) -> bool:

@@ -53,9 +53,8 @@ class Minimization(Solver[MinimizationState]):
 
     ``steps`` are applied to every block before the first query.
 
-    The attribute ``last_hessian`` holds the last point at which the full Hessian was computed, and
-    the evaluation there. The checks after the fit reuse it. It is kept outside the checkpointed
-    state because the Hessian is too large.
+    The checks after the fit reuse the last full Hessian; see `build_solution`. It is kept outside
+    the checkpointed state because it is too large.
     """
 
     def __init__(
@@ -67,7 +66,8 @@ class Minimization(Solver[MinimizationState]):
     ) -> None:
         self.problem = problem
         self.optimizer = optimizer
-        self.last_hessian: tuple[Array, Evaluation] | tuple[()] = ()
+        self._hessian_point: Array | None = None
+        self._hessian_evaluation: Evaluation | None = None
         self._first = first
         self._steps = steps
 
@@ -87,7 +87,8 @@ class Minimization(Solver[MinimizationState]):
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
         if spec.is_whole_hessian:
-            self.last_hessian = spec.point, evaluation
+            self._hessian_point = spec.point
+            self._hessian_evaluation = evaluation
         after = self.optimizer.tell(state.optimizer, evaluation)
         return MinimizationState(
             value=after.value if after.reason else evaluation.value,
@@ -96,6 +97,16 @@ class Minimization(Solver[MinimizationState]):
             reason=after.reason,
             optimizer=after,
             last=Evaluated(spec.point, evaluation.gradient, evaluation.value, spec.fraction),
+        )
+
+    def build_solution(self, problem: Problem, state: OptimizerState, passes: float) -> Solution:
+        """Return the result of the fit, with the last full Hessian if one was computed."""
+        return Solution(
+            problem,
+            state,
+            passes,
+            evaluated=self._hessian_point,
+            evaluation=self._hessian_evaluation,
         )
 
     def recall(self, state: MinimizationState) -> Query[Any] | None:
@@ -160,7 +171,7 @@ def minimize(
     state, passes = run_solver(
         solver, executor, spec, summary, callbacks=listeners, passes=passes, checkpoints=keeper
     )
-    return Solution(problem, state.optimizer, passes, *solver.last_hessian)
+    return solver.build_solution(problem, state.optimizer, passes)
 
 
 def _check_overflow(evaluation: Evaluation, is_first: bool) -> None:
