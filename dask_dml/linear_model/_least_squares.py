@@ -378,7 +378,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         joint = state.joint
         model = solver.whole[state.best]
         value_before_step = float(joint.value[model])
-        gap = float(joint.left[model])
+        gap = float(joint.gap[model])
         value = value_before_step - float(joint.decrease[model])
         reason = check_convergence(gap, self.tol)
         if not reason or is_unresolved(value, value_before_step):

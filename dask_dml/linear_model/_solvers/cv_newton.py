@@ -67,7 +67,7 @@ class _ModelStep(NamedTuple):
     step: float
     value: float
     decrease: float
-    left: float
+    gap: float
     is_settled: bool
 
 
@@ -92,7 +92,7 @@ class JointState:
     decrease: Array  # how much each model's next step is predicted to lower its objective
     # Each model's estimated relative optimality gap after its next step. It is nan if the step is
     # too long for a reliable estimate.
-    left: Array
+    gap: Array
     is_settled: NDArray[np.bool_]  # whether the model has converged up to rounding
     # True for a model that did not improve at any of the points evaluated for other models. The
     # next round must then evaluate this model's own `trial` point.
@@ -112,7 +112,7 @@ class JointState:
 
     def reject_step(self, number: int) -> None:
         """Record, in place, that model `number` is no better at its own trial point."""
-        was_reliable = np.isfinite(self.left[number])
+        was_reliable = np.isfinite(self.gap[number])
         if was_reliable:
             # So short a step can fail only through rounding errors.
             self.is_settled[number] = True
@@ -130,11 +130,11 @@ class JointState:
 
     def get_unsolved_mask(self, tol: float, max_iter: float = np.inf) -> NDArray[np.bool_]:
         """Return a mask of the models that need another round, given `tol` and `max_iter`."""
-        models = zip(self.left, self.n_iter, self.is_settled, strict=True)
+        models = zip(self.gap, self.n_iter, self.is_settled, strict=True)
         # `n_iter` counts the starting point as a step, so subtract 1.
         reasons = [
-            check_convergence(left, tol, n_iter - 1, max_iter, is_exact=is_settled)
-            for left, n_iter, is_settled in models
+            check_convergence(gap, tol, n_iter - 1, max_iter, is_exact=is_settled)
+            for gap, n_iter, is_settled in models
         ]
         return np.array([not reason for reason in reasons])
 
@@ -225,7 +225,7 @@ class JointNewton(Solver[GridState]):
             step=np.ones(n_models),
             value=np.full(n_models, np.inf),
             decrease=np.zeros(n_models),
-            left=np.full(n_models, np.nan),
+            gap=np.full(n_models, np.nan),
             is_settled=np.zeros(n_models, dtype=bool),
             is_alone=np.zeros(n_models, dtype=bool),
             gram=np.zeros((theta.size, theta.size)),
@@ -311,7 +311,7 @@ class JointNewton(Solver[GridState]):
                     scale=scale,
                 )
                 # Near the optimum, the gap after a step is a better guide than the objective.
-                if step.value < state.value[number] or step.left < state.left[number]:
+                if step.value < state.value[number] or step.gap < state.gap[number]:
                     moved.update_model(number, thetas[best], step)
                     continue
             was_trial_evaluated = (points == trial[number]).all(axis=(1, 2)).any()
@@ -381,14 +381,14 @@ class JointNewton(Solver[GridState]):
             step=1.0,
             value=value,
             decrease=minimum.decrease,
-            left=np.nan,
+            gap=np.nan,
             is_settled=is_negligible(value, minimum.decrease),
         )
         if minimum.decrease > value:
             # The objective is never negative, so a step that predicts a negative value is too long.
             return step._replace(step=value / minimum.decrease, decrease=0.0)
         gap = self._estimate_gap(minimum, sums, problem.multiplier, fraction)
-        return step._replace(left=relative_gap(value, minimum.decrease, gap))
+        return step._replace(gap=relative_gap(value, minimum.decrease, gap))
 
     def _estimate_gap(
         self, minimum: _QuadraticMinimum, sums: Statistics, multiplier: float, fraction: float

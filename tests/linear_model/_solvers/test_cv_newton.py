@@ -94,7 +94,7 @@ def test_every_model_is_within_its_gap(name, tol, penalties):
     solved = np.flatnonzero(~state.get_unsolved_mask(tol))
     assert set(solved) >= set(joint.scored.ravel())
     for number in solved:
-        assert folds.true_gap(state, number) <= max(state.left[number], 1e-13)
+        assert folds.true_gap(state, number) <= max(state.gap[number], 1e-13)
         problem = folds.problems[number // (N_FOLDS + 1)]
         if problem.penalty.strength == 0.0 and problem.multiplier < 0.01:
             assert not state.trial[number][:, :-1].any()
@@ -123,5 +123,5 @@ def test_with_many_rows_the_hessian_of_a_subsample_is_enough():
     assert 0.0 < min(asked.gram_fraction for (asked, *_) in folds.requests) < 0.5
     for number in (joint.models[0, 1], joint.models[1, 0], joint.models[1, 2]):
         # An estimate, which is close and no bound.
-        assert folds.true_gap(state, number) <= 1.1 * state.left[number]
-        assert state.left[number] <= 1e-7
+        assert folds.true_gap(state, number) <= 1.1 * state.gap[number]
+        assert state.gap[number] <= 1e-7
