@@ -106,6 +106,8 @@ def find_purest_splits(
     values = table.values
     bitsets = table.bitsets
     offsets = features.offsets
+    category_flags = features.is_category
+    monotonic_cst = features.monotonic_cst
     n_features = len(offsets) - 1
     max_bins = 64 * bitsets.shape[1]
     bin_shift = cell_format.class_bits + cell_format.count_bits
@@ -167,7 +169,7 @@ def find_purest_splits(
             if n_groups < 2:
                 continue
             has_varied = True
-            is_category = features.is_category[column] > 0
+            is_category = category_flags[column] > 0
             has_missing = first_bin == offsets[column]
             for variant in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
@@ -196,7 +198,7 @@ def find_purest_splits(
                     totals=totals,
                     class_totals=class_totals,
                     class_left=class_left,
-                    monotonic_cst=features.monotonic_cst[column],
+                    monotonic_cst=monotonic_cst[column],
                     cell_format=cell_format,
                     settings=settings,
                 )
@@ -250,7 +252,7 @@ def find_purest_splits(
             n_occupied=n_best,
             n_left=n_best_left,
             n_bins=offsets[column + 1] - offsets[column],
-            is_category=features.is_category[column] > 0,
+            is_category=category_flags[column] > 0,
             is_left_larger=is_left_larger,
         )
 
@@ -335,11 +337,11 @@ def _group_by_bin(
     previous_bin = -1
     at = start
     while at < stop:
-        bin_index = cells[at, KEY_AND_COUNT] >> bin_shift
+        bin_index = cells[np.uint64(at), KEY_AND_COUNT] >> bin_shift
         # Bins that a faulty worker has sent out of order must not overflow `groups`.
         if bin_index >= end_bin or bin_index < previous_bin:
             break
-        groups[n_groups] = at
+        groups[np.uint64(n_groups)] = at
         n_groups += bin_index != previous_bin  # Branch-free: only a new bin keeps the entry.
         previous_bin = bin_index
         at += 1
@@ -347,7 +349,7 @@ def _group_by_bin(
     return n_groups
 
 
-@inlined
+@borrowing
 def _count_orders(
     n_bins: int, is_category: bool, has_missing: bool, settings: ImpuritySettings
 ) -> int:
