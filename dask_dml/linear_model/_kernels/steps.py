@@ -223,29 +223,6 @@ def _flush_lazy_updates(
             theta[k, j] *= scale
 
 
-@inlined
-def _update_eta(rule: StepRule, eta: float, clock: float, pace: float) -> float:
-    """Return the learning rate of the step at `clock`, given that of the previous step."""
-    if rule.schedule >= PASSIVE:
-        return eta
-    if rule.schedule == OPTIMAL:
-        eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
-    elif rule.schedule == INVERSE:
-        eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
-    # Blocks that run in parallel need larger steps to make as much progress as they would one after
-    # another. Averaging over the blocks cancels the extra noise.
-    sequential = pace * eta / rule.eta_factor
-    return max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
-
-
-@inlined
-def _passive_aggressive_step(schedule: int, eta: float, loss: float, squared_norm: float) -> float:
-    """Return a row's step size by the rule PA-I or PA-II of Crammer et al. 2006."""
-    if schedule == PASSIVE:
-        return min(eta, loss / squared_norm) if squared_norm > 0.0 else 0.0
-    return loss / (squared_norm + 0.5 / eta)
-
-
 def _run_steps(
     rule: StepRule,
     rows: StepRows,
@@ -262,7 +239,7 @@ def _run_steps(
     gets each output's total loss, without weights in its first row and with them in its second. See
     `LinearSteps` for the other arguments.
 
-    The loops stay in one function, because Numba counts references to the arrays of each call.
+    This is one long function because moving parts of it into helpers makes the steps slower.
     """
     data = rows.data
     indices = rows.indices
@@ -273,27 +250,34 @@ def _run_steps(
     theta = state[0]
     n_outputs = state.shape[1]
     n_columns = state.shape[2] - 1
-    # The optional arrays of the state follow `theta`. One that is absent gets no rows here.
-    is_averaged = rule.average_from > 0.0
-    has_l1 = rule.absolute > 0.0
-    absent = theta[:0]
-    l1_slot = 2 if is_averaged else 1
-    theta_sum = state[1] if is_averaged else absent
-    l1_applied = state[l1_slot] if has_l1 else absent
-    velocity = state[-1] if rule.momentum > 0.0 else absent
+    # `theta` is followed by 0 or 1 array for the average, and 0 or 1 for the L1 penalty. Without
+    # them, `missed` and `l1_applied` have no rows.
+    n_averages = 1 if rule.average_from > 0.0 else 0
+    n_l1_tables = 1 if rule.absolute > 0.0 else 0
+    theta_sum = state[n_averages]
+    velocity = state[len(state) - 1]
+    l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
     scale = 1.0
     scale_sum = 0.0
     eta = rule.eta_factor * rule.eta
-    missed = np.zeros((len(theta_sum), n_columns))
+    missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
     is_dense = len(indptr) == 0
     line_values = LINE_BYTES // data.itemsize
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
-        eta = _update_eta(rule, eta, clock, pace)
+        if rule.schedule == OPTIMAL:
+            eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
+        elif rule.schedule == INVERSE:
+            eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
+        if rule.schedule < PASSIVE:
+            # Blocks that run in parallel need larger steps to make as much progress as they would
+            # one after another. Averaging over the blocks cancels the extra noise.
+            sequential = pace * eta / rule.eta_factor
+            eta = max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
 
         # 1. For each row and output, compute the multiple of the row to add to `theta`.
         for at in range(start, stop):
@@ -304,7 +288,7 @@ def _run_steps(
                 ahead = order[at + _ROWS_AHEAD] * n_columns
                 for entry in range(ahead, ahead + n_columns + line_values - 1, line_values):
                     prefetch(data, entry)
-            if has_l1:
+            if len(l1_applied):
                 for entry in range(first, last):
                     j = entry - first if is_dense else np.int64(indices[entry])
                     _penalize(theta, l1_applied, missed, j, scale, scale_sum)
@@ -326,7 +310,10 @@ def _run_steps(
                     squared_norm = 0.0
                     for entry in range(first, last):
                         squared_norm += np.float64(data[entry]) ** 2
-                    size = _passive_aggressive_step(rule.schedule, eta, loss, squared_norm)
+                    # These are the rules PA-II and PA-I of Crammer et al. 2006.
+                    size = loss / (squared_norm + 0.5 / eta)
+                    if rule.schedule == PASSIVE:
+                        size = min(eta, loss / squared_norm) if squared_norm > 0.0 else 0.0
                     move = size if slope < 0.0 else -size
                 row_weight *= weight[i] if len(weight) else 1.0
                 losses[1, k] += row_weight * loss
@@ -355,7 +342,7 @@ def _run_steps(
                     velocity[k, n_columns] += move
                     continue
                 _add(data, indices, first, last, move / scale, theta, k)
-                if is_averaged:
+                if len(missed):
                     _add(data, indices, first, last, move / scale * scale_sum, missed, k)
                 theta[k, n_columns] += move
         if rule.momentum > 0.0:
@@ -363,17 +350,17 @@ def _run_steps(
                 for j in range(n_columns):
                     change = velocity[k, j] / scale
                     theta[k, j] += change
-                    if is_averaged:
+                    if len(missed):
                         missed[k, j] += scale_sum * change
                 theta[k, n_columns] += velocity[k, n_columns]
         if not rule.has_intercept:
             theta[:, n_columns] = 0.0
 
         # 4. Record what the L1 penalty and the average are due.
-        if has_l1:
+        if len(l1_applied):
             l1_applied[:, n_columns] += rule.absolute * eta
         n_averaged = min(pace, clock + pace - rule.average_from)
-        if is_averaged and n_averaged > 0.0:
+        if len(missed) and n_averaged > 0.0:
             scale_sum += n_averaged * scale
             theta_sum[:, n_columns] += n_averaged * theta[:, n_columns]
         clock += pace
