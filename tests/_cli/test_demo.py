@@ -75,7 +75,7 @@ def test_only_what_a_demo_left_is_replaced(tmp_path):
 @pytest.mark.slow
 def test_the_command(result, monkeypatch):
     monkeypatch.setattr(
-        demo, "run", lambda directory, days, say: say(f"{directory} {days}") or result
+        demo, "run_demo", lambda directory, days, say: say(f"{directory} {days}") or result
     )
     done = CliRunner().invoke(main, ["demo", "--days", "14"])
     assert (done.exit_code, done.stderr) == (0, "demo-output 14\n")

@@ -52,7 +52,7 @@ def test_without_a_cluster_this_process_is_checked(store):
 
 @pytest.mark.slow
 def test_problems_come_with_remedies(cluster, store, monkeypatch):
-    on_all = commands._on_all
+    on_all = commands._run_on_workers
 
     def on_unlike_machines(client, function, *arguments):
         found = on_all(client, function, *arguments)
@@ -60,8 +60,8 @@ def test_problems_come_with_remedies(cluster, store, monkeypatch):
             return {worker: at + 5.0 for worker, at in found.items()}
         return found
 
-    monkeypatch.setattr(commands, "_on_all", on_unlike_machines)
-    monkeypatch.setattr(commands, "_SLOW_READING", np.inf)
+    monkeypatch.setattr(commands, "_run_on_workers", on_unlike_machines)
+    monkeypatch.setattr(commands, "_MIN_READ_BYTES_PER_S", np.inf)
     done = CliRunner().invoke(main, ["doctor", store, "--scheduler", cluster.scheduler_address])
     assert done.exit_code == 1
     assert done.stdout.count("problem") == 2

@@ -74,6 +74,6 @@ def test_an_interrupt_is_status_1(monkeypatch, tmp_path):
     def interrupt(store):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("dask_dml._cli.dataset_commands.open_dataset", interrupt)
+    monkeypatch.setattr("dask_dml._cli.dataset_commands.open_single_dataset", interrupt)
     result = call("info", tmp_path, status=1)
     assert "Aborted!" in result.stderr
