@@ -137,12 +137,12 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             known_decimals.update(options.known_decimals)
         return CsvOptions(as_text=as_text, known_decimals=known_decimals)
 
-    def _list_used(self, fitted: bool) -> list[_Entry]:
+    def _list_used(self, fitted: bool) -> list[_TransformerEntry]:
         """List the transformers that have columns, and are not set to "drop"."""
         entries = self._iter(
             fitted, column_as_labels=False, skip_drop=True, skip_empty_columns=True
         )
-        return [_Entry(*entry) for entry in entries]
+        return [_TransformerEntry(*entry) for entry in entries]
 
     def _named_branches(self) -> list[tuple[str, BaseEstimator | str]]:
         named = [(name, transformer) for name, transformer, _ in self.transformers]
@@ -340,7 +340,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return state
 
 
-class _Entry(NamedTuple):
+class _TransformerEntry(NamedTuple):
     """What scikit-learn's ``_iter`` yields for a transformer."""
 
     name: str

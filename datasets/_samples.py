@@ -33,7 +33,7 @@ _SEGMENT_VALUES = 20_000
 _GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0
 
 
-class _Recipe(NamedTuple):
+class _Blueprint(NamedTuple):
     """The recipe for one synthetic dataset.
 
     - ``shape``: the shape of X.
@@ -46,8 +46,8 @@ class _Recipe(NamedTuple):
     extras: tuple[Array, ...] = ()
 
 
-def _in_chunks(prepare: Callable[..., _Recipe]) -> Callable[..., Any]:
-    """Turn a function that prepares a `_Recipe` into a public generator of dask arrays.
+def _in_chunks(prepare: Callable[..., _Blueprint]) -> Callable[..., Any]:
+    """Turn a function that prepares a `_Blueprint` into a public generator of dask arrays.
 
     The generator takes ``random_state`` and ``chunks`` in place of the ``rng`` argument.
     """
@@ -58,8 +58,8 @@ def _in_chunks(prepare: Callable[..., _Recipe]) -> Callable[..., Any]:
         if not isinstance(random_state, Integral):
             random_state = check_random_state(random_state).randint(2**31 - 1)
         seed = int(random_state)
-        make_recipe = partial(_prepare, make, seed=seed, args=args, options=options)
-        shape, draw, extras = make_recipe()
+        make_blueprint = partial(_prepare, make, seed=seed, args=args, options=options)
+        shape, draw, extras = make_blueprint()
         whole_rows = chunks if isinstance(chunks, tuple | list) else (chunks, -1)
         row_chunks, column_chunks = da.core.normalize_chunks(whole_rows, shape, dtype=np.float64)
         if len(column_chunks) > 1:
@@ -68,7 +68,7 @@ def _in_chunks(prepare: Callable[..., _Recipe]) -> Callable[..., Any]:
                 "can only be partitioned along the first axis: pass the number of rows per chunk"
             )
         no_rows = draw(random_generator(0), np.arange(0))
-        make_chunk = partial(_make_chunk, make_recipe=make_recipe, seed=seed)
+        make_chunk = partial(_make_chunk, make_blueprint=make_blueprint, seed=seed)
         return make_lazy_arrays(make_chunk, row_chunks, empty_arrays=no_rows) + extras
 
     _rng, *parameters = inspect.signature(prepare).parameters.values()
@@ -82,14 +82,16 @@ def _in_chunks(prepare: Callable[..., _Recipe]) -> Callable[..., Any]:
 
 def _prepare(
     make: Callable[..., object], seed: int, args: tuple[object, ...], options: dict[str, object]
-) -> _Recipe:
+) -> _Blueprint:
     """Call the function behind a public generator. Only the latter can be pickled by its name."""
-    prepare: Callable[..., _Recipe] = inspect.unwrap(make)
+    prepare: Callable[..., _Blueprint] = inspect.unwrap(make)
     return prepare(random_generator(seed, 0), *args, **options)
 
 
-def _make_chunk(start: int, stop: int, make_recipe: Callable[[], _Recipe], seed: int) -> Segment:
-    (n_samples, n_features), draw, _ = make_recipe()
+def _make_chunk(
+    start: int, stop: int, make_blueprint: Callable[[], _Blueprint], seed: int
+) -> Segment:
+    (n_samples, n_features), draw, _ = make_blueprint()
     segment_rows = max(_SEGMENT_VALUES // n_features, 1)
 
     def make_segment(number: int) -> Segment:
@@ -111,7 +113,7 @@ def make_blobs(
     center_box: tuple[float, float] = (-10.0, 10.0),
     shuffle: bool = True,
     return_centers: bool = False,
-) -> _Recipe:
+) -> _Blueprint:
     """Generate isotropic Gaussian blobs for clustering.
 
     This takes the parameters of `sklearn.datasets.make_blobs`, plus ``chunks``. The generated
@@ -167,7 +169,7 @@ def make_blobs(
         return centers[y] + spread[y, None] * rng.standard_normal((len(y), centers.shape[1])), y
 
     shape = int(np.sum(n_samples)), centers.shape[1]
-    return _Recipe(shape, draw, (centers,) if return_centers else ())
+    return _Blueprint(shape, draw, (centers,) if return_centers else ())
 
 
 @_in_chunks
@@ -188,7 +190,7 @@ def make_classification(
     shift: Any = 0.0,
     scale: Any = 1.0,
     shuffle: bool = True,
-) -> _Recipe:
+) -> _Blueprint:
     """Generate a classification problem with Gaussian clusters at the vertices of a hypercube.
 
     This takes the parameters of `sklearn.datasets.make_classification`, plus ``chunks``. The
@@ -252,7 +254,7 @@ def make_classification(
         y = np.where(is_flipped, rng.integers(0, n_classes, len(rows)), cluster % n_classes)
         return ((X + shift) * scale)[:, order], y
 
-    return _Recipe((n_samples, n_features), draw)
+    return _Blueprint((n_samples, n_features), draw)
 
 
 def make_classification_df(
@@ -314,7 +316,7 @@ def make_regression(
     noise: float = 0.0,
     shuffle: bool = True,
     coef: bool = False,
-) -> _Recipe:
+) -> _Blueprint:
     """Generate a regression problem whose targets are linear in some of the features.
 
     This takes the parameters of `sklearn.datasets.make_regression` except ``effective_rank``, plus
@@ -341,7 +343,7 @@ def make_regression(
 
     coefficients = truth if n_targets > 1 else truth[:, 0]
     extras = (coefficients,) if coef else ()
-    return _Recipe((n_samples, n_features), draw, extras)
+    return _Blueprint((n_samples, n_features), draw, extras)
 
 
 @_in_chunks
@@ -352,7 +354,7 @@ def make_counts(
     *,
     n_informative: int = 2,
     scale: float = 1.0,
-) -> _Recipe:
+) -> _Blueprint:
     """Generate Poisson counts whose log mean is linear in some of the features.
 
     Parameters
@@ -383,7 +385,7 @@ def make_counts(
         X = rng.standard_normal((len(rows), n_features))
         return X, rng.poisson(np.exp(_product(X[:, columns], coef)[:, 0]))
 
-    return _Recipe((n_samples, n_features), draw)
+    return _Blueprint((n_samples, n_features), draw)
 
 
 def _compute_group_sizes(n_samples: int, fractions: Array) -> NDArray[np.int64]:

@@ -42,7 +42,7 @@ _MAX_OVERCOMMIT = 1.05
 _MIN_READ_BYTES_PER_S = 100e6
 
 # The result of one `doctor` check: what it observed, and a remedy ("" if there is no problem).
-Diagnosis: TypeAlias = tuple[str, str]
+CheckResult: TypeAlias = tuple[str, str]
 
 
 @click.command("doctor")
@@ -71,7 +71,7 @@ def doctor_command(dataset: str | None) -> None:
         sys.exit(1)
 
 
-def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Diagnosis]]:
+def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, CheckResult]]:
     with Scope() as scope:
         yield from _run_checks(client, dataset)
     # A check that waits for a frozen worker has it replaced, and then passes.
@@ -81,7 +81,9 @@ def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[s
             yield "workers", (observation, "look at its logs and its machine, and check again")
 
 
-def _run_checks(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Diagnosis]]:
+def _run_checks(
+    client: Client | None, dataset: Dataset | None
+) -> Iterator[tuple[str, CheckResult]]:
     yield "versions", _check_versions(client)
     if client is None:
         print_status(
@@ -108,7 +110,7 @@ def _run_on_workers(
     return results
 
 
-def _check_versions(client: Client | None) -> Diagnosis:
+def _check_versions(client: Client | None) -> CheckResult:
     local_versions = _read_versions(get_versions(_PACKAGES))
     listing = ", ".join(local_versions)
     if client is None:
@@ -132,7 +134,7 @@ def _read_versions(reported: Mapping[str, Any]) -> list[str]:
     return [f"python {python}", *(f"{name} {versions[name] or 'missing'}" for name in _PACKAGES)]
 
 
-def _check_plugins(client: Client) -> Diagnosis:
+def _check_plugins(client: Client) -> CheckResult:
     try:
         client.run_on_scheduler(int)  # Any harmless function will do.
     except SCHEDULER_ERRORS as error:
@@ -143,7 +145,7 @@ def _check_plugins(client: Client) -> Diagnosis:
     return "the scheduler accepts them", ""
 
 
-def _check_ports(client: Client) -> Diagnosis:
+def _check_ports(client: Client) -> CheckResult:
     addresses = list(fetch_workers(client))
     for worker, missed in _run_on_workers(client, _list_unreachable, addresses).items():
         if isinstance(missed, Exception) or missed:
@@ -170,7 +172,7 @@ async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> li
     return missed
 
 
-def _check_link(client: Client) -> Diagnosis:
+def _check_link(client: Client) -> CheckResult:
     link = measure_link(client)
     # A slow link needs no remedy, since fits avoid it by themselves.
     verdict = (
@@ -181,7 +183,7 @@ def _check_link(client: Client) -> Diagnosis:
     return f"{link}: {verdict}", ""
 
 
-def _check_clocks(client: Client) -> Diagnosis:
+def _check_clocks(client: Client) -> CheckResult:
     started_s = time.time()
     times = _run_on_workers(client, time.time)
     ended_s = time.time()
@@ -197,7 +199,7 @@ def _check_clocks(client: Client) -> Diagnosis:
     return "synchronized to within a second", ""
 
 
-def _check_memory(client: Client) -> Diagnosis:
+def _check_memory(client: Client) -> CheckResult:
     machines = _run_on_workers(client, memory_bytes)
     host_limits: Counter[str] = Counter()
     for worker, info in fetch_workers(client).items():
@@ -224,7 +226,7 @@ def _check_memory(client: Client) -> Diagnosis:
     return f"{format_bytes(host_limits.total())} on {len(machines)} workers", ""
 
 
-def _check_reading(client: Client | None, dataset: Dataset) -> Diagnosis:
+def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:
     speed = (
         _measure_read_speed(dataset)
         if client is None

@@ -77,14 +77,14 @@ def assign_blocks(
         raise ValueError(
             f"assign_blocks(capacity=...) needs workers of positive speed, got {capacity}"
         )
-    assignment = _Assignment(block_nbytes, capacity)
+    assignment = _BlockAssigner(block_nbytes, capacity)
     assignment.keep_held_blocks(holders)
     held = {block: holders[block] for block in assignment.placed}
     assignment.spread_other_blocks()
     return assignment.balance(held, worth)
 
 
-class _Assignment:
+class _BlockAssigner:
     """The state of `assign_blocks`. A worker's *time* is its bytes divided by its capacity."""
 
     def __init__(self, block_nbytes: Sequence[float], capacity: Mapping[str, float]) -> None:

@@ -167,7 +167,7 @@ class Progress(NamedTuple):
     passes: float  # passes over the full data so far
 
 
-class _Workers(Protocol):
+class _WorkerList(Protocol):
     @property
     def addresses(self) -> Sequence[str]: ...
 
@@ -179,7 +179,7 @@ class FitLog(Protocol):
     faults: list[dict[str, object]]
 
     @property
-    def workers(self) -> _Workers:
+    def workers(self) -> _WorkerList:
         """The workers that have contributed to the fit."""
 
 

@@ -35,7 +35,7 @@ from dask_dml.model_selection._candidate_fits import (
     get_split_key,
 )
 from dask_dml.model_selection._fit_tasks import run_as_tasks
-from dask_dml.model_selection._shared_work import fit_together, join_features, transform_once
+from dask_dml.model_selection._shared_work import fit_together, on_one_matrix, transform_once
 
 # The backend reports this large number of workers, so that joblib submits the fits of a search
 # without waiting for any result.
@@ -150,7 +150,7 @@ class SharedPasses(ParallelBackendBase):
         with ExitStack() as stack:
             if shared := transform_once(list(fits.values()), stack):
                 last_steps = dict(zip(fits, shared, strict=True))
-                self._run_together(join_features(last_steps))
+                self._run_together(on_one_matrix(last_steps))
                 self._run_separately(last_steps)
 
     def _run_together(self, fits: Mapping[_Batch, CandidateFit]) -> None:

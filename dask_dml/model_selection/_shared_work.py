@@ -261,7 +261,7 @@ def _can_share_features(fit: CandidateFit, steps: CandidateSteps) -> bool:
     return all(name.startswith(fit.last_step_prefix) for name in fit_params)
 
 
-def join_features(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
+def on_one_matrix(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
     """Restate the linear fits on one matrix for a joint fit: training rows, then test rows."""
     linear = {key: fit for key, fit in fits.items() if fit.is_linear}
     first = next(iter(linear.values()), None)
