@@ -263,7 +263,7 @@ class CategoryEncoder:
             for name, spelling in (("0", "False"), ("1", "True"))
             if name in plain_codes
         }
-        missing_codes = dict.fromkeys(MISSING_MARKS, self._missing_code)
+        missing_codes = dict.fromkeys(sorted(MISSING_MARKS), self._missing_code)
         return missing_codes | boolean_codes | plain_codes | self._codes
 
     @property
