@@ -17,7 +17,7 @@ from dask_dml.neural_network import TorchClassifier, TorchRegressor
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(1_000, 3))
 TARGET = X @ [1.0, -2.0, 0.5] + RNG.logistic(size=len(X))
-SETTINGS = {"epochs": 20, "batch_size": 50, "learning_rate": 0.05, "random_state": 0}
+SETTINGS = {"epochs": 60, "batch_size": 250, "learning_rate": 0.05, "random_state": 0}
 
 
 @pytest.fixture
