@@ -68,8 +68,9 @@ def test_a_peer_that_is_killed_is_replaced(client, check):
 
 @pytest.mark.slow
 def test_a_rule_that_stops_short_of_the_optimum_says_how_far(client, sorted_rows, local):
-    slow = np.array([[0.9, 0.1], [0.1, 0.9]])
-    runtime = dml.Runtime(topology="peer-to-peer", rule="plain", mixing=slow)
+    # The gap has a bound only near the optimum, so each peer favors its own rows just a little.
+    biased = np.array([[0.51, 0.49], [0.49, 0.51]])
+    runtime = dml.Runtime(topology="peer-to-peer", rule="plain", mixing=biased)
     with pytest.warns(ConvergenceWarning, match="biased rule.*only with Runtime.rule='tracking'"):
         fitted = LogisticRegression(runtime=runtime).fit(*sorted_rows)
     found, least = (
