@@ -298,7 +298,8 @@ def _ingest_frame(
     if not roles.encoded and is_sparse(frame[roles.features].dtypes):
         if missing == "drop":
             frame = frame.dropna()
-        features = frame[roles.features].astype(pd.SparseDtype(encoder.dtype, 0))
+        sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
+        features = frame[roles.features].astype(sparse_dtype)
         given = {key: frame[name] for key, name in non_features.items()}
         y = given.pop("y", None)
         return write_dataset(store, features, y, **given, **write_options)
