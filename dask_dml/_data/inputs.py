@@ -195,6 +195,11 @@ class Rows:
                 "with their parties: have each party do this on its own store and machines"
             )
 
+    @property
+    def _origin(self) -> BaseDataset | None:
+        """The dataset that X is, or that a transformer has computed X from."""
+        return self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
+
     def collections(self, operation: str) -> Rows:
         """Replace a dataset with its dask arrays, which any worker may compute.
 
@@ -202,8 +207,7 @@ class Rows:
         given. See `require_poolable` for ``operation``.
         """
         self.require_poolable(operation)
-        # The output of a transformer remembers the dataset that it was computed from.
-        origin = self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
+        origin = self._origin
         if origin is None:
             return self
         X = self.X if self.dataset is None else widen_integers(origin.X)
@@ -247,9 +251,7 @@ class Rows:
         """Return the target and weights, falling back to those stored in the underlying dataset."""
         y = self.y
         weight = self.sample_weight
-        dataset = self.dataset
-        if dataset is None and y is None:
-            dataset = getattr(self.X, "dataset", None)  # the origin of transformed rows
+        dataset = self._origin
         if dataset is not None:
             y = require_target(dataset) if y is None else y
             weight = dataset.sample_weight if weight is None else weight

@@ -16,8 +16,10 @@ import dask_dml as dml
 from dask_dml._data.chunking import choose_grid
 from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._monitoring.history import FAULT_COLUMNS, HISTORY_COLUMNS
+from dask_dml.decomposition import PCA
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LinearRegression, LogisticRegression, PoissonRegressor, Ridge
+from dask_dml.preprocessing import MinMaxScaler
 
 LOCAL = dml.Runtime(client="local")
 N = 1000
@@ -421,3 +423,17 @@ def test_groups_of_workers_are_refused_without_a_cluster():
     runtime = dml.Runtime(client="local", topology="hybrid", groups=[["tcp://nowhere:1"]])
     with pytest.raises(ValueError, match="does not exist; the workers are threads of this process"):
         LogisticRegression(runtime=runtime).fit([[0.0], [1.0]], [0, 1])
+
+
+def test_a_datasets_weights_reach_the_model_behind_a_transformer(tmp_path):
+    rng = np.random.default_rng(0)
+    X = rng.uniform(size=(200, 2))
+    y = rng.normal(size=200)
+    weights = X[:, 0] ** 4
+    dataset = dml.write_dataset(tmp_path / "rows.zarr", X, y, sample_weight=weights)
+    lazy = MinMaxScaler().fit_transform(dataset)
+    scaled = MinMaxScaler().fit_transform(X)
+
+    np.testing.assert_allclose(PCA().fit(lazy).mean_, np.average(scaled, axis=0, weights=weights))
+    expected = Ridge().fit(scaled, -y, sample_weight=weights)
+    np.testing.assert_allclose(Ridge().fit(lazy, -y).coef_, expected.coef_)
