@@ -58,19 +58,20 @@ class BranchOutput:
         rows = unwrap_array(result, "X")
         if not isinstance(rows, EncodedRows):
             return cls(result, unchanged, result._meta)
-        table = rows.encoding
-        converter = table.converter
-        meta: Any = np.empty((0, len(table.columns)), table.dtype)
+        encoding = rows.encoding
+        converter = encoding.converter
+        # An empty block shows the type of the output: dense, category codes or sparse.
+        meta: Any = np.empty((0, len(encoding.columns)), encoding.dtype)
         if is_dask_frame(result):  # `set_output` asked for a DataFrame, so blocks must be dense
             converter = compose_converters(converter, as_dense)
-        elif table.has_codes:
-            convert = converter
+        elif encoding.has_codes:
+            local_converter = converter
             if isinstance(converter, Delayed):
-                convert = converter.compute(scheduler="sync")
-            meta = convert(table.frame._meta)
-        elif is_sparse or table.meta is not None:
+                local_converter = converter.compute(scheduler="sync")
+            meta = local_converter(encoding.frame._meta)
+        elif is_sparse or encoding.meta is not None:
             meta = csr_matrix(meta)
-        return cls(table.frame, converter, meta, table.surrogate)
+        return cls(encoding.frame, converter, meta, encoding.surrogate)
 
     def weighted(self, weight: float | None) -> BranchOutput:
         """Return the features multiplied by ``weight``, or unchanged if it is None."""
@@ -152,8 +153,8 @@ def join_features(
 
     The result is a Dask DataFrame if the layout is dense and some features are not numeric.
     """
-    joined = _join_inputs([branch.frame for branch in branches])
-    columns = [branch.frame.columns for branch in branches]
+    inputs = _join_inputs([branch.frame for branch in branches])
+    input_columns = [branch.frame.columns for branch in branches]
     metas = [branch.meta for branch in branches]
     converters: Any = [branch.converter for branch in branches]
     if any(isinstance(converter, Delayed) for converter in converters):
@@ -163,11 +164,11 @@ def join_features(
     typed_frame = None
     is_numeric = not any(map(has_non_numeric_values, metas))
     if layout == "dense" and (not is_numeric or any(map(has_integers, metas))):
-        to_table = bind_converter(partial(_as_table, columns, names), converters)
-        frame: dd.DataFrame = joined.map_partitions(
+        to_table = bind_converter(partial(_as_table, input_columns, names), converters)
+        frame: dd.DataFrame = inputs.map_partitions(
             convert_partition,
             as_partition_argument(to_table),
-            meta=stack_frames(metas, joined._meta.index, names),
+            meta=stack_frames(metas, inputs._meta.index, names),
             enforce_metadata=False,
         )
         if not is_numeric:
@@ -178,18 +179,22 @@ def join_features(
         if isinstance(meta, pd.DataFrame):
             check_numeric(meta)
     stack = _STACKERS[layout]
-    empty = stack(metas)
+    empty_block = stack(metas)
     encoding = replace(
         table,
-        frame=joined,
-        converter=bind_converter(partial(_as_block, columns, stack, empty.dtype), converters),
+        frame=inputs,
+        converter=bind_converter(
+            partial(_as_block, input_columns, stack, empty_block.dtype), converters
+        ),
         # Sparse output has no column names, just as for in-memory input.
         columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
-        dtype=empty.dtype,
-        row_nbytes=max_row_nbytes(empty),
-        surrogate=_join_surrogates(branches, names, empty.dtype) if layout == "dense" else None,
+        dtype=empty_block.dtype,
+        row_nbytes=max_row_nbytes(empty_block),
+        surrogate=_join_surrogates(branches, names, empty_block.dtype)
+        if layout == "dense"
+        else None,
         has_codes=layout == "codes",
-        meta=empty if issparse(empty) else None,
+        meta=empty_block if issparse(empty_block) else None,
     )
     rows = EncodedRows.of_frame(encoding)
     rows.typed_frame = typed_frame
@@ -216,6 +221,7 @@ def _join_surrogates(
 
 
 def _join_inputs(frames: Sequence[dd.DataFrame]) -> dd.DataFrame:
+    """Lazily put the branches' input frames side by side, partition by partition."""
     import dask.dataframe as dd
 
     if any(GROUP_COLUMN in frame.columns for frame in frames):
@@ -256,22 +262,26 @@ def _apply_branches(
 
 
 def _as_table(
-    columns: Sequence[pd.Index[Any]],
-    names: pd.Index[Any],
+    input_columns: Sequence[pd.Index[Any]],
+    output_names: pd.Index[Any],
     converters: _Converters,
-    part: pd.DataFrame,
+    joined: pd.DataFrame,
 ) -> pd.DataFrame:
-    return stack_frames(_apply_branches(columns, converters, part), part.index, names)
+    """Apply each branch to its columns of a partition, and stack the outputs as a DataFrame."""
+    return stack_frames(
+        _apply_branches(input_columns, converters, joined), joined.index, output_names
+    )
 
 
 def _as_block(
-    columns: Sequence[pd.Index[Any]],
+    input_columns: Sequence[pd.Index[Any]],
     stack: Callable[[Sequence[Any]], Any],
     dtype: DTypeLike,
     converters: _Converters,
-    part: pd.DataFrame,
+    joined: pd.DataFrame,
 ) -> Any:
-    block = stack(_apply_branches(columns, converters, part))
+    """Apply each branch to its columns of a partition, and stack the outputs as one block."""
+    block = stack(_apply_branches(input_columns, converters, joined))
     if isinstance(block, CategoricalBlock):
         return replace(block, numbers=block.numbers.astype(dtype, copy=False))
     return block.astype(dtype, copy=False)

@@ -59,6 +59,7 @@ def detect_categorical_features(
     elif is_frame(X):
         meta = X.iloc[:0]
     elif chosen is None or isinstance(chosen, str):
+        # Without a dtype for each column, "from_dtype" selects nothing.
         return None
     else:
         meta = np.empty((0, np.shape(X)[1]))
@@ -82,6 +83,7 @@ def as_table(
         group = [str(name) for name in names[start : start + size]]
         title = titles[j] if titles else group[0].partition("=")[0]
         categories = [name.removeprefix(f"{title}=") for name in group]
+        # A numeric feature may have this name already.
         while title in table:
             title = f"{title}: categories"
         table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(categories))
@@ -148,15 +150,16 @@ class FrameCategories:
         not marked as categorical contains text.
         """
         if not (is_dask_frame(X) or is_frame(X)):
+            # An array can have non-numeric categories only if it holds objects.
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
             X = pd.DataFrame(X)
         meta = X._meta if is_dask_frame(X) else X
         columns = _list_columns_to_encode(meta, is_category)
         if is_dask_frame(X):
-            names = [meta.columns[column] for column in columns]
+            labels = [meta.columns[column] for column in columns]
             with using_cluster():
-                meta = X.categorize(names, index=False)._meta
+                meta = X.categorize(labels, index=False)._meta
         category_names = {}
         for column in columns:
             _, categories = factorize(meta.iloc[:, column])
@@ -182,12 +185,12 @@ class FrameCategories:
             codes = read_codes(list(values), self._codes[column], other=ABSENT, missing=ABSENT)
         else:
             lookup = self._lookups[column]
-            positions, names = read_categories(pd.Series(values))
+            name_of_row, names = read_categories(pd.Series(values))
             name_codes = lookup.get_codes(names)
             unknown = np.flatnonzero(name_codes == ABSENT)
-            if len(unknown):
+            if len(unknown):  # They may match once normalized, as "1.10" matches "1.1".
                 name_codes[unknown] = lookup.get_codes(plain_names(names.take(unknown)))
-            codes = np.append(name_codes, ABSENT)[positions]  # A missing value has position -1.
+            codes = np.append(name_codes, ABSENT)[name_of_row]  # A missing value has the index -1.
         return np.where(codes == ABSENT, np.nan, codes)
 
     def is_one_hot_encoded(self, X: object) -> bool:
@@ -291,9 +294,10 @@ class FrameCategories:
     def _encode_block(
         self, names: Sequence[str], dtypes: Sequence[pd.CategoricalDtype], block: CategoricalBlock
     ) -> NDArray[np.float64]:
-        groups = [
+        """Convert a dataset's block to floats, with our category codes in place of its own."""
+        categoricals = [
             pd.Categorical.from_codes(codes, dtype=dtype)
             for codes, dtype in zip(block.codes.T, dtypes, strict=True)
         ]
-        table = pd.DataFrame(dict(enumerate([*block.numbers.T, *groups])))
+        table = pd.DataFrame(dict(enumerate([*block.numbers.T, *categoricals])))
         return np.asarray(self.encode(table.set_axis(list(names), axis=1)), np.float64)

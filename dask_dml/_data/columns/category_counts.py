@@ -73,21 +73,21 @@ class CategoryCounts:
         keys = np.concatenate([self.keys, other.keys])
         order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
         keys = keys[order]
-        is_first = np.ones(len(keys), bool)
-        is_first[1:] = keys[1:] != keys[:-1]
-        firsts = np.flatnonzero(is_first)
+        starts_run = np.ones(len(keys), bool)
+        starts_run[1:] = keys[1:] != keys[:-1]
+        run_starts = np.flatnonzero(starts_run)
 
         # Where each category of `self`, and then of `other`, is in the result.
         positions = np.empty(len(keys), np.intp)
-        positions[order] = np.cumsum(is_first) - 1
-        counts = np.zeros(len(firsts), np.int64)
+        positions[order] = np.cumsum(starts_run) - 1
+        counts = np.zeros(len(run_starts), np.int64)
         counts[positions[: len(self)]] = self.counts
         counts[positions[len(self) :]] += other.counts
         return CategoryCounts(
-            keys=keys[firsts],
-            names=pa.concat_arrays([self.names, other.names]).take(order[firsts]),
+            keys=keys[run_starts],
+            names=pa.concat_arrays([self.names, other.names]).take(order[run_starts]),
             counts=counts,
-            target=self._add_targets(other, positions, len(firsts)),
+            target=self._add_targets(other, positions, len(run_starts)),
             n_uncounted=self.n_uncounted + other.n_uncounted,
             evicted_keys=_merge_smallest(self.evicted_keys, other.evicted_keys),
         )
@@ -95,7 +95,10 @@ class CategoryCounts:
     def _add_targets(
         self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
     ) -> TargetSums | None:
-        """Add the target sums, given the new position of each category of both terms."""
+        """Add the target sums of those of the two that have any.
+
+        ``positions`` says where each category of ``self``, and then of ``other``, is in the result.
+        """
         n_sets = n_categories + N_EXTRA_SETS
         extra_sets = np.arange(n_categories, n_sets)
         terms = []
@@ -154,10 +157,10 @@ class CategoryCounts:
         """
         if n_categories >= len(self):
             return np.ones(len(self), bool)
-        lowest = np.sort(self.counts)[-n_categories]
-        is_frequent: NDArray[np.bool_] = self.counts > lowest
-        n_free = n_categories - np.count_nonzero(is_frequent)
-        is_frequent[np.flatnonzero(self.counts == lowest)[:n_free]] = True
+        cutoff_count = np.sort(self.counts)[-n_categories]
+        is_frequent: NDArray[np.bool_] = self.counts > cutoff_count
+        n_ties_kept = n_categories - np.count_nonzero(is_frequent)
+        is_frequent[np.flatnonzero(self.counts == cutoff_count)[:n_ties_kept]] = True
         return is_frequent
 
     def keep_frequent(self, n_categories: int) -> CategoryCounts:
@@ -186,14 +189,14 @@ class CategoryCounts:
         )
 
     def count_fitting(self, limit_bytes: float) -> int:
-        """Return how many of the most frequent categories fit in a size."""
-        sizes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
+        """Return how many of the most frequent categories fit in ``limit_bytes`` of memory."""
+        category_nbytes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
         if self.target is not None:
-            sizes += self.target.set_nbytes[: len(self)]
+            category_nbytes += self.target.set_nbytes[: len(self)]
         # NumPy sorts 16-bit integers in linear time, and larger counts are too few to matter.
         rarity = -np.minimum(self.counts, np.iinfo(np.int16).max).astype(np.int16)
-        totals = np.cumsum(sizes[np.argsort(rarity, kind="stable")])
-        return int(np.searchsorted(totals, limit_bytes, side="right"))
+        cumulative_nbytes = np.cumsum(category_nbytes[np.argsort(rarity, kind="stable")])
+        return int(np.searchsorted(cumulative_nbytes, limit_bytes, side="right"))
 
 
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
@@ -205,7 +208,10 @@ def _merge_smallest(first: Keys, second: Keys) -> Keys:
 
 
 def compute_fair_share(sizes: Iterable[int], budget: int) -> float:
-    """Return the largest limit for which the sizes, each cut to that limit, fit in a budget."""
+    """Return the largest limit for which the sizes, each cut to that limit, fit in a budget.
+
+    The sizes 1, 8 and 9 with a budget of 11 give 5. The limit is infinite if all fit uncut.
+    """
     ascending = sorted(sizes)
     for n_smaller, size in enumerate(ascending):
         equal_share = budget / (len(ascending) - n_smaller)

@@ -55,7 +55,10 @@ class CategoryTable:
         return positions
 
     def locate_value(self, value: object) -> int:
-        """Like `locate_names`, but for one Python value and without the overhead of Arrow."""
+        """Like `locate_names`, but for one Python value and without the overhead of Arrow.
+
+        A missing value gives `MISSING_POSITION`.
+        """
         if not isinstance(value, str) and is_missing_value(value):
             return MISSING_POSITION
         name = category_name(value)
@@ -69,7 +72,10 @@ class CategoryTable:
     def get_values(
         self, positions: NDArray[np.intp], groups: NDArray[np.int64] | None
     ) -> NDArray[np.float32]:
-        """Return the features at some positions, each from the fold of its row's group."""
+        """Return the features at some positions, each from the fold of its row's group.
+
+        ``groups`` holds each row's group for cross fitting. A table with one fold ignores it.
+        """
         n_folds = len(self.values)
         if n_folds == 1:
             return np.take(self.values[0], positions, axis=0)

@@ -38,13 +38,16 @@ def with_value_groups(frame: Any, summary: TableSummary) -> Any:
 def _add_value_groups(
     columns: pd.Index[Any], checksums: Sequence[tuple[int, int]], part: pd.DataFrame
 ) -> pd.DataFrame:
+    """Append the groups to a partition. Raise if its values have changed since the summary."""
     frame = part[columns]  # The summary has not seen any further columns that a partition may have.
     hashes = FrameReader(frame).hash_rows()
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
     # But if the same rows have other values now, they would land in other folds.
-    of_categories, of_values = hashes.checksum()
-    expected = [values for categories, values in checksums if categories == of_categories]
-    if expected and of_values not in expected:
+    category_checksum, value_checksum = hashes.checksum()
+    expected = [
+        of_values for of_categories, of_values in checksums if of_categories == category_checksum
+    ]
+    if expected and value_checksum not in expected:
         raise DataError(
             "a partition of X has the same categories as when it was first read, but other numbers "
             "or times, so its target means would leak the target: seed any random columns, or "
@@ -77,12 +80,13 @@ def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
 
     from dask_dml._compat.dask import per_partition, share_source
 
+    # The groups depend on the partitions, so these are fixed, and y gets the same ones.
     if is_dask_frame(y) and share_source([frame, y]):
         frame, y = freeze_frames(frame, y)
     else:
         (frame,) = freeze_frames(frame)
-        rows = da.empty(sum(lengths), chunks=(lengths,))
-        y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
+        chunk_template = da.empty(sum(lengths), chunks=(lengths,))
+        y = dd.from_dask_array(align_row_chunks(chunk_template, **lazy_arrays(y=y))["y"])
     partition_numbers = per_partition(range(len(lengths)))
     meta = _append_groups(frame._meta, 0)
     return frame.map_partitions(

@@ -122,16 +122,18 @@ class TrainingPeriod:
 
         Times up to ``margin`` days outside the span are clipped to it. Times further out map to the
         same date in the nearest training year, or to NaN if the span is shorter than a year.
+        With ``has_short_trend``, all times are clipped.
         """
         nearest = np.clip(days, self.first, self.last)
         if self.has_short_trend:
             return nearest
-        beyond = days - nearest
-        is_outside = np.abs(beyond) > self.margin
+        days_beyond = days - nearest
+        is_outside = np.abs(days_beyond) > self.margin
         if not self.repeats("month"):
             return np.where(is_outside, np.nan, nearest)
-        n_years = np.ceil((np.abs(beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(min=1.0)
-        moved = np.clip(_move_by_years(days, -np.sign(beyond) * n_years), self.first, self.last)
+        n_years = np.ceil((np.abs(days_beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(min=1.0)
+        shift_years = -np.sign(days_beyond) * n_years
+        moved = np.clip(_move_by_years(days, shift_years), self.first, self.last)
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
@@ -140,7 +142,8 @@ class TrainingPeriod:
         ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
         the column is also split into time bins.
         """
-        if not self.repeats("month" if has_periods else DAY_OF_MONTH):
+        needed_cycle = "month" if has_periods else DAY_OF_MONTH
+        if not self.repeats(needed_cycle):
             return [DAYS]
         slopes = []
         if self.compares_years:

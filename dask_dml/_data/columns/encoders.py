@@ -179,12 +179,14 @@ class NumberEncoder:
         if self.is_plain:
             numbers[:, 0] = parsed
             return np.isnan(parsed)
+        # Infinity is encoded like a missing value, but is not reported as unusable.
         is_missing = ~np.isfinite(parsed)
         self._write_codes(parsed, is_missing, codes)
         self._write_numbers(parsed, is_missing, numbers)
         return np.isnan(parsed)
 
     def _write_codes(self, values: NDArray[np.float64], is_missing: RowMask, codes: Codes) -> None:
+        """Write the code of each value's bin or category, or that of "missing", if there is one."""
         if self.edges:  # compare in float32, since the input to transform may be float32
             edges = np.array(self.edges, np.float32)
             bins = np.searchsorted(edges, values.astype(np.float32), side="right")
@@ -193,8 +195,8 @@ class NumberEncoder:
             missing_code = len(self.groups[0]) - 1
             codes[is_missing, 0] = missing_code
         if self.categories:
-            categories, category_codes = self._codes
-            positions = _lookup_sorted(categories, values)
+            sorted_values, category_codes = self._codes
+            positions = _lookup_sorted(sorted_values, values)
             codes[:, 0] = np.where(positions >= 0, category_codes[positions], codes[:, 0])
 
     def _write_numbers(
@@ -253,9 +255,11 @@ class CategoryEncoder:
     @cached_property
     def _codes_by_spelling(self) -> dict[str, int]:
         """The code of each accepted spelling; for example, "1067" matches the category "01067"."""
-        plain = [plain_name(name) for name in self.categories]
-        counts = Counter(plain)
-        plain_codes = {name: code for code, name in enumerate(plain) if counts[name] == 1}
+        plain_names = [plain_name(name) for name in self.categories]
+        n_spellings = Counter(plain_names)
+        plain_codes = {
+            name: code for code, name in enumerate(plain_names) if n_spellings[name] == 1
+        }
         # Boolean columns are recorded as the categories "0" and "1" during `fit`, so the spellings
         # "False" and "True" must get the same codes.
         boolean_codes = {
@@ -264,6 +268,7 @@ class CategoryEncoder:
             if name in plain_codes
         }
         missing_codes = dict.fromkeys(sorted(MISSING_MARKS), self._missing_code)
+        # Later entries win, so a category named "NA" does not count as missing.
         return missing_codes | boolean_codes | plain_codes | self._codes
 
     @property
@@ -284,13 +289,15 @@ class CategoryEncoder:
         return (codes < 0) | (codes >= len(self.categories))
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
-        encoded = read_codes(values, self._codes_by_spelling, self._other_code, self._missing_code)
+        row_codes = read_codes(
+            values, self._codes_by_spelling, self._other_code, self._missing_code
+        )
         if self.is_dense:
-            numbers[:] = encoded[:, None] == np.arange(len(self.categories))
-            numbers[encoded == NO_CATEGORY] = np.nan
+            numbers[:] = row_codes[:, None] == np.arange(len(self.categories))
+            numbers[row_codes == NO_CATEGORY] = np.nan
         else:
-            codes[:, 0] = encoded
-        return self.is_unnamed(encoded)
+            codes[:, 0] = row_codes
+        return self.is_unnamed(row_codes)
 
 
 @dataclass(frozen=True)
@@ -323,15 +330,17 @@ class HighCardinalityEncoder:
         row_groups: NDArray[np.int64] | None = None,
     ) -> RowMask:
         """Encode a column; a table with several folds needs each row's group for cross fitting."""
-        if isinstance(values, list):
+        if isinstance(values, list):  # A few rows are looked up one by one.
             positions = np.array(list(map(self.table.locate_value, values)), np.intp)
             if self.frequent is not None:
                 self.frequent.encode(values, numbers, codes)
-        else:
-            indices, names = read_categories(values)
-            positions = np.append(self.table.locate_names(names), MISSING_POSITION).take(indices)
+        else:  # Each distinct name is looked up once. A missing value has the index -1.
+            name_of_row, names = read_categories(values)
+            positions = np.append(self.table.locate_names(names), MISSING_POSITION).take(
+                name_of_row
+            )
             if self.frequent is not None:
-                codes[:, 0] = self.frequent.encode_names(names).take(indices)
+                codes[:, 0] = self.frequent.encode_names(names).take(name_of_row)
         numbers[:] = self.table.get_values(positions, row_groups)
         is_absent = positions < 0
         if self.frequent is None:
@@ -446,20 +455,21 @@ class TimeEncoder:
         times = self.read(values)
         is_missing = np.isnat(times)
         days = dates.as_days(times)
-        parts = dates.time_parts(np.where(is_missing, np.datetime64(0, "us"), times))
+        part_values = dates.time_parts(np.where(is_missing, np.datetime64(0, "us"), times))
         if self.is_plain:
             for j, part in enumerate(self.parts):
-                numbers[:, j] = parts[part]
+                numbers[:, j] = part_values[part]
             numbers[:, -1] = days - self.center
             numbers[is_missing] = np.nan
             return is_missing
 
+        # A time outside the training period takes some features from a comparable time within it.
         counterparts = days if self.training is None else self.training.counterparts(days)
         for j, slope in enumerate(self.slopes):
             slope_days = counterparts if slope == DAYS else days
-            feature = self._compute_slope(slope, slope_days, parts)
+            feature = self._compute_slope(slope, slope_days, part_values)
             numbers[:, j] = np.where(np.isnan(slope_days), 0.0, feature)
-        self._write_parts(parts, counterparts, is_missing, codes)
+        self._write_parts(part_values, counterparts, is_missing, codes)
         if self.periods:
             codes[:, len(self.parts)] = self._locate_periods(counterparts)
         if self.has_missing:
@@ -485,7 +495,7 @@ class TimeEncoder:
 
     def _write_parts(
         self,
-        parts: Mapping[str, NDArray[np.int64]],
+        part_values: Mapping[str, NDArray[np.int64]],
         counterparts: dates.Days,
         is_missing: RowMask,
         codes: Codes,
@@ -495,7 +505,9 @@ class TimeEncoder:
         A time that has no counterpart in the training period gets only the parts that can be
         extrapolated.
         """
-        cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
+        extrapolated_parts = (
+            self.parts if self.training is None else self.training.choose_cycles(self.parts)
+        )
         has_short_trend = self.training is not None and self.training.has_short_trend
         lacks_counterpart = np.isnan(counterparts)
         for group, (part, training_values) in enumerate(self.parts.items()):
@@ -504,9 +516,9 @@ class TimeEncoder:
             elif part == "month" and has_short_trend:
                 values = dates.count_months(np.nan_to_num(counterparts)) % 12 + 1
             else:
-                values = parts[part]
+                values = part_values[part]
             part_codes = _lookup_sorted(np.array(training_values), values)
-            has_no_code = is_missing if part in cycles else lacks_counterpart
+            has_no_code = is_missing if part in extrapolated_parts else lacks_counterpart
             codes[:, group] = np.where(has_no_code, NO_CATEGORY, part_codes)
 
     def _locate_periods(self, days: dates.Days) -> NDArray[np.float64]:
@@ -620,9 +632,9 @@ class Pair:
     def _codes(self) -> Codes:
         """Lookup table from the codes of the two columns to the code of their combination."""
         shape = len(self.first.names) + 1, len(self.second.names) + 1
-        table = np.full(shape, NO_CATEGORY, np.int32)
-        table.flat[self.cells] = np.arange(len(self.cells))
-        return table[np.ix_(self.first.coarse_codes, self.second.coarse_codes)]
+        code_of_cell = np.full(shape, NO_CATEGORY, np.int32)
+        code_of_cell.flat[self.cells] = np.arange(len(self.cells))
+        return code_of_cell[np.ix_(self.first.coarse_codes, self.second.coarse_codes)]
 
     def encode(self, codes: Codes) -> Codes:
         """Return the interaction's code for each row, given the codes of all columns."""
@@ -792,15 +804,17 @@ class FrameEncoder(TableEncoder):
         import pandas as pd
         from pandas.api.internals import create_dataframe_from_blocks
 
-        block = self.encode_block(table, inspect)
+        encoded = self.encode_block(table, inspect)
         n_numbers = self.n_numbers
-        index = pd.RangeIndex(len(block)) if isinstance(table, Mapping) else table.index
+        index = pd.RangeIndex(len(encoded)) if isinstance(table, Mapping) else table.index
         # The ordinary constructors of pandas would take a millisecond, even for a single row.
-        blocks: list[tuple[object, NDArray[np.intp]]] = []  # values, and their columns' positions
+        pandas_blocks: list[tuple[object, NDArray[np.intp]]] = []  # (values, column positions)
         if n_numbers:
-            blocks.append((block.numbers.T, np.arange(n_numbers)))
+            pandas_blocks.append((encoded.numbers.T, np.arange(n_numbers)))
         for j, dtype in enumerate(self._types):
-            column = pd.Categorical.from_codes(block.codes[:, j], dtype=dtype, validate=False)
-            blocks.append((column, np.array([n_numbers + j])))
-        frame: pd.DataFrame = create_dataframe_from_blocks(blocks, index.view(), self.names.view())
+            column = pd.Categorical.from_codes(encoded.codes[:, j], dtype=dtype, validate=False)
+            pandas_blocks.append((column, np.array([n_numbers + j])))
+        frame: pd.DataFrame = create_dataframe_from_blocks(
+            pandas_blocks, index.view(), self.names.view()
+        )
         return frame

@@ -85,7 +85,7 @@ class FrameReader:
         return columns
 
     def read_series(self, j: int) -> pd.Series[Any]:
-        """Return the `plain_column`."""
+        """Return column ``j``, converted by `plain_column` and cached."""
         if j not in self._series:
             self._series[j] = plain_column(self._frame.iloc[:, j])
         return self._series[j]
@@ -112,20 +112,25 @@ class FrameReader:
         width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
         for tile in np.split(columns, range(width, len(columns), width)):
             values = self._read_tile(tile)
-            # Whether this value is missing depends on the dtype of its column.
+            # R writes a missing integer as this value. Whether it counts as missing depends on the
+            # dtype, so such columns are read again, one by one.
             for index in np.flatnonzero((values == R_MISSING_INTEGER).any(axis=1)):
-                column = self.read_series(tile[index])
-                values[index] = read_floats(column)
-                self.types[tile[index]] = type_of(column)
+                series = self.read_series(tile[index])
+                values[index] = read_floats(series)
+                self.types[tile[index]] = type_of(series)
             yield tile, values
 
     def _read_tile(self, columns: NDArray[np.intp]) -> Array:
-        if self._is_matrix:
+        """Return some numeric columns as floats, in the shape (n_columns, n_rows)."""
+        if self._is_matrix:  # All columns have one dtype, so those of a tile are adjacent.
             tile = self._frame.iloc[:, columns[0] : columns[-1] + 1]
             return np.array(tile.to_numpy().T, np.float64, order="C")
         values = np.empty((len(columns), len(self._frame)))
-        for row, j in zip(values, columns.tolist(), strict=True):
-            row[:] = read_floats(self._series[j]) if j in self._series else self._arrays[j]
+        for column_values, j in zip(values, columns.tolist(), strict=True):
+            # Every column that is not of NumPy numbers is in `_series`, and needs converting.
+            column_values[:] = (
+                read_floats(self._series[j]) if j in self._series else self._arrays[j]
+            )
         return values
 
     @cached_property

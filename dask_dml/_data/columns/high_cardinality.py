@@ -98,6 +98,7 @@ class TargetMeans:
             scale = 1.0 if self.for_trees else spread
             for i, fold in enumerate(folds):
                 values[i, : len(self.keys), j] = self._compute_effects(label, smooth, fold) / scale
+            # Trees get the means themselves, unless float32 would round their differences away.
             if self.for_trees:
                 fits_float32 = abs(prior) < _MAX_OFFSET_RATIO * spread
                 values[:, :, j] += prior if fits_float32 else 0.0
@@ -131,22 +132,27 @@ def measure_smoothing(counts: CategoryCounts) -> float:
 
 
 def _select_repeated(counts: CategoryCounts, among: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return those of the category positions ``among`` that have more than one row."""
     return among[counts.counts[among] > 1]
 
 
 def fit_target_means(
     column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
 ) -> tuple[TargetMeans, PackedNames | None]:
-    """Fit the target means of a column's categories, apart from the ``excluded`` ones."""
+    """Fit the target means of a column's categories, apart from the ``excluded`` ones.
+
+    Also returns the names of the categories that are kept, or None if they are too many to export.
+    """
     assert counts.target is not None
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     labels = _choose_labels(counts.target)
-    repeated = counts.target.take(_select_repeated(counts, included))
-    moments = [repeated.compute_moments(label) for label in labels]
+    repeated_sums = counts.target.take(_select_repeated(counts, included))
+    moments = [repeated_sums.compute_moments(label) for label in labels]
     smoothing = list(map(estimate_smoothing, moments))
 
-    has_weight = counts.counts >= _MIN_WEIGHT * min(smoothing)
-    n_kept = np.clip(np.count_nonzero(has_weight), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
+    # Categories so rare that their mean would hardly differ from the prior may be left out.
+    has_enough_rows = counts.counts >= _MIN_WEIGHT * min(smoothing)
+    n_kept = np.clip(np.count_nonzero(has_enough_rows), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
     kept = included[counts.select_frequent(int(n_kept))[included]]
     if for_trees and not any(map(differ_significantly, moments)):
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
@@ -170,18 +176,18 @@ def fit_target_means(
 def _pool_sums(
     counts: CategoryCounts, included: NDArray[np.intp], kept: NDArray[np.intp]
 ) -> TargetSums:
-    """Return a set for each ``kept`` category, and one for the rows that only affect the prior.
+    """Return the sums for each ``kept`` category, and for the rows that only affect the prior.
 
     Those are the rows of the other ``included`` categories, and the uncounted rows.
     """
     assert counts.target is not None
-    prior_only = len(kept)
-    ignored = prior_only + 1
-    uncounted = len(counts)  # see `CategoryCounts.target`
-    destinations = np.full(counts.target.matrix.shape[0], ignored)
-    destinations[np.append(included, uncounted)] = prior_only
+    prior_set = len(kept)
+    discarded_set = prior_set + 1
+    uncounted_source = len(counts)  # see `CategoryCounts.target`
+    destinations = np.full(counts.target.matrix.shape[0], discarded_set)
+    destinations[np.append(included, uncounted_source)] = prior_set
     destinations[kept] = np.arange(len(kept))
-    return counts.target.pool(destinations, ignored + 1).take(np.arange(ignored))
+    return counts.target.pool(destinations, discarded_set + 1).take(np.arange(discarded_set))
 
 
 def fit_frequencies(
@@ -190,6 +196,8 @@ def fit_frequencies(
     """Tabulate the number of rows per category; unless ``for_trees``, as a scaled logarithm.
 
     An unseen category counts as one row, like a training row whose category is its own.
+
+    Also returns the names of the table's categories, or None if they are too many to export.
     """
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     kept, keys = _arrange(counts, _select_repeated(counts, included))
@@ -205,7 +213,10 @@ def fit_frequencies(
 
 
 def _choose_labels(sums: TargetSums) -> list[object]:
-    """Return the classes that get a feature each, or [None] for a continuous target."""
+    """Return the classes that get a feature each, or [None] for a continuous target.
+
+    Of two classes, only the second gets one. Of many, only the most frequent do.
+    """
     if sums.labels is None:
         return [None]
     if len(sums.labels) <= 2:

@@ -89,6 +89,7 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
     fits = [_fit_main_effects(codes, target) for target in split_target(sample.index)]
     importances = np.sum([fit.importances for fit in fits], axis=0)
 
+    # Each important column is coarsened in several variants, one for each number of bins.
     variants = _coarsen_columns(encoder, codes)
     coarse = {}
     for j in _select_largest(importances, _MAX_COLUMNS).tolist():
@@ -128,6 +129,7 @@ def _select_candidates(candidates: Sequence[_Candidate]) -> list[_Candidate]:
 
 
 def _make_pair(first: _CoarseSample, second: _CoarseSample, min_frequency: int) -> Pair:
+    """Cross two columns, keeping the combinations that have at least ``min_frequency`` rows."""
     counts = np.zeros((first.n_codes, second.n_codes), int)
     np.add.at(counts, (first.codes, second.codes), 1)
     # Dropped categories get no features.
@@ -159,16 +161,19 @@ def _coarsen_columns(
     encoder: TableEncoder, codes: Sequence[NDArray[np.int_]]
 ) -> list[list[CoarseColumn]]:
     """Merge each column's categories into fewer, once for each number of bins in `_BIN_COUNTS`."""
-    columns: list[list[CoarseColumn]] = []
+    variants_by_column: list[list[CoarseColumn]] = []
     for column_encoder in encoder.encoders:
-        ordered = getattr(column_encoder, "ordered_groups", ())
+        ordered_groups = getattr(column_encoder, "ordered_groups", ())
         for k, names in enumerate(column_encoder.groups):
-            label, lower_edges = ordered[k] if k < len(ordered) else (column_encoder.column, ())
-            position = len(columns)
+            # An encoder lists its ordered groups first. The others have no edges.
+            label, lower_edges = (
+                ordered_groups[k] if k < len(ordered_groups) else (column_encoder.column, ())
+            )
+            position = len(variants_by_column)
             counts = np.bincount(codes[position], minlength=len(names) + 1)[:-1]
             group = _Group(position, label, names, lower_edges=lower_edges, counts=counts)
-            columns.append([_coarsen(group, n_bins) for n_bins in _BIN_COUNTS])
-    return columns
+            variants_by_column.append([_coarsen(group, n_bins) for n_bins in _BIN_COUNTS])
+    return variants_by_column
 
 
 class _Group(NamedTuple):
@@ -189,6 +194,7 @@ def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
         if bins.max() > 0:
             return _merge_into_bins(group, bins)
     frequent = _select_largest(group.counts, _MAX_CATEGORIES)
+    # The other categories share one last code with the rows that have no category.
     coarse_codes = np.full(len(group.names) + 1, len(frequent))
     coarse_codes[frequent] = np.arange(len(frequent))
     names = [group.names[code] for code in frequent]
@@ -200,6 +206,7 @@ def _merge_into_bins(group: _Group, bins: NDArray[np.intp]) -> CoarseColumn:
     bin_starts = np.flatnonzero(np.diff(bins)) + 1
     bin_names = name_bins(group.label, [group.lower_edges[code] for code in bin_starts.tolist()])
     names = [*bin_names, *group.names[len(bins) :]]
+    # There is one more code than names, for the rows that have no category.
     other_codes = range(len(bin_names), len(names) + 1)
     return CoarseColumn(group.position, group.label, names, [*bins.tolist(), *other_codes])
 
@@ -227,13 +234,13 @@ def _fit_main_effects(codes: Sequence[NDArray[np.int_]], target: NumericTarget) 
     scores = np.full(len(y), baseline)
     importances = np.zeros(len(codes))
     for iteration in range(_ROUNDS):
-        for j, column in enumerate(codes):
+        for j, column_codes in enumerate(codes):
             residuals, hessians = _differentiate(target, scores)
-            sums = np.bincount(column, residuals)
-            steps = sums / (np.bincount(column, hessians) + _PENALTY)
-            scores += steps[column]
+            residual_sums = np.bincount(column_codes, residuals)
+            steps = residual_sums / (np.bincount(column_codes, hessians) + _PENALTY)
+            scores += steps[column_codes]
             if iteration == 0:
-                importances[j] = sums @ steps
+                importances[j] = residual_sums @ steps
     residuals, hessians = _differentiate(target, scores)
     return _AdditiveFit(residuals, hessians, importances)
 
@@ -263,8 +270,8 @@ def _compute_gain(
     gain = 0.0
     for fit in fits:
         # These have a row for each fold, so [::-1] gives the other fold.
-        sums = np.bincount(slots, fit.residuals, minlength=2 * n_cells).reshape(2, n_cells)
-        weights = np.bincount(slots, fit.hessians, minlength=2 * n_cells).reshape(2, n_cells)
-        effects = sums / (weights + _PENALTY)
-        gain += float(np.sum(effects * sums[::-1] - 0.5 * effects**2 * weights[::-1]))
+        residual_sums = np.bincount(slots, fit.residuals, minlength=2 * n_cells).reshape(2, n_cells)
+        hessian_sums = np.bincount(slots, fit.hessians, minlength=2 * n_cells).reshape(2, n_cells)
+        effects = residual_sums / (hessian_sums + _PENALTY)
+        gain += float(np.sum(effects * residual_sums[::-1] - 0.5 * effects**2 * hessian_sums[::-1]))
     return gain

@@ -44,6 +44,8 @@ class NumberCounts(NamedTuple):
         is_leading = self.ranks < n_values
         if is_leading.all():
             return self
+        # This order leaves each column's entries in the same range, but with the most frequent
+        # first. So `is_leading` marks the ones to keep in it.
         by_column_and_frequency = np.lexsort((-self.counts, self.columns))
         is_kept = np.empty_like(is_leading)
         is_kept[by_column_and_frequency] = is_leading
@@ -92,6 +94,7 @@ class NumberSummary:
         ordered = np.sort(values[candidates])
         is_counted[candidates], is_id_like[candidates] = _classify(ordered, limit)
 
+        # With `keeps_frequent`, even a column that has too many values gets some counts.
         is_listed = is_counted | limit.keeps_frequent
         counts = _count_runs(np.flatnonzero(is_listed), ordered[is_listed[candidates]])
         return cls(
@@ -126,9 +129,9 @@ class NumberSummary:
         return sum(part.nbytes for part in (*parts, *self.counts))
 
     def merge(
-        self, other: NumberSummary, kept: NDArray[np.intp], limit: CountLimit
+        self, other: NumberSummary, kept_rows: NDArray[np.intp], limit: CountLimit
     ) -> NumberSummary:
-        """Summarize the rows of both. ``kept`` lists the rows of the joined samples that stay."""
+        """Summarize the rows of both. ``kept_rows`` are sorted indices into the joined samples."""
         columns = np.union1d(self.columns, other.columns)
         first = self._widen(columns)
         second = other._widen(columns)
@@ -137,10 +140,10 @@ class NumberSummary:
         is_counted = first.is_counted & second.is_counted & has_few
 
         n_first = first.sample.shape[1]
-        split = np.searchsorted(kept, n_first)
-        sample = np.empty((len(columns), len(kept)))
-        sample[:, :split] = first.sample.take(kept[:split], axis=1)
-        sample[:, split:] = second.sample.take(kept[split:] - n_first, axis=1)
+        n_kept_first = np.searchsorted(kept_rows, n_first)
+        sample = np.empty((len(columns), len(kept_rows)))
+        sample[:, :n_kept_first] = first.sample.take(kept_rows[:n_kept_first], axis=1)
+        sample[:, n_kept_first:] = second.sample.take(kept_rows[n_kept_first:] - n_first, axis=1)
         return NumberSummary(
             columns=columns,
             statistics=first.statistics + second.statistics,
@@ -150,25 +153,28 @@ class NumberSummary:
             sample=sample,
         )
 
-    def _widen(self, columns: NDArray[np.intp]) -> NumberSummary:
+    def _widen(self, all_columns: NDArray[np.intp]) -> NumberSummary:
         """Add empty entries for the columns that are numeric only in other partitions."""
-        if len(columns) == len(self.columns):
+        if len(all_columns) == len(self.columns):
             return self
-        positions = np.searchsorted(columns, self.columns)
-        sources = np.full(len(columns), -1)  # -1 selects the empty entry that is appended below.
-        sources[positions] = np.arange(len(positions))
+        new_indices = np.searchsorted(all_columns, self.columns)
+        old_indices = np.full(len(all_columns), -1)  # -1 selects the empty entry, appended below.
+        old_indices[new_indices] = np.arange(len(new_indices))
         no_values = value_statistics(np.empty((1, 0)))
         return NumberSummary(
-            columns=columns,
-            statistics=ColumnStatistics.concatenate([self.statistics, no_values]).take(sources),
-            is_id_like=np.append(self.is_id_like, True)[sources],
-            is_counted=np.append(self.is_counted, True)[sources],
-            counts=self.counts._replace(columns=positions[self.counts.columns]),
-            sample=np.vstack([self.sample, np.full(self.sample.shape[1], np.nan)])[sources],
+            columns=all_columns,
+            statistics=ColumnStatistics.concatenate([self.statistics, no_values]).take(old_indices),
+            is_id_like=np.append(self.is_id_like, True)[old_indices],
+            is_counted=np.append(self.is_counted, True)[old_indices],
+            counts=self.counts._replace(columns=new_indices[self.counts.columns]),
+            sample=np.vstack([self.sample, np.full(self.sample.shape[1], np.nan)])[old_indices],
         )
 
     def get_counts(self, index: int) -> dict[float, int]:
-        """Return the value counts of a column, which are incomplete unless it `is_counted`."""
+        """Return the value counts of a column, which are incomplete unless it `is_counted`.
+
+        ``index`` is the column's position among the numeric columns, not in the table.
+        """
         start, stop = self.counts.columns.searchsorted([index, index + 1])
         values = self.counts.values[start:stop].tolist()
         counts = self.counts.counts[start:stop].tolist()
@@ -176,7 +182,10 @@ class NumberSummary:
 
 
 def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-    """Return `is_counted` and `is_id_like` for sorted values of shape (p, n_rows)."""
+    """Return which columns have few distinct values, and which hold only distinct integers.
+
+    ``ordered`` has a sorted row for each column.
+    """
     is_finite = np.isfinite(ordered)
     n_finite = is_finite.sum(axis=1)
     n_repeated = ((ordered[:, 1:] == ordered[:, :-1]) & is_finite[:, 1:]).sum(axis=1)
@@ -187,7 +196,10 @@ def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDA
 
 
 def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
-    """Count the runs of equal values in ``ordered``, which has a sorted row for each column."""
+    """Count the runs of equal values in ``ordered``, which has a sorted row for each column.
+
+    NaN and infinity are left out.
+    """
     is_start = np.ones(ordered.shape, bool)
     is_start[:, 1:] = (ordered[:, 1:] != ordered[:, :-1]) & ~np.isnan(ordered[:, :-1])
     starts = np.flatnonzero(is_start)

@@ -191,19 +191,21 @@ class TextSummary:
         return self.times[form] + self.times[ISO]
 
     def __add__(self, other: TextSummary) -> TextSummary:
-        patterns = self.patterns + other.patterns
+        all_counts = self.patterns + other.patterns
         # Only the most frequent patterns are kept, which bounds the size of the summary.
-        kept = sorted(patterns, key=lambda pattern: (-patterns[pattern], pattern))[:_MAX_PATTERNS]
-        counted = Counter({pattern: patterns[pattern] for pattern in kept})
+        kept = sorted(all_counts, key=lambda pattern: (-all_counts[pattern], pattern))[
+            :_MAX_PATTERNS
+        ]
+        kept_counts = Counter({pattern: all_counts[pattern] for pattern in kept})
         examples = other.examples | self.examples
-        n_dropped = patterns.total() - counted.total()
+        n_dropped = all_counts.total() - kept_counts.total()
         ends = {}
         for form in self.ends | other.ends:
             extremes = self.ends.get(form, []) + other.ends.get(form, [])
             ends[form] = [min(extremes), max(extremes)]
         return TextSummary(
-            patterns=counted,
-            examples={pattern: examples[pattern] for pattern in counted},
+            patterns=kept_counts,
+            examples={pattern: examples[pattern] for pattern in kept_counts},
             n_uncounted=self.n_uncounted + other.n_uncounted + n_dropped,
             times=self.times + other.times,
             ends=ends,
@@ -239,16 +241,19 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     summary = _count_patterns(text, codes, patterns, rows)
 
+    # Text is parsed only in those datetime formats that one of its patterns fits.
     date_patterns = list(filter(_any_time_pattern().match, summary.patterns))
     for form, regex in _time_patterns().items():
         if not any(map(regex.fullmatch, date_patterns)):
             continue
         times = parse_times(text, form)
-        parsed = np.flatnonzero(~np.isnat(times) & (codes >= 0))
-        summary.times[form] = len(parsed) if rows is None else int(rows[parsed].sum())
-        if len(parsed):
-            earliest = int(parsed[times[parsed].argmin()])
-            latest = int(parsed[times[parsed].argmax()])
+        parsed_indices = np.flatnonzero(~np.isnat(times) & (codes >= 0))
+        summary.times[form] = (
+            len(parsed_indices) if rows is None else int(rows[parsed_indices].sum())
+        )
+        if len(parsed_indices):
+            earliest = int(parsed_indices[times[parsed_indices].argmin()])
+            latest = int(parsed_indices[times[parsed_indices].argmax()])
             summary.ends[form] = [
                 (int(times[i].astype(np.int64)), text[i].as_py()) for i in (earliest, latest)
             ]
@@ -256,20 +261,25 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
 
 
 def _count_patterns(
-    text: pa.Array, codes: NDArray[np.intp], patterns: pa.Array, rows: NDArray[np.int64] | None
+    text: pa.Array,
+    codes: NDArray[np.intp],
+    patterns: pa.Array,
+    rows_per_value: NDArray[np.int64] | None,
 ) -> TextSummary:
     """Summarize text without its times. ``codes`` index ``patterns``, and are -1 for nulls."""
-    counts = np.bincount(codes + 1, weights=rows, minlength=len(patterns) + 1)[1:].astype(np.int64)
-    # Writing backwards leaves the first row of each pattern. Nulls go to an unused last entry.
-    first_rows = np.zeros(len(patterns) + 1, np.intp)
-    first_rows[codes[::-1]] = np.arange(len(codes))[::-1]
+    counts = np.bincount(codes + 1, weights=rows_per_value, minlength=len(patterns) + 1)[1:].astype(
+        np.int64
+    )
+    # Writing backwards leaves the first value of each pattern. Nulls go to an unused last entry.
+    first_indices = np.zeros(len(patterns) + 1, np.intp)
+    first_indices[codes[::-1]] = np.arange(len(codes))[::-1]
     # Keep only the most frequent patterns, since free text may have as many patterns as rows.
     kept = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
     kept = kept[counts[kept] > 0]
 
     summary = TextSummary()
     stripped = [pattern.strip() for pattern in patterns.take(kept).to_pylist()]
-    examples = text.take(first_rows[kept]).to_pylist()
+    examples = text.take(first_indices[kept]).to_pylist()
     for pattern, count, example in zip(stripped, counts[kept].tolist(), examples, strict=True):
         summary.patterns[pattern] += count
         summary.examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
@@ -303,13 +313,13 @@ def infer_number_format(
         return None
 
     rows_by_mark = dict.fromkeys(decimals, 0)
-    numbers = []
+    number_patterns = []
     for pattern, n_rows in patterns.items():
         marks = [mark for mark in _decimals_of(pattern, unit) if mark in decimals]
         for mark in marks:
             rows_by_mark[mark] += n_rows
         if marks:
-            numbers.append(pattern)
+            number_patterns.append(pattern)
 
     best_mark = max(rows_by_mark, key=lambda mark: rows_by_mark[mark])
     if rows_by_mark[best_mark] < max(1, min_fraction * summary.n_known):
@@ -317,9 +327,10 @@ def infer_number_format(
     is_tie = len(set(rows_by_mark.values())) < len(rows_by_mark)
     if not is_tie:
         return NumberFormat(best_mark, unit)
-    if len(numbers) == 1 and re.search(r"\d[\s']\d", numbers[0]):
+    # Both separators fit equally many rows.
+    if len(number_patterns) == 1 and re.search(r"\d[\s']\d", number_patterns[0]):
         return None  # this is a two-part identifier, such as the postcode "110 001"
-    is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in numbers)
+    is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in number_patterns)
     return NumberFormat("" if is_doubtful else ".", unit)
 
 
@@ -339,20 +350,25 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     form = infer_number_format(summary, min_fraction=0.5)
     if form is None:
         return None
-    numbers = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
-    marked = [pattern for pattern in numbers if "." in pattern or "," in pattern]
-    is_code = not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns)
-    is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(numbers))
-    if is_code or is_list:
+    number_patterns = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
+    marked = [pattern for pattern in number_patterns if "." in pattern or "," in pattern]
+    is_identifier = not marked and any(
+        re.match("0[09]{2}", pattern) for pattern in summary.patterns
+    )
+    is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(number_patterns))
+    if is_identifier or is_list:
         return None
     if form.decimal:
         return form
-    unmarked = [pattern for pattern in numbers if pattern not in marked]
+    unmarked = [pattern for pattern in number_patterns if pattern not in marked]
     return _guess_decimal(marked, unmarked, form.unit)
 
 
 def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberFormat | None:
-    """Choose a separator that the counts left open. ``marked`` patterns have a point or comma."""
+    """Choose a separator that the counts left open. ``marked`` patterns have a point or comma.
+
+    Returns None if the column remains ambiguous. `guess_number_format` lists the rules.
+    """
     if all(len(_decimals_of(pattern, unit)) == 1 for pattern in marked):
         return NumberFormat(".", unit)  # values like "1.5" and "2,5" are unambiguous
     n_with_point = sum("." in pattern for pattern in marked)
@@ -401,13 +417,16 @@ def parse_numbers(
     if form == DURATION:
         return _read_durations(text)
     codes, patterns = _encode_patterns(text)
-    decimals = [_decimal_of(pattern, form, is_strict) for pattern in patterns]
+    pattern_decimals = [_decimal_of(pattern, form, is_strict) for pattern in patterns]
     numbers = np.full(len(codes), np.nan)
-    for decimal in sorted(set(decimals) - {""}):
-        has_decimal = [mark == decimal for mark in decimals]
-        is_read = np.array([*has_decimal, False])[codes]  # nulls (code -1) select the final False
-        part = text if is_read.all() else text.filter(is_read)
-        numbers[is_read] = _parse(part, list(compress(patterns, has_decimal)), decimal, form.unit)
+    # The values that share a decimal separator are parsed together.
+    for decimal in sorted(set(pattern_decimals) - {""}):
+        is_pattern_selected = [mark == decimal for mark in pattern_decimals]
+        is_selected = np.array([*is_pattern_selected, False])[codes]  # Nulls have the code -1.
+        part = text if is_selected.all() else text.filter(is_selected)
+        numbers[is_selected] = _parse(
+            part, list(compress(patterns, is_pattern_selected)), decimal, form.unit
+        )
     return numbers
 
 
@@ -434,8 +453,8 @@ def _parse(text: pa.Array, patterns: list[str], decimal: str, unit: str) -> NDAr
         text = compute.replace_substring(text, unit, "")
         patterns = [pattern.replace(unit, "") for pattern in patterns]
     characters = set("".join(patterns))
-    for mark in sorted(characters - {*_KEPT, decimal, _MINUS}):
-        text = compute.replace_substring(text, mark, "")
+    for unwanted in sorted(characters - {*_KEPT, decimal, _MINUS}):
+        text = compute.replace_substring(text, unwanted, "")
     for mark, plain in ((_MINUS, "-"), (decimal, ".")):
         if mark in characters and mark != plain:
             text = compute.replace_substring(text, mark, plain)
@@ -481,11 +500,12 @@ def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
 
     regex = _time_patterns()[form]
     codes, patterns = _encode_patterns(text)
-    fitting = [pattern if regex.fullmatch(pattern.strip()) else "" for pattern in patterns]
-    fits = np.array([*map(bool, fitting), False])[codes]  # nulls (code -1) select the final False
-    if not fits.all():
-        text = compute.if_else(pa.array(fits), text, None)
-    if form == ISO and not any(map(has_offset, fitting)):
+    # The patterns of other formats are blanked, and their values become null.
+    valid_patterns = [pattern if regex.fullmatch(pattern.strip()) else "" for pattern in patterns]
+    is_valid = np.array([*map(bool, valid_patterns), False])[codes]  # Nulls have the code -1.
+    if not is_valid.all():
+        text = compute.if_else(pa.array(is_valid), text, None)
+    if form == ISO and not any(map(has_offset, valid_patterns)):
         with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
             times: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
             return times
@@ -496,13 +516,13 @@ def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Tim
     """Parse each distinct value once. This is slower than Arrow, but takes any format."""
     import pandas as pd
 
-    codes, values = _factorize(text)
-    texts = pd.Series([value.strip() for value in values], dtype=object)
-    times = pd.to_datetime(texts, format=form, errors="coerce", utc=True)
-    local = times.dt.tz_localize(None)
+    codes, distinct = _factorize(text)
+    stripped = pd.Series([value.strip() for value in distinct], dtype=object)
+    utc_times = pd.to_datetime(stripped, format=form, errors="coerce", utc=True)
+    local = utc_times.dt.tz_localize(None)
     if zone is not None:
-        is_absolute = np.array(list(map(has_offset, values)), bool)
-        local = local.mask(is_absolute, times.dt.tz_convert(zone).dt.tz_localize(None))
+        is_absolute = np.array(list(map(has_offset, distinct)), bool)
+        local = local.mask(is_absolute, utc_times.dt.tz_convert(zone).dt.tz_localize(None))
     parsed: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
     return parsed[codes]
 
@@ -572,16 +592,16 @@ def _replace_digits(text: pa.Array) -> pa.Array:
     is_long = compute.greater(compute.binary_length(text), MAX_TEXT_BYTES)
     if compute.any(is_long).as_py():
         text = compute.if_else(is_long, _LONG, text)
-    valid, offsets, data = text.buffers()
-    starts = np.frombuffer(offsets, np.int64)[text.offset : text.offset + len(text) + 1]
-    characters = np.frombuffer(data or b"", np.uint8)
+    null_bitmap, offset_buffer, data_buffer = text.buffers()
+    starts = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
+    characters = np.frombuffer(data_buffer or b"", np.uint8)
     patterns = _PATTERN_OF.take(characters)
     _keep_leading_zeros(patterns, characters, starts)
     return pa.LargeStringArray.from_buffers(
         len(text),
-        offsets,
+        offset_buffer,
         pa.py_buffer(patterns),
-        null_bitmap=valid,
+        null_bitmap=null_bitmap,
         null_count=text.null_count,
         offset=text.offset,
     )
@@ -614,14 +634,18 @@ def _keep_leading_zeros(
 
 
 def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:
-    """Choose the decimal separator for parsing a string, or return "" if it cannot be parsed."""
-    decimals = _decimals_of(pattern, form.unit)
-    if form.decimal in decimals:
+    """Choose the decimal separator for parsing a string, or return "" if it cannot be parsed.
+
+    The separator of ``form`` is preferred. Another is accepted if the string is unambiguous, unless
+    ``is_strict`` is set and ``form`` has a separator.
+    """
+    possible = _decimals_of(pattern, form.unit)
+    if form.decimal in possible:
         return form.decimal
     if is_strict and form.decimal:
         return ""
-    is_certain = len(decimals) == 1 or "," not in pattern
-    return decimals[0] if decimals and is_certain else ""
+    is_certain = len(possible) == 1 or "," not in pattern
+    return possible[0] if possible and is_certain else ""
 
 
 def _decimals_of(pattern: str, unit: str) -> list[str]:
@@ -633,4 +657,4 @@ def _decimals_of(pattern: str, unit: str) -> list[str]:
             return []
         pattern = before + after
     pattern = _AFTER_SIGN.sub(r"\1", pattern.replace(_MINUS, "-").strip())
-    return [mark for mark, form in _NUMBERS.items() if form.fullmatch(pattern)]
+    return [mark for mark, regex in _NUMBERS.items() if regex.fullmatch(pattern)]

@@ -126,6 +126,7 @@ def learn_schema(
 def _learn_column(
     encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
 ) -> ColumnSchema:
+    """Return the schema of one training column, apart from its ``has_unread``."""
     one_hot = encoder.frequent if isinstance(encoder, HighCardinalityEncoder) else encoder
     categories = one_hot.categories if isinstance(one_hot, CategoryEncoder) else ()
     n_marked_missing = column.name_counts.count_rows(MISSING_MARKS.difference(categories))
@@ -140,9 +141,9 @@ def _learn_column(
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
-        mixes_in_text = is_duration and _has_bare_numbers(list(column.text.known))
-        has_both = column.type == "mixed" or mixes_in_text
-        return replace(schema, is_duration=None if has_both else is_duration)
+        has_unitless_text = is_duration and _has_bare_numbers(list(column.text.known))
+        mixes_units = column.type == "mixed" or has_unitless_text
+        return replace(schema, is_duration=None if mixes_units else is_duration)
     if isinstance(encoder, TimeEncoder) and encoder.zone is None:
         return replace(schema, has_offset=_learn_offset(column, notation))
     return schema
@@ -158,6 +159,7 @@ def _learn_offset(column: ColumnSummary, notation: Notation) -> bool | None:
 
 
 def _is_time(text: str) -> bool:
+    """Whether text may be a date, judging only by the four digits of a year."""
     return re.search(r"\d{4}", text) is not None
 
 
@@ -199,16 +201,17 @@ class BatchCheck:
         """Record the anomalies of one column of a partition in ``findings``."""
         n_unusable = int(np.count_nonzero(unusable))
         is_all_unusable = n_unusable > 0 and n_unusable == len(unusable)
-        # A few unseen categories are normal, but unparsable numbers or times are not.
-        is_counted = is_all_unusable or (n_unusable and encoder.expected)
-        odd = _count_values(values, unusable) if is_counted else Counter()
+        # A few unseen categories are normal, but unparsable numbers or times are not. Only the
+        # encoders of numbers and times describe what is `expected`.
+        reports_values = is_all_unusable or (n_unusable and encoder.expected)
+        odd_counts = _count_values(values, unusable) if reports_values else Counter()
         hint = _compare_kinds(encoder, self.schema[encoder.column], values)
         caveat = _describe_far_times(encoder, values)
-        if is_all_unusable or odd or hint or caveat:
+        if is_all_unusable or odd_counts or hint or caveat:
             finding = _ColumnFinding(
                 n_unusable=n_unusable if is_all_unusable else 0,
-                n_odd=odd.total(),
-                values=dict(odd.most_common(_MAX_VALUES)),
+                n_odd=odd_counts.total(),
+                values=dict(odd_counts.most_common(_MAX_VALUES)),
                 expected=encoder.expected,
                 hint=hint,
                 caveat=caveat,
@@ -218,22 +221,24 @@ class BatchCheck:
     def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
         """Combine the results of `inspect` into one message for each column that has a mismatch.
 
-        ``parts`` holds a pair (number of rows, findings) for each partition.
+        ``parts`` holds a pair (number of rows, findings) for each partition. If ``raises`` is set,
+        a mismatch raises DataError, unless it is only a caveat, or unparsable values in a column
+        that had some in training too.
         """
         n_rows = sum(n for n, _ in parts)
         messages = dict(self.misread)
         is_error = bool(self.misread)
         for name, findings in _group_by_column(parts).items():
             schema = self.schema[name]
-            unread = _describe_unread(findings, n_rows)
-            unusable = _describe_unusable(findings, n_rows, schema)
+            unparsed_message = _describe_unread(findings, n_rows)
+            unusable_message = _describe_unusable(findings, n_rows, schema)
             # `max` picks a non-empty message, and the same one for any order of the partitions.
             hint = max(finding.hint for finding in findings)
             caveat = max(finding.caveat for finding in findings)
-            is_newly_unread = unread and not schema.has_unread
-            if hint or unusable or is_newly_unread:
+            is_newly_unparsed = unparsed_message and not schema.has_unread
+            if hint or unusable_message or is_newly_unparsed:
                 is_error = True
-            problems = [messages.get(name), hint, unread or unusable, caveat]
+            problems = [messages.get(name), hint, unparsed_message or unusable_message, caveat]
             if message := "; ".join(filter(None, problems)):
                 messages[name] = message
         if self.raises and is_error:
@@ -277,15 +282,16 @@ def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
 
     The number is 0 if there were too many distinct values to count.
     """
-    values: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for finding in findings:
-        values.update(finding.values)
+        counts.update(finding.values)
     is_complete = max(len(finding.values) for finding in findings) < _MAX_VALUES
-    most_frequent = max(values, key=lambda value: (values[value], value))
-    return most_frequent, len(values) if is_complete else 0
+    most_frequent = max(counts, key=lambda value: (counts[value], value))
+    return most_frequent, len(counts) if is_complete else 0
 
 
 def _describe_unread(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
+    """Return a message about a column's unparsable numbers or times, or "" if it has none."""
     n_odd = sum(finding.n_odd for finding in findings)
     expected = findings[0].expected
     if not (n_odd and expected):
@@ -351,7 +357,7 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
         if not schema.is_duration and _has_durations(values):
             return f"durations count as seconds, but training had {encoder.expected}: convert them"
     elif schema.has_offset is not None:
-        times = _representatives(values, has_text=True)
+        times = _representatives(values, include_patterns=True)
         if schema.has_offset and any(map(_is_text_without_offset, times)):
             return "times without an offset count as UTC, but those in training had one: add it"
         if not schema.has_offset and any(map(_has_time_zone, times)):
@@ -390,11 +396,11 @@ def _are_plain_numbers(values: Column) -> bool:
     return bool(values.dtype.kind in "biuf")
 
 
-def _representatives(values: Column, has_text: bool = False) -> list[Any]:
+def _representatives(values: Column, include_patterns: bool = False) -> list[Any]:
     """Return at least one non-missing value of each Python type in a column.
 
     A Series of strings is an exception. The result is then its distinct digit patterns, such as
-    "9999-99-99", if ``has_text`` is True, and an empty list otherwise.
+    "9999-99-99", if ``include_patterns`` is True, and otherwise an empty list.
     """
     if not isinstance(values, list):
         column = plain_column(values)
@@ -402,16 +408,17 @@ def _representatives(values: Column, has_text: bool = False) -> list[Any]:
             is_known = column.notna().to_numpy()
             return column.iloc[[is_known.argmax()]].tolist() if is_known.any() else []
         if isinstance(column.dtype, pd.CategoricalDtype):
-            return _representatives(column.cat.categories.to_series(), has_text)
+            return _representatives(column.cat.categories.to_series(), include_patterns)
         if pd.api.types.infer_dtype(column, skipna=True) == "string":
-            return parse_text.list_patterns(as_text(column)) if has_text else []
+            return parse_text.list_patterns(as_text(column)) if include_patterns else []
         values = column.tolist()
     return [value for value in values if not is_missing_value(value)]
 
 
 def _has_bare_numbers(values: Column) -> bool:
     """Whether any text is a number without a unit."""
-    texts = (value for value in _representatives(values, has_text=True) if isinstance(value, str))
+    examples = _representatives(values, include_patterns=True)
+    texts = (value for value in examples if isinstance(value, str))
     return any(math.isfinite(parse_text.parse_number(text, ANY_FORM)) for text in texts)
 
 
@@ -435,16 +442,21 @@ def reconcile(
             if isinstance(dtype, np.dtype) and dtype.kind == "M":
                 corrected[name] = table[name].dt.tz_localize("UTC")
         elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
-            mark = column_encoder.form.decimal
-            are_marks_swapped = {mark, notation.decimal} == set(_MARKS)
+            training_mark = column_encoder.form.decimal
+            are_marks_swapped = {training_mark, notation.decimal} == set(_MARKS)
             if not are_marks_swapped:
                 continue
-            message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[mark]}"
+            message = (
+                f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[training_mark]}"
+            )
+            # Different separators are suspect only if one was guessed, now or in training.
             if notation.is_guess:
                 if notation.factor is not None:
                     corrected[name] = (table[name] * notation.factor).round(3)
                     message += f", so the model multiplies the values by {notation.factor:g}"
-                remedy = f"give the model the files, or use read_frame(..., decimal={mark!r})"
+                remedy = (
+                    f"give the model the files, or use read_frame(..., decimal={training_mark!r})"
+                )
                 misread[name] = f"{message}; {remedy}"
             elif check.schema[name].is_guess:
                 remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
@@ -482,6 +494,11 @@ def _encode_lazily(
     check: BatchCheck | None,
     lengths: tuple[int, ...] | None,
 ) -> Any:
+    """Encode a Dask DataFrame.
+
+    A check that raises makes a pass of its own right away. One that only warns runs while the
+    partitions are encoded.
+    """
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
@@ -532,6 +549,7 @@ def _watch_partition(
     names: list[str],
     part: pd.DataFrame,
 ) -> pd.DataFrame:
+    """Add the findings of a partition to ``collected``, and return its rows unchanged."""
     if _POSITION_KEY not in part.attrs:  # Dask's empty example
         return part
     part = part.copy(deep=False)
@@ -548,6 +566,11 @@ def _watch_partition(
 def _describe_unusable_columns(
     schema: Mapping[str, ColumnSchema], parts: Sequence[tuple[int, Mapping[str, Any]]]
 ) -> dict[str, str]:
+    """Return a message for each column that is empty or has only unseen categories.
+
+    ``parts`` holds (number of rows, findings) for each partition. Columns with unparsable values
+    are skipped.
+    """
     n_rows = sum(n for n, _ in parts)
     by_column = _group_by_column(parts)
     messages = {}
@@ -578,8 +601,9 @@ def _encode_partition(
     check: BatchCheck | None = None,
     collected: PartitionFindings | None = None,
 ) -> Any:
+    """Encode a partition. With a ``check``, also add its findings to ``collected``."""
     release_arrow_memory()
-    position = part.attrs.get(_POSITION_KEY)
+    position = part.attrs.get(_POSITION_KEY)  # Dask's empty example has none.
     if check is None or collected is None or position is None:
         rows = encoder.encode(part, inspect=None)
     else:

@@ -158,14 +158,15 @@ def _leave_out(name: str, reason: str) -> EncoderChoice:
 def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
     """Try to read a column as times, then as numbers, and otherwise as categories."""
     column = table.columns[name]
-    n_known = table.n_rows - column.n_missing
-    if n_known == column.n_infinite:
-        return _leave_out(name, "no row has a finite value" if n_known else "no row has a value")
+    n_not_null = table.n_rows - column.n_missing
+    if n_not_null == column.n_infinite:
+        return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
     n_marked_missing = column.text.patterns.total() - column.text.known.total()
-    n_given = n_known - n_marked_missing - column.n_infinite
+    n_given = n_not_null - n_marked_missing - column.n_infinite
 
     time_form = _select_time_format(column)
     times = table.times(name, time_form)
+    # This is None if too few values parse, and otherwise a warning, which may be empty.
     unread = _describe_unparsed(
         column, time_form, n_rows=table.n_rows, n_given=n_given, n_read=times.days.n_finite
     )
@@ -176,15 +177,17 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
         return _leave_out(name, _describe_ambiguous_dates(column))
 
     if column.type == "durations":
-        form = parse_text.DURATION
+        number_form = parse_text.DURATION
     else:
-        form = parse_text.guess_number_format(column.text) or ANY_FORM
-    numbers = table.numbers(name, form)
+        number_form = parse_text.guess_number_format(column.text) or ANY_FORM
+    numbers = table.numbers(name, number_form)
     unread = _describe_unparsed(
-        column, form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
+        column, number_form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
     )
     if unread is not None and numbers.minimum < numbers.maximum and not _has_long_digits(column):
-        return _choose_number(name, table, options, numbers=numbers, form=form, unread=unread)
+        return _choose_number(
+            name, table, options, numbers=numbers, form=number_form, unread=unread
+        )
 
     return _choose_categories(name, column, table.n_rows, options)
 
@@ -214,7 +217,7 @@ def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list
 
 
 def _is_row_number(
-    encoder: NumberEncoder, table: TableSummary, times: Sequence[TimeEncoder]
+    encoder: NumberEncoder, table: TableSummary, time_encoders: Sequence[TimeEncoder]
 ) -> bool:
     """Whether a column numbers the rows. Floats and counters of time are taken to be features."""
     if not resembles_row_numbers(encoder, table):
@@ -226,8 +229,8 @@ def _is_row_number(
     if _ROW_NUMBER_NAME.fullmatch(encoder.column):
         return True
     sample = table.sampled(encoder.column, encoder.form)
-    all_days = (table.sampled_days(time.column, time.form) for time in times)
-    return not any(counts_time(sample, days) for days in all_days)
+    days_by_column = (table.sampled_days(time.column, time.form) for time in time_encoders)
+    return not any(counts_time(sample, days) for days in days_by_column)
 
 
 def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
@@ -252,12 +255,12 @@ def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
     is_known = np.isfinite(numbers) & np.isfinite(days)
     numbers = numbers[is_known]
     days = days[is_known]
-    values = np.unique(numbers)
-    differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(values)
-    if len(values) < _MIN_COUNTER_VALUES or differs_at_equal_times:
+    distinct = np.unique(numbers)
+    differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(distinct)
+    if len(distinct) < _MIN_COUNTER_VALUES or differs_at_equal_times:
         return False
     line = np.polynomial.Polynomial.fit(days, numbers, deg=1)
-    step = np.diff(values).min()
+    step = np.diff(distinct).min()
     return bool(np.abs(numbers - line(days)).max() <= _COUNTER_TOLERANCE * step)
 
 
@@ -298,28 +301,31 @@ def _describe_unparsed(
     if n_read >= n_given:
         return ""
 
+    # Find the distinct values that do not parse.
     categories = column.categories
     stripped = compute.utf8_trim_whitespace(categories.names)
     is_given = ~np.asarray(compute.is_in(stripped, as_text(list(MISSING_MARKS))))
-    text = categories.names.filter(is_given)
+    given_values = categories.names.filter(is_given)
     if isinstance(form, NumberFormat):
-        is_unread = ~np.isfinite(parse_text.parse_numbers(text, form))
+        is_unread = ~np.isfinite(parse_text.parse_numbers(given_values, form))
     else:
-        is_unread = np.isnat(parse_text.parse_times(text, form))
-    unread = text.filter(is_unread)
+        is_unread = np.isnat(parse_text.parse_times(given_values, form))
+    unread_values = given_values.filter(is_unread)
 
     # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
     # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
-    n_distinct = len(text) if categories.n_counted >= n_read else _FEW_TEXTS + len(text)
+    n_distinct = (
+        len(given_values) if categories.n_counted >= n_read else _FEW_TEXTS + len(given_values)
+    )
     do_many_rows_fail = n_read < NEARLY_ALL * n_given
-    do_many_values_fail = len(unread) > (1.0 - NEARLY_ALL) * n_distinct
+    do_many_values_fail = len(unread_values) > (1.0 - NEARLY_ALL) * n_distinct
     if do_many_rows_fail and do_many_values_fail:
         return None
 
     counts = categories.counts[is_given][is_unread]
-    most_frequent = unread.filter(counts == counts.max(initial=0))
+    most_frequent = unread_values.filter(counts == counts.max(initial=0))
     example = compute.min(most_frequent).as_py() or ""
-    n_values = 0 if categories.n_uncounted else len(unread)
+    n_values = 0 if categories.n_uncounted else len(unread_values)
     return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
 
 
@@ -338,23 +344,25 @@ def _choose_time(
     form: str,
     unread: str,
 ) -> EncoderChoice:
+    """Choose the features of a datetime column, or drop it if it is constant."""
     days = times.days
     is_plain = options.for_trees
     n_missing = table.n_rows - days.n_finite
-    first = str(np.datetime64(int(np.floor(days.minimum)), "D"))
+    first_date = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
-        return _leave_out(name, f"always {first}")
+        return _leave_out(name, f"always {first_date}")
 
     periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
     parts = times.varying_parts
     slopes = training.choose_slopes(parts, has_periods=bool(periods))
+    # The day of the month is never one-hot encoded, so only trees get it as a date part.
     if not (is_plain and training.repeats(DAY_OF_MONTH)):
         parts.pop(DAY_OF_MONTH, None)
     encoder = TimeEncoder(
         column=name,
         zone=table.columns[name].zone,
-        first=first,
+        first=first_date,
         center=np.floor(days.minimum) if is_plain else days.mean,
         scale=days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
         parts=parts,
@@ -366,8 +374,8 @@ def _choose_time(
         training=None if is_plain else training,
     )
 
-    last = np.datetime64(int(np.floor(days.maximum)), "D")
-    reason = f"times from {first} to {last}"
+    last_date = np.datetime64(int(np.floor(days.maximum)), "D")
+    reason = f"times from {first_date} to {last_date}"
     if periods:
         reason += f", in {len(periods)} periods of {periods[1]} days"
     if not (is_plain or training.repeats("month")):
@@ -388,35 +396,37 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
     date ranges. The column with the fewest missing values serves as the reference, and keeps all
     its calendar features. In a tie, the column with the shortest date range is the reference.
     """
-    times = [
+    time_columns = [
         _TimeColumn(choice.encoder, choice.encoder.training, table.columns[choice.column].n_missing)
         for choice in choices
         if isinstance(choice.encoder, TimeEncoder) and choice.encoder.training
     ]
-    if len(times) < 2:
+    if len(time_columns) < 2:
         return choices
-    times.sort(key=lambda time: (time.n_missing, time.training.n_days))
+    time_columns.sort(key=lambda time: (time.n_missing, time.training.n_days))
 
     by_column = {choice.column: choice for choice in choices}
-    references: dict[str, Days] = {}
-    for time in times:
+    reference_days: dict[str, Days] = {}
+    for time in time_columns:
         name = time.encoder.column
         days = table.sampled_days(name, time.encoder.form)
-        related = (other for other in references if _advance_together(references[other], days))
-        start = next(related, None)
-        if start is None:
-            references[name] = days
+        related = (
+            other for other in reference_days if _advance_together(reference_days[other], days)
+        )
+        reference = next(related, None)
+        if reference is None:
+            reference_days[name] = days
         else:
-            by_column[name] = _as_interval(by_column[name], time, start, days - references[start])
+            by_column[name] = _as_interval(
+                by_column[name], time, reference, days - reference_days[reference]
+            )
     return list(by_column.values())
 
 
-def _as_interval(
-    choice: EncoderChoice, time: _TimeColumn, start: str, lengths: Days
-) -> EncoderChoice:
-    """Encode a column by the days since the column ``start``, of which ``lengths`` is a sample."""
-    center = float(np.nanmean(lengths))
-    scale = float(np.nanstd(lengths))
+def _as_interval(choice: EncoderChoice, time: _TimeColumn, start: str, gaps: Days) -> EncoderChoice:
+    """Encode a column by the days since the column ``start``, of which ``gaps`` is a sample."""
+    center = float(np.nanmean(gaps))
+    scale = float(np.nanstd(gaps))
     encoder = replace(
         time.encoder,
         parts=time.training.choose_cycles(time.encoder.parts),
@@ -459,28 +469,31 @@ def _choose_number(
     form: NumberFormat,
     unread: str,
 ) -> EncoderChoice:
+    """Choose the features of a numeric column; see `NumberEncoder`."""
     column = table.columns[name]
     n_missing = table.n_rows - numbers.n_finite
     n_text = n_missing - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
-    infinite = "infinite" if options.for_trees else "infinite count as missing"
-    others = {
+    infinite_label = "infinite" if options.for_trees else "infinite count as missing"
+    special_counts = {
         "missing": column.n_missing,
-        infinite: column.n_infinite,
+        infinite_label: column.n_infinite,
         "non-numeric values count as missing": n_text,
     }
     if options.for_trees:
         plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
-        return EncoderChoice(name, plain, _reason(reason, others), unread)
+        return EncoderChoice(name, plain, _reason(reason, special_counts), unread)
 
-    counts = _count_numbers(column, numbers.n_finite, form)
+    value_counts = _count_numbers(column, numbers.n_finite, form)  # empty if there are many
     categories = []
-    if len(counts) > 2 or options.interactions:
-        categories = [value for value in sorted(counts) if counts[value] >= options.min_frequency]
+    if len(value_counts) > 2 or options.interactions:
+        categories = [
+            value for value in sorted(value_counts) if value_counts[value] >= options.min_frequency
+        ]
     sample = table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
     edges = _compute_quantile_edges(sample, options) if options.splines and not categories else []
-    is_skewed = not counts and abs(_skewness(sample)) > _SKEWNESS
+    is_skewed = not value_counts and abs(_skewness(sample)) > _SKEWNESS
     logarithm = _logarithm(sample) if is_skewed else None
     encoder = NumberEncoder(
         column=name,
@@ -499,7 +512,7 @@ def _choose_number(
         reason += f", in {len(edges) + 1} bins"
     if logarithm is not None:
         reason += "; very skewed, so their logarithm is a second feature"
-    return EncoderChoice(name, encoder, _reason(reason, others), unread)
+    return EncoderChoice(name, encoder, _reason(reason, special_counts), unread)
 
 
 def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
@@ -522,16 +535,19 @@ def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions
     return [float(edge) for edge in edges if edge > values[0]]
 
 
-def _count_numbers(column: ColumnSummary, n_numbers: int, form: NumberFormat) -> dict[float, int]:
+def _count_numbers(
+    column: ColumnSummary, n_numeric_rows: int, form: NumberFormat
+) -> dict[float, int]:
     """Count the rows per distinct number; the result is empty if there are too many numbers."""
-    names = column.name_counts
-    is_complete = names.n_counted + sum(column.number_counts.values()) >= n_numbers
-    if not is_complete or len(names) + len(column.number_counts) > _FEW_TEXTS:
+    texts = column.name_counts
+    is_complete = texts.n_counted + sum(column.number_counts.values()) >= n_numeric_rows
+    if not is_complete or len(texts) + len(column.number_counts) > _FEW_TEXTS:
         return {}
     counts: Counter[float] = Counter()
     for number, n in column.number_counts.items():
+        # Going by the name gives the float32 and float64 versions of 0.1 the same key.
         counts[float(category_name(number))] += n
-    for number, n in zip(read_floats(names.names.to_pylist(), form), names.counts, strict=True):
+    for number, n in zip(read_floats(texts.names.to_pylist(), form), texts.counts, strict=True):
         if math.isfinite(number):
             counts[float(number)] += int(n)
     return counts if len(counts) <= _FEW_NUMBERS else {}
@@ -568,11 +584,12 @@ def _sort_categories(names: list[str]) -> list[str]:
 def _choose_categories(
     name: str, column: ColumnSummary, n_rows: int, options: EncoderOptions
 ) -> EncoderChoice:
+    """Encode a column as words, as one-hot features or by target means, or else drop it."""
     n_missing = column.n_missing
     n_known = n_rows - n_missing
     counts = column.categories
-    common = counts.most_common(options.max_categories)
-    example = next(iter(common), "")
+    top_counts = counts.most_common(options.max_categories)
+    example = next(iter(top_counts), "")
     if counts.n_distinct == 1 and not n_missing:
         return _leave_out(name, f"always {example!r}")
 
@@ -580,7 +597,7 @@ def _choose_categories(
     # categories of those names that the encoder uses for rare and for missing values.
     frequent = {
         category: count
-        for category, count in common.items()
+        for category, count in top_counts.items()
         if count >= options.min_frequency and category not in (OTHER, MISSING)
     }
     n_rare_values = counts.n_distinct - len(frequent)
@@ -597,8 +614,8 @@ def _choose_categories(
 
     # Do its values repeat enough to learn from?
     do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
-    is_covered = n_known - n_rare_rows >= _MIN_COVERAGE * n_known
-    if not (is_covered or do_rare_repeat or column.is_categorical):
+    frequent_cover_enough = n_known - n_rare_rows >= _MIN_COVERAGE * n_known
+    if not (frequent_cover_enough or do_rare_repeat or column.is_categorical):
         if has_words:
             return _leave_out(name, "free text; text='hash' turns its words into features")
         return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
@@ -607,7 +624,7 @@ def _choose_categories(
     n_usable_rare = n_rare_values if do_rare_repeat else 0
     has_many = len(frequent) + n_usable_rare > _MANY_CATEGORIES
     is_mostly_rare = n_usable_rare >= _MANY_RARE and n_rare_rows >= _RARE_FRACTION * n_known
-    if has_many or is_mostly_rare or not is_covered:
+    if has_many or is_mostly_rare or not frequent_cover_enough:
         choice = _choose_high_cardinality(name, column, n_known, frequent, options=options)
     else:
         choice = _choose_one_hot(name, column, n_known, frequent)
@@ -652,9 +669,13 @@ def _choose_high_cardinality(
     frequent: Mapping[str, int],
     options: EncoderOptions,
 ) -> EncoderChoice:
+    """Encode a column by its target means or frequencies, and its frequent categories as codes.
+
+    If the frequent categories cover all rows, plain one-hot encoding is used instead.
+    """
     counts = column.categories
     has_target = counts.target is not None and counts.target.matrix.nnz > 0
-    n_candidates = len(frequent)
+    n_frequent_before = len(frequent)
     if has_target and options.adapts_frequency:
         min_rows = _adapt_min_frequency(counts, n_known, options)
         frequent = {category: count for category, count in frequent.items() if count >= min_rows}
@@ -665,10 +686,14 @@ def _choose_high_cardinality(
     excluded = [] if options.for_trees else list(frequent)
     means = None
     if has_target:
-        means, names = high_cardinality.fit_target_means(name, counts, excluded, options.for_trees)
+        means, table_names = high_cardinality.fit_target_means(
+            name, counts, excluded, options.for_trees
+        )
         table = means.tabulate(folds=[None])
     else:
-        table, names = high_cardinality.fit_frequencies(name, counts, excluded, options.for_trees)
+        table, table_names = high_cardinality.fit_frequencies(
+            name, counts, excluded, options.for_trees
+        )
     needs_codes = bool(frequent) or (column.n_missing > 0 and not options.for_trees)
     encoder = encoders.HighCardinalityEncoder(
         column=name,
@@ -681,14 +706,14 @@ def _choose_high_cardinality(
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
     unread = ""
     if has_target and not len(table.keys):
-        if len(frequent) < n_candidates:
+        if len(frequent) < n_frequent_before:
             unread = (
                 "its categories differ in their target by no more than chance, so trees cannot "
                 "tell them apart; set min_frequency if they matter together with other columns"
             )
         reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
-    return EncoderChoice(name, encoder, reason, unread, table_names=names, target_means=means)
+    return EncoderChoice(name, encoder, reason, unread, table_names=table_names, target_means=means)
 
 
 def _adapt_min_frequency(counts: CategoryCounts, n_known: int, options: EncoderOptions) -> float:

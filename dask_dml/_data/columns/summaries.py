@@ -245,6 +245,7 @@ class TableSummary:
         return self.numeric.nbytes + non_numeric_bytes + int(sum(map(sizeof, others)))
 
     def __add__(self, other: TableSummary) -> TableSummary:
+        # The joint sample consists of the rows with the smallest ranks in either sample.
         ranks = np.concatenate([self.ranks, other.ranks])
         kept = draw_rows(ranks, len(self.names), self.options)
         positions = np.full(len(ranks), -1)
@@ -295,16 +296,18 @@ class TableSummary:
         columns = {}
         for j, name in enumerate(self.names):
             non_numeric = self._get_non_numeric(name)
-            index = self._numeric_indices.get(name)
-            has_unique_numbers = index is None or bool(self.numeric.is_id_like[index])
+            numeric_index = self._numeric_indices.get(name)
+            has_unique_numbers = numeric_index is None or bool(
+                self.numeric.is_id_like[numeric_index]
+            )
             has_unique_names = non_numeric.categories.n_counted == len(non_numeric.categories)
             number_counts = {}
-            if index is not None and name not in self.options.counted:
-                number_counts = self.numeric.get_counts(index)
+            if numeric_index is not None and name not in self.options.counted:
+                number_counts = self.numeric.get_counts(numeric_index)
             columns[name] = ColumnSummary(
                 type=self.types[j],
                 n_missing=int(self.n_missing[j]),
-                numbers=_NO_ROWS if index is None else statistics[index],
+                numbers=_NO_ROWS if numeric_index is None else statistics[numeric_index],
                 times=non_numeric.times,
                 zone=non_numeric.zone,
                 is_id_like=has_unique_numbers and has_unique_names,
@@ -326,7 +329,10 @@ class TableSummary:
         return numbers
 
     def numbers(self, name: str, form: NumberFormat) -> ColumnStatistics:
-        """Return a column's numeric statistics, including numbers stored as text in ``form``."""
+        """Return a column's numeric statistics, including numbers stored as text in ``form``.
+
+        If there is such text, only the count is exact, and the rest is estimated from the sample.
+        """
         column = self.columns[name]
         n_in_text = 0 if form == ANY_FORM else parse_text.count_numeric_rows(column.text, form)
         if not n_in_text:
@@ -348,6 +354,7 @@ class TableSummary:
         extremes = Calendar.of_times(read_times(end_texts, column.zone, form))
         sampled = Calendar.of_times(self._read_sampled_times(name, form))
         whole = sampled + extremes + column.times
+        # The mean and variance come from the sample, but the count and range from all rows.
         days = sampled.days.with_weight(column.times.days.n_finite + n_in_text)
         days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
         return Calendar(days, whole.parts)
@@ -357,6 +364,7 @@ class TableSummary:
         return as_days(self._read_sampled_times(name, form))
 
     def _read_sampled_times(self, name: str, form: str) -> Times:
+        """Return a column's sampled times, whether stored as such or as text; all else is NaT."""
         non_numeric = self._get_non_numeric(name)
         times: Times = np.full(len(self.ranks), "NaT", "M8[us]")
         rows, values = non_numeric.sampled_times
@@ -382,7 +390,10 @@ def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> 
 
 
 def evict_rare_categories(columns: dict[str, NonNumericSummary], options: SummaryOptions) -> None:
-    """Cut the category counts of a table down to their limits, in place."""
+    """Cut the category counts of a table down to their limits, in place.
+
+    The columns in ``options.counted`` each have their own limit. The others share one budget.
+    """
     sizes = {
         name: column.categories.nbytes
         for name, column in columns.items()

@@ -140,6 +140,7 @@ class PartialSummary:
         return int(sizeof(self.done)) + sum(part.nbytes for part in self.waiting)
 
     def __add__(self, other: PartialSummary) -> PartialSummary:
+        # Rows are summarized in order, so ours cannot wait once later ones are done.
         if other.done is not None:
             release_arrow_memory()
             return replace(other, done=self.finish() + other.done)
@@ -203,7 +204,10 @@ def summarize_partition(
 
 
 def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
-    """Estimate a frame's size from its values alone, so that batches are the same in every run."""
+    """Estimate a frame's size from its values alone, so that batches are the same in every run.
+
+    The text is not measured if the cells alone fill a batch.
+    """
     nbytes = _CELL_BYTES * (frame.size + len(frame.index))
     if nbytes >= _BATCH_BYTES or not any(map(_may_hold_text, dtypes)):
         return nbytes
@@ -259,37 +263,40 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
 
 
 def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions) -> TableSummary:
+    """Summarize consecutive partitions as one frame."""
     frame = _concatenate(batch)
     reader = FrameReader(frame)
     names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
-    partitions = [slice(start, stop) for start, stop in pairwise(accumulate(lengths, initial=0))]
+    partition_slices = [
+        slice(start, stop) for start, stop in pairwise(accumulate(lengths, initial=0))
+    ]
     ranks = rank_rows(
         np.concatenate([_number_rows(part.frame.index, part.number) for part in batch])
     )
-    sampled = draw_rows(ranks, len(names), options)
+    sample_indices = draw_rows(ranks, len(names), options)
 
     # The target.
-    target = None
+    row_sums = None
     checksums = frozenset[tuple[int, int]]()
     sampled_rows = None
     sampled_target = None
-    targets = [part.y for part in batch if part.y is not None]
-    if targets:
-        y = join_targets(targets)
-        groups, checksums = _assign_groups(batch, reader, partitions)
-        target = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
+    y_parts = [part.y for part in batch if part.y is not None]
+    if y_parts:
+        y = join_targets(y_parts)
+        groups, checksums = _assign_groups(batch, reader, partition_slices)
+        row_sums = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
-            sampled_rows = frame.iloc[sampled].set_axis(y[sampled])
+            sampled_rows = frame.iloc[sample_indices].set_axis(y[sample_indices])
         if options.samples_target:
-            sampled_target = y[sampled]
+            sampled_target = y[sample_indices]
 
     # The numeric columns, many at a time.
     n_missing = np.zeros(len(names), np.int64)
     is_complete = np.ones(len(frame), bool)
     tiles = []
     for columns, values in reader.read_numbers():
-        tiles.append(NumberSummary.of_values(columns, values, sampled, options.count_limit))
+        tiles.append(NumberSummary.of_values(columns, values, sample_indices, options.count_limit))
         n_missing[columns] = tiles[-1].statistics.missing
         if n_missing[columns].any():
             is_complete &= ~np.isnan(values).any(axis=0)
@@ -303,9 +310,9 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         is_missing = np.asarray(reader.read_series(j).array.isna())
         n_missing[j] = np.count_nonzero(is_missing)
         is_complete &= ~is_missing
-        non_numeric[name] = _summarize_formats(reader, j, sampled)
+        non_numeric[name] = _summarize_formats(reader, j, sample_indices)
         if kind == CATEGORY or is_counted:
-            counts = CategoryCounts.of_rows(reader.read_categories(j), target)
+            counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
             non_numeric[name] = replace(non_numeric[name], categories=counts)
             reader.release(j)
     evict_rare_categories(non_numeric, options)
@@ -313,14 +320,14 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     return TableSummary(
         options=options,
         partitions=lengths,
-        complete=tuple(int(np.count_nonzero(is_complete[rows])) for rows in partitions),
+        complete=tuple(int(np.count_nonzero(is_complete[rows])) for rows in partition_slices),
         checksums=checksums,
         names=names,
         types=np.where(n_missing == len(frame), "", reader.types),
         n_missing=n_missing,
         numeric=NumberSummary.side_by_side(tiles),
         non_numeric=non_numeric,
-        ranks=ranks[sampled],
+        ranks=ranks[sample_indices],
         sampled_rows=sampled_rows,
         sampled_target=sampled_target,
     )
@@ -329,7 +336,10 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
 def _assign_groups(
     batch: Sequence[_WaitingPartition], reader: FrameReader, partitions: Sequence[slice]
 ) -> tuple[NDArray[np.int64], frozenset[tuple[int, int]]]:
-    """Return each row's group for cross fitting, and the `TableSummary.checksums`."""
+    """Return each row's group for cross fitting, and the `TableSummary.checksums`.
+
+    Groups that came with the partitions are used as they are, and need no checksums.
+    """
     given_groups = [part.groups for part in batch if part.groups is not None]
     if given_groups:
         return np.concatenate(given_groups), frozenset()
@@ -366,10 +376,10 @@ def _summarize_text(categories: FactorizedColumn, sampled: NDArray[np.intp]) -> 
     may_parse = parse_text.may_parse(names)
     if not may_parse.any():
         return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
-    text = parse_text.summarize_text(names.filter(may_parse), counts[may_parse])
-    text.n_uncounted += int(counts.sum() - counts[may_parse].sum())
+    formats = parse_text.summarize_text(names.filter(may_parse), counts[may_parse])
+    formats.n_uncounted += int(counts.sum() - counts[may_parse].sum())
     sampled_codes = codes[sampled]
     # A missing value has the code -1, which selects the appended False.
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
     cells = SampledCells(rows, names.take(sampled_codes[rows]))
-    return NonNumericSummary(text=text, sampled_text=cells)
+    return NonNumericSummary(text=formats, sampled_text=cells)

@@ -112,14 +112,14 @@ class SurrogateSample(pd.DataFrame):
 
     @classmethod
     def of_columns(
-        cls, names: pd.Index[Any], columns: Sequence[ColumnValues], n_rows: int
+        cls, names: pd.Index[Any], parts: Sequence[ColumnValues], n_rows: int
     ) -> SurrogateSample:
         """Assemble a `SurrogateSample` from columns whose ``sample`` arrays are equally long."""
-        n_values = max(part.values.shape[1] for part in columns)
+        n_values = max(part.values.shape[1] for part in parts)
         counts = np.zeros((len(names), n_values))
         is_counted = np.empty(len(names), bool)
         frames = []
-        for part in columns:
+        for part in parts:
             # Shorter columns are padded by repeating their last value with a count of zero.
             padded = part.values.take(np.arange(n_values), axis=1, mode="clip")
             rows = np.hstack([part.sample, padded]).T
@@ -130,7 +130,7 @@ class SurrogateSample(pd.DataFrame):
         surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
         surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
         surrogate.is_counted = pd.Series(is_counted, names).astype(bool)
-        surrogate.n_sampled = columns[0].sample.shape[1]
+        surrogate.n_sampled = parts[0].sample.shape[1]
         surrogate.n_rows = n_rows
         surrogate.targets = {}
         surrogate.is_whole = False
@@ -164,12 +164,12 @@ class SurrogateSample(pd.DataFrame):
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
                 "column are needed"
             )
-        columns = list(_describe_columns(summary, source, was_counted))
-        surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
+        parts = list(_describe_columns(summary, source, was_counted))
+        surrogate = cls.of_columns(source.columns, parts, summary.n_rows)
         surrogate.was_counted = was_counted
         if surrogate.n_sampled == surrogate.n_rows:
-            surrogate.is_whole = all(_has_real_sample(summary, part) for part in columns)
-        for part in columns:
+            surrogate.is_whole = all(_has_real_sample(summary, part) for part in parts)
+        for part in parts:
             j = part.positions[0]  # A column with categories is a part by itself.
             non_numeric = summary.non_numeric.get(summary.names[j])
             if non_numeric and non_numeric.categories.target is not None:
@@ -184,7 +184,10 @@ class SurrogateSample(pd.DataFrame):
     def side_by_side(
         cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: DTypeLike
     ) -> SurrogateSample:
-        """Join the columns of several numeric `SurrogateSample` objects for the same rows."""
+        """Join the columns of several numeric `SurrogateSample` objects for the same rows.
+
+        Their random samples are thinned out to the length of the shortest.
+        """
         n_sampled = min(part.n_sampled for part in parts)
         columns = []
         start = 0
@@ -318,10 +321,11 @@ def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
     values share one call.
     """
     ordered = np.sort(rows.T)  # NaN comes last.
-    sizes = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
-    results = [reduce(ordered[sizes == size, :size], axis=1) for size in np.unique(sizes)]
-    columns_by_size = np.argsort(sizes, kind="stable")
-    return np.concatenate(results, axis=-1)[..., np.argsort(columns_by_size)]
+    n_known = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
+    results = [reduce(ordered[n_known == n, :n], axis=1) for n in np.unique(n_known)]
+    # The results are sorted by their number of values, so restore the order of the columns.
+    result_order = np.argsort(n_known, kind="stable")
+    return np.concatenate(results, axis=-1)[..., np.argsort(result_order)]
 
 
 def _is_exact_in_float64(dtype: Any) -> bool:
@@ -335,12 +339,12 @@ def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> Summa
         n_values = min(_MAX_UNREQUESTED_COUNTS // max(source.shape[1], 1), MAX_COUNTED_NUMBERS)
         return SummaryOptions(needs_quantiles=quantiles, count_limit=CountLimit(n_values))
     # Numbers are counted as floats, which would confuse long integers. Those are counted by name.
-    is_named = [not _is_exact_in_float64(dtype) for dtype in source.dtypes]
-    frequent = CountLimit(summaries.MAX_COUNTED_CATEGORIES, keeps_frequent=True)
+    is_counted_by_name = [not _is_exact_in_float64(dtype) for dtype in source.dtypes]
+    frequent_limit = CountLimit(summaries.MAX_COUNTED_CATEGORIES, keeps_frequent=True)
     return SummaryOptions(
-        counted=set(map(str, source.columns[is_named])),
+        counted=set(map(str, source.columns[is_counted_by_name])),
         needs_quantiles=quantiles,
-        count_limit=CountLimit() if all(is_named) else frequent,
+        count_limit=CountLimit() if all(is_counted_by_name) else frequent_limit,
     )
 
 
@@ -360,15 +364,16 @@ def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False)
 def _summarize(
     columns: pd.Index[Any],
     options: SummaryOptions,
-    counts: bool,
+    needs_counts: bool,
     converter: Callable[[Any], Any],
     part: pd.DataFrame,
     number: int,
     y: Any,
 ) -> PartialSummary:
+    """Convert partition ``number`` to features, and summarize these; see `make_summarizer`."""
     groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
     rows = part if converter is unchanged else as_frame(part, converter, columns)
-    target = y if counts else None
+    target = y if needs_counts else None
     if target is not None:  # Only values that are counted by name get target sums.
         options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
     return summarize_partition(
@@ -397,9 +402,9 @@ def _describe_columns(
     is_numeric = np.array([dtype.kind in "biuf" for dtype in dtypes])
     is_numeric &= [name not in summary.non_numeric for name in summary.names]
     numeric = np.flatnonzero(is_numeric)
-    codes, distinct = pd.factorize(dtypes[numeric])
-    for code, dtype in enumerate(distinct):
-        yield from _describe_numbers(summary, numeric[codes == code], dtype)
+    dtype_codes, distinct_dtypes = pd.factorize(dtypes[numeric])
+    for code, dtype in enumerate(distinct_dtypes):
+        yield from _describe_numbers(summary, numeric[dtype_codes == code], dtype)
     for j in np.flatnonzero(~is_numeric).tolist():
         yield _describe_column(summary, j, dtypes[j], was_counted)
 
@@ -409,21 +414,22 @@ def _describe_numbers(
 ) -> Iterator[ColumnValues]:
     """Describe numeric columns by their value counts, or else by their moments."""
     numeric = summary.numeric
+    # The masks below have an entry for each numeric column of the table.
     is_selected = np.isin(numeric.columns, positions)
-    listed = numeric.counts.select(is_selected)
-    sizes = np.bincount(listed.columns, minlength=len(is_selected))
-    needs_moments = is_selected & (sizes == 0) & ~numeric.is_counted
+    value_counts = numeric.counts.select(is_selected)
+    n_distinct = np.bincount(value_counts.columns, minlength=len(is_selected))
+    needs_moments = is_selected & (n_distinct == 0) & ~numeric.is_counted
     if needs_moments.any():
         yield _describe_moments(summary, numeric.columns[needs_moments])
 
-    has_gaps = numeric.statistics.n_finite < summary.n_rows
+    has_non_finite = numeric.statistics.n_finite < summary.n_rows
     numpy_dtype = cast_categories([], dtype).dtype
-    is_listed = is_selected & ~needs_moments
+    has_counts = is_selected & ~needs_moments
     # Columns without missing or infinite values form a part of their own, which keeps its dtype.
-    for is_in_part in (is_listed & has_gaps, is_listed & ~has_gaps):
+    for is_in_part in (has_counts & has_non_finite, has_counts & ~has_non_finite):
         if not is_in_part.any():
             continue
-        values, counts = _pad_counts(listed.select(is_in_part), sizes[is_in_part])
+        values, counts = _pad_counts(value_counts.select(is_in_part), n_distinct[is_in_part])
         with np.errstate(invalid="ignore", over="ignore"):
             cast = values.astype(numpy_dtype)
         # A partition may hold fractions although Dask expects integers.
@@ -438,20 +444,24 @@ def _describe_numbers(
         )
 
 
-def _pad_counts(listed: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
-    """Return values and counts with a row for each column, padded with its last value or NaN."""
-    is_listed = np.arange(max(sizes.max(), 1)) < sizes[:, None]
+def _pad_counts(entries: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
+    """Return values and counts with a row for each column, padded with its last value or NaN.
+
+    ``sizes`` is the number of entries of each column. The padding has a count of zero.
+    """
+    is_filled = np.arange(max(sizes.max(), 1)) < sizes[:, None]
     has_values = sizes > 0
-    last = np.full(len(sizes), np.nan)
-    last[has_values] = listed.values[np.cumsum(sizes)[has_values] - 1]
-    values = np.repeat(last[:, None], is_listed.shape[1], axis=1)
-    values[is_listed] = listed.values
-    counts = np.zeros(is_listed.shape)
-    counts[is_listed] = listed.counts
+    last_values = np.full(len(sizes), np.nan)
+    last_values[has_values] = entries.values[np.cumsum(sizes)[has_values] - 1]
+    values = np.repeat(last_values[:, None], is_filled.shape[1], axis=1)
+    values[is_filled] = entries.values
+    counts = np.zeros(is_filled.shape)
+    counts[is_filled] = entries.counts
     return values, counts
 
 
 def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> ColumnValues:
+    """Describe numeric columns by a few weighted values with the same mean, variance and range."""
     statistics = summary.numeric.statistics.take(summary.numeric.columns.searchsorted(positions))
     values, counts = _match_moments(statistics)
     is_counted = np.zeros(len(positions), bool)
@@ -466,7 +476,7 @@ def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> Col
 
 
 def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: bool) -> ColumnValues:
-    """Describe a column that may hold values of any type."""
+    """Describe a column of any type by its value counts, or uncounted numbers by their moments."""
     column = summary.columns[summary.names[j]]
     n_known = summary.n_rows - column.n_missing
     n_kept = summaries.compute_count_limit(column.categories, summary.options)
@@ -523,15 +533,20 @@ def _generate_sample(values: NDArray[Any], counts: Array, n_sampled: int) -> NDA
     """Repeat values by their counts, but ignore missing ones where they would fill the sample."""
     sample = _repeat_by_counts(values, counts, n_sampled)
     known_counts = np.where(pd.isna(values), 0.0, counts)
-    scarce = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
-    sample[scarce] = _repeat_by_counts(values[scarce], known_counts[scarce], n_sampled)
+    nearly_empty = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
+    sample[nearly_empty] = _repeat_by_counts(
+        values[nearly_empty], known_counts[nearly_empty], n_sampled
+    )
     return sample
 
 
 def _follow_real_sample(
     sample: NDArray[Any], real: Array, values: NDArray[Any], is_counted: NDArray[np.bool_]
 ) -> NDArray[Any]:
-    """Make a generated sample resemble the ``real`` one. All arrays have a row for each column."""
+    """Make a generated sample resemble the ``real`` one. All arrays have a row for each column.
+
+    ``values`` are the representative values, which include the extremes. ``sample`` is overwritten.
+    """
     has_numbers = ~np.isnan(real).all(axis=1)
 
     # Counted columns copy the real sample's rank order, to keep their correlations.

@@ -59,16 +59,17 @@ class TargetSums:
         is_known = np.isfinite(y) if y.dtype.kind == "f" else pd.notna(y)
         y = y[is_known]
         groups = groups[is_known]
-        starts = np.append(0, np.cumsum(is_known))
+        indptr = np.append(0, np.cumsum(is_known))
         if _are_classes(pd.unique(y), max_classes):
             codes, labels = pd.factorize(y, sort=True)
             ones = np.ones(len(y), np.uint32)
-            matrix = _make_matrix(ones, codes * N_GROUPS + groups, starts, len(labels))
+            matrix = _make_matrix(ones, codes * N_GROUPS + groups, indptr, len(labels))
             return cls(matrix, labels, max_classes)
+        # The target is continuous. Centering it keeps the sums of squares accurate.
         shift = float(y.mean(dtype=np.float64))
         powers = _powers(y, shift)
         columns = groups[:, None] + N_GROUPS * np.arange(_N_POWERS)
-        matrix = _make_matrix(powers.ravel(), columns.ravel(), _N_POWERS * starts, _N_POWERS)
+        matrix = _make_matrix(powers.ravel(), columns.ravel(), _N_POWERS * indptr, _N_POWERS)
         return cls(matrix, labels=None, max_classes=max_classes, shift=shift)
 
     @property
@@ -86,11 +87,9 @@ class TargetSums:
 
     def pool(self, destinations: NDArray[np.integer[Any]], n_sets: int) -> TargetSums:
         """Merge the sets into ``n_sets`` new ones; set i goes into ``destinations[i]``."""
-        columns = self._by_column
-        rows = destinations.astype(np.int32, copy=False).take(columns.indices)
-        moved = scipy.sparse.csc_array(
-            (columns.data, rows, columns.indptr), (n_sets, columns.shape[1])
-        )
+        csc = self._by_column
+        new_rows = destinations.astype(np.int32, copy=False).take(csc.indices)
+        moved = scipy.sparse.csc_array((csc.data, new_rows, csc.indptr), (n_sets, csc.shape[1]))
         matrix = moved.tocsr()  # a counting sort, after which equal cells are adjacent
         matrix.has_sorted_indices = True
         matrix.sum_duplicates()
@@ -132,15 +131,16 @@ class TargetSums:
         shift = float(labels.mean())
         return self._as_continuous(shift), other._as_continuous(shift)
 
-    def _with_labels(self, labels: NDArray[Any]) -> TargetSums:
+    def _with_labels(self, all_labels: NDArray[Any]) -> TargetSums:
+        """Renumber the statistics for ``all_labels``, a sorted superset of the present labels."""
         assert self.labels is not None
-        if len(labels) == len(self.labels):
+        if len(all_labels) == len(self.labels):
             return self
-        positions = pd.Index(labels).get_indexer(pd.Index(self.labels))
-        old_positions, groups = np.divmod(self.matrix.indices, N_GROUPS)
-        columns = positions[old_positions] * N_GROUPS + groups
-        matrix = _make_matrix(self.matrix.data, columns, self.matrix.indptr, len(labels))
-        return replace(self, matrix=matrix, labels=labels)
+        new_codes = pd.Index(all_labels).get_indexer(pd.Index(self.labels))
+        old_codes, groups = np.divmod(self.matrix.indices, N_GROUPS)
+        columns = new_codes[old_codes] * N_GROUPS + groups
+        matrix = _make_matrix(self.matrix.data, columns, self.matrix.indptr, len(all_labels))
+        return replace(self, matrix=matrix, labels=all_labels)
 
     def _as_continuous(self, shift: float) -> TargetSums:
         """Convert the statistics to the sums of the powers of ``y - shift``.
@@ -167,10 +167,10 @@ class TargetSums:
         """Return the chance that two rows of a set share their group, averaged over the sets."""
         # The number of rows is the sum of the power 0, or that of the counts of all labels.
         is_count = np.array([1.0, 0.0, 0.0]) if self.labels is None else np.ones(len(self.labels))
-        by_group = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
-        n_rows = by_group.sum(axis=1)
+        group_sizes = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
+        n_rows = group_sizes.sum(axis=1)
         n_pairs = n_rows * (n_rows - 1)
-        n_together = (by_group * (by_group - 1)).sum(axis=1)
+        n_together = (group_sizes * (group_sizes - 1)).sum(axis=1)
         chances = n_together / np.maximum(n_pairs, 1)
         return float(chances.sum() / max(np.count_nonzero(n_pairs), 1))
 
@@ -200,6 +200,7 @@ def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
 
 
 def _powers(values: NDArray[Any], shift: float) -> Array:
+    """Return a row (1, d, d**2) for each value, where d is the value minus ``shift``."""
     with np.errstate(over="ignore"):
         return np.vander(values.astype(np.float64) - shift, _N_POWERS, increasing=True)
 
@@ -225,8 +226,8 @@ def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Arr
     n_rows = moments.weight
     with np.errstate(invalid="ignore", divide="ignore"):
         prior_weight = moments.variance / overall.variance if smooth == "auto" else smooth
-        weight = n_rows / (n_rows + prior_weight)
-        shrunk = weight * moments.mean + (1.0 - weight) * overall.mean
+        own_share = n_rows / (n_rows + prior_weight)
+        shrunk = own_share * moments.mean + (1.0 - own_share) * overall.mean
     return np.where(np.isnan(shrunk), overall.mean, shrunk), overall.mean
 
 
@@ -252,9 +253,10 @@ def differ_significantly(moments: Moments) -> bool:
 
 
 def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float]:
-    """Return the correlation of two rows of one category, and its standard error if it is zero.
+    """Return the correlation of the target within categories, and its standard error.
 
-    The categories get the weights that would be best if ``smooth`` were right.
+    The error assumes that the true correlation is zero. The categories get the weights that would
+    be best if ``smooth`` were right.
     """
     overall = _pool_all(moments)
     has_pairs = moments.weight > 1
@@ -274,6 +276,7 @@ def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float
 
 
 def _pool_all(moments: Moments) -> Moments:
+    """Merge the moments of all categories into those of the whole column."""
     n_rows = moments.weight.sum()
     mean = float((moments.weight * moments.mean).sum() / max(n_rows, 1.0))
     return Moments(n_rows, mean, moments.sum_of_squares(mean).sum())

@@ -70,7 +70,7 @@ class _TargetSeries(NamedTuple):
     is_class: bool
 
     def without_effect_of(self, numbers: Array) -> _TargetSeries:
-        """Return the residuals of a linear regression on one column."""
+        """Return the residuals of a linear regression on a column, unless it is mostly missing."""
         is_known = np.isfinite(numbers)
         if is_known.mean() < 0.5:
             return self
@@ -134,16 +134,16 @@ def choose_trends(
         if isinstance(encoder, TimeEncoder) and encoder.training and not encoder.interval:
             period = encoder.training
             targets = _sample_targets(table, table.sampled_days(choice.column, encoder.form))
-            steady = [
+            steady_targets = [
                 target for target in targets if _compute_bin_means(target, period).is_steady()
             ]
-            has_trend = bool(steady) and period.n_days >= _MIN_DAYS
+            has_trend = bool(steady_targets) and period.n_days >= _MIN_DAYS
             if has_trend:
-                targets = steady
+                targets = steady_targets
                 choice = _with_trend(choice, encoder, period, table)
             for target in targets:
-                columns = _sample_numbers(choices, table)
-                if _is_unfollowed(target, period, columns, has_trend=has_trend):
+                numeric_columns = _sample_numbers(choices, table)
+                if _is_unfollowed(target, period, numeric_columns, has_trend=has_trend):
                     unfollowed.append(choice.column)
                     break
         adapted.append(choice)
@@ -151,16 +151,17 @@ def choose_trends(
 
 
 def _with_trend(
-    choice: EncoderChoice, encoder: TimeEncoder, period: TrainingPeriod, table: TableSummary
+    choice: EncoderChoice, encoder: TimeEncoder, training: TrainingPeriod, table: TableSummary
 ) -> EncoderChoice:
-    period = replace(period, has_short_trend=not period.repeats("month"))
+    """Return the choice with an encoder that extrapolates the target's steady trend."""
+    training = replace(training, has_short_trend=not training.repeats("month"))
     times = table.times(choice.column, encoder.form)
     # A trend in yearly steps needs the one-hot months to fit the growth within a year. They fail
     # to if they share it with periods, or have so few rows that regularization shrinks them.
     months_fit_growth = not encoder.periods and times.days.n_finite >= _MIN_ROWS_FOR_MONTHS
-    if period.compares_years and months_fit_growth:
+    if training.compares_years and months_fit_growth:
         slopes = encoder.slopes
-    elif DAY_OF_MONTH in times.varying_parts and period.repeats(DAY_OF_MONTH):
+    elif DAY_OF_MONTH in times.varying_parts and training.repeats(DAY_OF_MONTH):
         slopes = [STEADY_TREND, DAY_OF_MONTH]
     else:
         slopes = [STEADY_TREND]
@@ -168,7 +169,7 @@ def _with_trend(
     # the rounding errors, which are all that tells it from the one-hot features.
     scale = 2.0 ** math.ceil(math.log2(encoder.scale / _EMPHASIS))
     center = float(round(encoder.center))
-    encoder = replace(encoder, training=period, slopes=slopes, center=center, scale=scale)
+    encoder = replace(encoder, training=training, slopes=slopes, center=center, scale=scale)
     reason = f"{choice.reason}; the target's steady trend is extrapolated"
     return replace(choice, encoder=encoder, reason=reason)
 
@@ -176,9 +177,13 @@ def _with_trend(
 def _is_unfollowed(
     target: _TargetSeries, period: TrainingPeriod, columns: Iterable[Array], *, has_trend: bool
 ) -> bool:
-    """Whether the date misses the target's recent level, and no numeric column makes up for it."""
+    """Whether forecasts would miss the target's recent level, despite the numeric ``columns``.
+
+    ``has_trend`` says whether the datetime column extrapolates a steady trend.
+    """
 
     def is_missed(series: _TargetSeries) -> bool:
+        """Whether the features of the date fail to extrapolate the end of the series."""
         if period.compares_years and _has_growth_changed(series):
             return True
         bins = _compute_bin_means(series, period)
@@ -189,6 +194,7 @@ def _is_unfollowed(
         return not period.compares_years and (bins.is_steady() or bins.has_shifted(period))
 
     def helps(numbers: Array) -> bool:
+        """Whether a column supplies the lacking trend, or explains what the date misses."""
         if counts_time(numbers, target.days):
             return not (has_trend or period.compares_years)
         residuals = target.without_effect_of(numbers)
@@ -198,9 +204,9 @@ def _is_unfollowed(
 
 
 def _has_growth_changed(target: _TargetSeries) -> bool:
-    """Whether the last months have grown much more or less within a year than the average one."""
-    months = _count_aligned_months(target.days)
-    months, bins, n_rows = np.unique(months, return_inverse=True, return_counts=True)
+    """Whether the year-on-year growth of the last months is far from its average."""
+    row_months = _count_aligned_months(target.days)
+    months, bins, n_rows = np.unique(row_months, return_inverse=True, return_counts=True)
     means = np.bincount(bins, target.y) / n_rows
 
     # Compare each month with the same month of the year before.
@@ -222,7 +228,10 @@ def _has_growth_changed(target: _TargetSeries) -> bool:
 
 
 def _count_aligned_months(days: Days) -> NDArray[np.int64]:
-    """Count months that end on the same day as the data does, so that the last one is complete."""
+    """Number the month of each time, so that the last month is complete.
+
+    If the data ends on the 10th, each month runs from one 11th to the next 10th.
+    """
     day_of_month = time_parts(np.floor(days).astype("M8[D]"))[DAY_OF_MONTH]
     last_day = day_of_month[days.argmax()]
     months = count_months(days)
@@ -252,7 +261,10 @@ def _sample_numbers(choices: Sequence[EncoderChoice], table: TableSummary) -> It
 
 
 def _sample_targets(table: TableSummary, days: Days) -> list[_TargetSeries]:
-    """Return the target, or one for each class; none if there are too few rows."""
+    """Return a time series of the target if it is numeric, and one for each class if it has any.
+
+    Constant series are left out. The list is empty without a target, or with too few rows.
+    """
     target = table.sampled_target
     if target is None:
         return []
@@ -293,8 +305,8 @@ def _remove_weekdays(y: Array, days: Days) -> Array:
     if len(np.unique(dates)) < _MIN_DAYS:
         return y
     rows = pd.DataFrame({"y": y, "days": days - days.mean()})
-    means = rows.groupby(dates % 7).transform("mean")
-    within = rows - means
+    weekday_means = rows.groupby(dates % 7).transform("mean")
+    deviations = rows - weekday_means
     # Some weekdays come later on average, so their means include some of the trend. Add that back.
-    slope = (within["y"] * within["days"]).sum() / (within["days"] ** 2).sum()
-    return np.asarray(within["y"] + slope * means["days"])
+    slope = (deviations["y"] * deviations["days"]).sum() / (deviations["days"] ** 2).sum()
+    return np.asarray(deviations["y"] + slope * weekday_means["days"])
