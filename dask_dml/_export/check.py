@@ -58,16 +58,17 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
     if not has_names and rows.shape[1] == len(fitted_names):
         rows = rows.set_axis(fitted_names, axis=1)
-    labels = {str(label): label for label in rows.columns}
-    if absent := [name for name in graph.input_names if name not in labels]:
+    label_by_name = {str(label): label for label in rows.columns}
+    if absent := [name for name in graph.input_names if name not in label_by_name]:
         raise DataError(
             f"check lacks columns that the model reads: {', '.join(map(repr, absent)):.500}; pass "
             "raw rows, as for predict"
         )
-    return rows[[labels[name] for name in fitted_names if name in labels]]
+    return rows[[label_by_name[name] for name in fitted_names if name in label_by_name]]
 
 
 def _load_table(pipeline: BaseEstimator, X: object) -> pd.DataFrame:
+    """Load the argument ``check`` into memory, as a non-empty DataFrame with unique columns."""
     if are_table_files(X):
         X = open_for_model(pipeline, X).frame
     opened = open_rows(X, argument="check")
@@ -88,6 +89,7 @@ def _load_table(pipeline: BaseEstimator, X: object) -> pd.DataFrame:
 
 
 def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[str, NDArray[Any]]:
+    """Return Python's result for each output of the graph, keyed by the name of the method."""
     methods = ["predict" if hasattr(pipeline, "predict") else "transform"]
     if graph.outputs.probabilities:
         methods.append("predict_proba")
@@ -101,7 +103,7 @@ def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[
 
 
 def _are_close(exported: NDArray[np.float64], expected: NDArray[Any]) -> NDArray[np.bool_]:
-    """Compare numbers, allowing one near zero the same absolute error as one of median size."""
+    """Compare numbers, with a tolerance relative to their own size and to the median size."""
     sizes = np.abs(expected[np.isfinite(expected)])
     typical_size = float(np.median(sizes)) if len(sizes) else 0.0
     tolerance = _RELATIVE_TOLERANCE * typical_size + _ABSOLUTE_TOLERANCE

@@ -203,11 +203,11 @@ def equals(x: Expression, value: float) -> Expression:
 
 def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: float) -> Expression:
     """Map numbers or text to numbers; see `LookupTable`."""
-    table = LookupTable(known, other, missing)
+    outer = LookupTable(known, other, missing)
     if x.operation == "lookup":  # Two lookups in a row become one.
         inner: LookupTable = x.parameter
-        known = {key: table.get(value) for key, value in inner.known.items()}
-        return lookup(x.operands[0], known, table.get(inner.other), table.get(inner.missing))
+        known = {key: outer.get(value) for key, value in inner.known.items()}
+        return lookup(x.operands[0], known, outer.get(inner.other), outer.get(inner.missing))
     # Keys that give `other` are redundant, unless they override a `CategoryValue`.
     if not any(isinstance(key, CategoryValue) for key in known):
         # The empty string stays, because `to_onnx` must know if it differs from a missing value.
@@ -224,20 +224,20 @@ def tree(operands: Sequence[Expression], nodes: Nodes) -> Expression:
 def dot(operands: Sequence[Expression], weights: Iterable[float]) -> Expression:
     """Return a weighted sum. The terms for the one-hot features of a column become one lookup."""
     terms = []
-    factors = []
+    term_weights = []
     weights_by_column: dict[Expression, dict[float, float]] = {}
     for x, weight in zip(operands, map(float, weights), strict=True):
         if x.operation == "equals":
             (column,) = x.operands
-            by_code = weights_by_column.setdefault(column, {})
-            by_code[x.parameter] = by_code.get(x.parameter, 0.0) + weight
+            weight_by_code = weights_by_column.setdefault(column, {})
+            weight_by_code[x.parameter] = weight_by_code.get(x.parameter, 0.0) + weight
         else:
             terms.append(x)
-            factors.append(weight)
-    for column, by_code in weights_by_column.items():
-        terms.append(lookup(column, by_code, other=0.0, missing=0.0))
-        factors.append(1.0)
-    return _apply("dot", *terms, parameter=factors)
+            term_weights.append(weight)
+    for column, weight_by_code in weights_by_column.items():
+        terms.append(lookup(column, weight_by_code, other=0.0, missing=0.0))
+        term_weights.append(1.0)
+    return _apply("dot", *terms, parameter=term_weights)
 
 
 def maximum(operands: Sequence[Expression]) -> Expression:
@@ -311,6 +311,7 @@ def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]
             nodes.append(float(values[low]))
             continue
         middle = (low + high) // 2
+        # A split tests x <= below, which is the same as x < edge.
         below = math.nextafter(edges[middle], -math.inf)
         left = len(ranges)
         nodes.append(

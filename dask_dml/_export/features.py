@@ -86,6 +86,7 @@ class StepFeatures(NamedTuple):
         is_float32 = np.dtype(dtype) == np.float32
         numbers = self.as_numbers()
         if is_float32 and not self.is_float32:
+            # One-hot features need no rounding, and `dot` must still recognize them.
             numbers = [x if x.operation == "equals" else float32(x) for x in numbers]
         return StepFeatures(self.table, numbers, is_float32)
 
@@ -104,25 +105,27 @@ def map_categories(
     spellings: Mapping[Spelling, str],
     encode: Callable[[list[Any]], Iterable[float]],
 ) -> Expression:
-    """Tabulate a function of categories, which takes a list with None for a missing value.
+    """Return a lookup of what ``encode`` gives for each row's category.
 
-    ``spellings`` maps text and values to the category that they stand for. All else is unseen.
+    ``encode`` maps a list of categories, with None for a missing value, to numbers. ``spellings``
+    maps text and values to the category that they stand for. All else is unseen.
     """
     if isinstance(feature, Categorical):
-        *values, missing = encode([*feature.names, None])
-        return lookup(feature.codes, dict(enumerate(values)), other=missing, missing=missing)
+        *results, missing = encode([*feature.names, None])
+        return lookup(feature.codes, dict(enumerate(results)), other=missing, missing=missing)
     if isinstance(feature, Expression):
         raise CannotExportError(
             "it reads the numbers from an earlier step as text: give it the raw column instead"
         )
+    # This is a raw column. The replacements of earlier imputers become part of the lookup.
     markers = {marker: marker for marker, _ in feature.imputed if marker is not None}
-    keys = markers | dict(spellings)
-    categories: list[str | None] = [*keys.values(), UNSEEN, None]
+    category_of = markers | dict(spellings)
+    categories: list[str | None] = [*category_of.values(), UNSEEN, None]
     for marker, replacement in feature.imputed:
         categories = [replacement if name == marker else name for name in categories]
-    *values, other, missing = encode(categories)
-    table = dict(zip(keys, values, strict=True))
-    return lookup(feature.table.read(feature.name, "text"), table, other, missing)
+    *results, other, missing = encode(categories)
+    known = dict(zip(category_of, results, strict=True))
+    return lookup(feature.table.read(feature.name, "text"), known, other, missing)
 
 
 def nan_if_negative(codes: Iterable[int]) -> list[float]:

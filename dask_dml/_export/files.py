@@ -147,19 +147,20 @@ def _write_sql(
     table: str | Sequence[str] | None,
     keep: Sequence[str],
 ) -> str:
+    """Validate the SQL arguments of `export`, and return the query."""
     if not (isinstance(dialect, str) and dialect in DIALECTS):
         raise IncompatibleError(
             f"dialect must be one of {', '.join(map(repr, DIALECTS))} for SQL, found {dialect!r}"
         )
-    parts = table.split(".") if isinstance(table, str) else table
-    if not (parts and all(isinstance(part, str) and part for part in parts)):
+    table_parts = table.split(".") if isinstance(table, str) else table
+    if not (table_parts and all(isinstance(part, str) and part for part in table_parts)):
         raise IncompatibleError(
             f"table must name the table with the raw columns for SQL, found {table!r}: pass "
             "table='orders', for example"
         )
-    kept = [keep] if isinstance(keep, str) else list(map(str, keep))
+    kept_columns = [keep] if isinstance(keep, str) else list(map(str, keep))
     try:
-        return to_sql(graph, DIALECTS[dialect], parts, kept)
+        return to_sql(graph, DIALECTS[dialect], table_parts, kept_columns)
     except IncompatibleError as error:
         *_, model = iter_steps(pipeline)
         message = f"{type(model).__name__} cannot be exported to {dialect}: {error}"

@@ -105,11 +105,15 @@ def _score_linear(model: FittedLinearModel, features: StepFeatures) -> list[Expr
 
 def _for_each_class(scores: Sequence[Expression]) -> Sequence[Expression]:
     """Give the first of two classes, which has no score of its own, the score 0."""
+    # Unlike a constant, the product is missing whenever the score is.
     return [scores[0] * 0.0, scores[0]] if len(scores) == 1 else scores
 
 
 def _score_clusters(model: KMeans, features: StepFeatures) -> list[Expression]:
-    """Return ``x @ c - c @ c / 2`` for each center c, which is highest for the nearest one."""
+    """Return ``x @ c - c @ c / 2`` for each center c, which is highest for the nearest one.
+
+    Both x and c are taken relative to the mean of the centers, which avoids cancellation.
+    """
     mean = model.cluster_centers_.mean(axis=0, dtype=np.float64)
     centers = model.cluster_centers_ - mean
     products = multiply_centered(features, mean, centers)
@@ -117,6 +121,7 @@ def _score_clusters(model: KMeans, features: StepFeatures) -> list[Expression]:
 
 
 def _finish_linear(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOutputs:
+    """Turn a linear model's scores into its predictions and probabilities."""
     if not is_classifier(model):
         is_log = hasattr(model, "_deviance") and model._deviance().link == "log"
         means = list(map(exp, scores)) if is_log else scores
@@ -146,17 +151,18 @@ def one_versus_rest(probabilities: Sequence[Expression]) -> list[Expression]:
 
 
 def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutputs:
-    columns = []
-    for raw, column in zip(features.columns, model._columns.values(), strict=True):
-        if isinstance(column, Range):
-            columns.append(as_number(raw))
+    """Translate a differentially private linear model, which encodes its raw columns itself."""
+    inputs = []
+    for raw, domain in zip(features.columns, model._columns.values(), strict=True):
+        if isinstance(domain, Range):
+            inputs.append(as_number(raw))
         else:
-            spellings = list_spellings(column.codes)
-            columns.append(map_categories(raw, spellings, partial(map, column.get_code)))
+            spellings = list_spellings(domain.codes)
+            inputs.append(map_categories(raw, spellings, partial(map, domain.get_code)))
 
     terms = []
     for j, low, high, mean, _ in model._features:
-        x = columns[j]
+        x = inputs[j]
         if low < high:  # a number
             terms.append(fill(clip(x, low, high), mean))
         elif low == high:  # the indicator of a category
@@ -165,7 +171,7 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
             terms.append(if_missing(x, then=1.0, otherwise=0.0))
     coef = np.ravel(model.coef_).tolist()
     if not terms:  # The noise has hidden all columns. A term with no effect keeps the sum valid.
-        terms = [if_missing(columns[0], then=0.0, otherwise=0.0)]
+        terms = [if_missing(inputs[0], then=0.0, otherwise=0.0)]
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
 
     target = model._target
@@ -178,6 +184,7 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
 
 
 def _finish_trees(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOutputs:
+    """Turn the summed leaf values into the model's predictions and probabilities."""
     if isinstance(model, RandomForestRegressor):
         return GraphOutputs(
             [clip(scores[0], model._target_range.lowest, model._target_range.highest)]
@@ -230,24 +237,25 @@ def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expressio
 def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
     """Return the binner's features: numbers as they are, and the bins of categorical ones."""
     numbers = []
-    for j, feature in enumerate(features.columns):
-        codes = model._categories._codes.get(j)
+    for input_index, feature in enumerate(features.columns):
+        codes = model._categories._codes.get(input_index)
         if codes is None:
             numbers.append(as_number(feature))
         else:
             numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
 
     binner = model._ensemble.binner
-    columns = []
-    for c, j in enumerate(binner.columns.tolist()):
-        edges = binner.edges[binner.starts[c] :][: binner.sizes[c] - 1]
-        if binner.is_category[c]:
+    tree_features = []
+    for binned, input_index in enumerate(binner.columns.tolist()):
+        edges = binner.edges[binner.starts[binned] :][: binner.sizes[binned] - 1]
+        if binner.is_category[binned]:
+            # The edges of such a feature are its categories. Bin 0 is for all other values.
             bins = {category: index for index, category in enumerate(edges.tolist(), start=1)}
-            columns.append(lookup(numbers[j], bins, other=0, missing=0))
+            tree_features.append(lookup(numbers[input_index], bins, other=0, missing=0))
         else:
-            check_precision(numbers[j], edges[:-1])
-            columns.append(numbers[j])
-    return columns
+            check_precision(numbers[input_index], edges[:-1])
+            tree_features.append(numbers[input_index])
+    return tree_features
 
 
 def _encode(codes: dict[str, int], values: list[Any]) -> list[float]:
@@ -263,14 +271,14 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
     binner = ensemble.binner
     trees = ensemble.trees
     bits = np.unpackbits(trees.words.astype("<u8").view(np.uint8), bitorder="little").view(np.bool_)
-    children = (trees.children - trees.roots[trees.tree_of_node, 0]).tolist()
-    positions = {column: position for position, column in enumerate(used)}
-    splits: list[SplitNode | None] = [None] * len(children)
+    left_children = (trees.children - trees.roots[trees.tree_of_node, 0]).tolist()
+    operand_of_column = {column: position for position, column in enumerate(used)}
+    splits: list[SplitNode | None] = [None] * len(left_children)
     for node in np.flatnonzero(trees.is_split).tolist():
         column = int(trees.columns[node])
-        first = _WORD_BITS * trees.rules[node]
-        goes_left = bits[first : first + binner.sizes[column]]
-        left = children[node]
+        first_bit = _WORD_BITS * trees.rules[node]
+        goes_left = bits[first_bit : first_bit + binner.sizes[column]]
+        left = left_children[node]
         right = left + 1
 
         # We list the smaller set of categories, and put the lowest numbers on the left.
@@ -279,13 +287,17 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
             goes_left = ~goes_left
             left, right = right, left
 
-        test: float | tuple[int, ...] = math.inf
+        test: float | tuple[int, ...] = math.inf  # This stays if all numbers go left.
         if binner.is_category[column]:
             test = tuple(np.flatnonzero(goes_left).tolist())
         elif not goes_left[-1]:
             last_left_edge = np.count_nonzero(goes_left[1:]) - 1
             test = float(binner.edges[binner.starts[column] + last_left_edge])
         splits[node] = SplitNode(
-            positions[column], test, is_missing_left=bool(goes_left[0]), left=left, right=right
+            operand_of_column[column],
+            test,
+            is_missing_left=bool(goes_left[0]),
+            left=left,
+            right=right,
         )
     return splits

@@ -77,7 +77,10 @@ def list_columns(pipeline: BaseEstimator) -> list[str]:
 
 
 def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
-    """List the fitted steps that have an effect on the predictions."""
+    """List the fitted steps that have an effect on the predictions.
+
+    If all steps are identities, they are returned, so that the list does not become empty.
+    """
     steps = []
     for step in iter_steps(pipeline):
         if not isinstance(step, BaseEstimator):
@@ -107,6 +110,7 @@ def _translate(pipeline: BaseEstimator, features: StepFeatures) -> GraphOutputs:
 
 
 def _translate_calibrated(model: CalibratedClassifierCV, features: StepFeatures) -> GraphOutputs:
+    """Average the calibrated probabilities of the classifiers of all folds."""
     by_fold = []
     for fold in model.calibrated_classifiers_:
         outputs = _translate(fold.estimator, features)
@@ -134,10 +138,12 @@ def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expressio
     probabilities = outputs.probabilities[1:] if is_binary else outputs.probabilities
     if method == "isotonic":
         return probabilities
+    # Older versions take logarithms only for temperature scaling.
     if not calibrates_probabilities():
         if method == "sigmoid":
             return probabilities
         return [log(p + _TEMPERATURE_EPSILON) for p in outputs.probabilities]
+    # Newer versions take log-odds for the sigmoid, and logarithms for temperature scaling.
     clipped = [clip(p, _MIN_PROBABILITY, 1.0 - _MIN_PROBABILITY) for p in probabilities]
     if method == "sigmoid":
         return [log(p / (constant(1.0) - p)) for p in clipped]
@@ -154,10 +160,10 @@ def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
     heights = calibrator.y_thresholds_
     slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]
     x = clip(response, knots[0], knots[-1])
-    slope = step_function(x, knots[1:], slopes)
-    knot = step_function(x, knots[1:], knots)
-    height = step_function(x, knots[1:], heights)
-    return slope * (x - knot) + height
+    segment_slope = step_function(x, knots[1:], slopes)
+    left_knot = step_function(x, knots[1:], knots)
+    left_height = step_function(x, knots[1:], heights)
+    return segment_slope * (x - left_knot) + left_height
 
 
 def _scale_temperature(
@@ -172,9 +178,11 @@ def _scale_temperature(
 
 
 def _translate_threshold(model: BaseEstimator, features: StepFeatures) -> GraphOutputs:
+    """Translate a binary classifier, and replace its prediction by a test against the threshold."""
     threshold, pos_label = get_threshold_and_label(model)
     if threshold is not None and isinstance(model, TunedThresholdClassifierCV):
-        # It may be the very score of many rows, which must reach it whatever their last bit.
+        # A tuned threshold may equal the score of many rows. Lowering it slightly keeps them
+        # positive, even if a runtime rounds their score differently.
         threshold = threshold - _TIE_TOLERANCE * abs(threshold)
     (classifier,) = get_wrapped(model)
     outputs = _translate(classifier, features)
@@ -184,19 +192,19 @@ def _translate_threshold(model: BaseEstimator, features: StepFeatures) -> GraphO
             f"it has pos_label={pos_label!r} and the classes {classes!r:.80}: give it a binary "
             "classifier, and one of the two classes"
         )
-    positive = 1 if pos_label is None else classes.index(pos_label)
+    positive_index = 1 if pos_label is None else classes.index(pos_label)
     if outputs.probabilities and model.response_method != "decision_function":
-        response = outputs.probabilities[positive]
-        default = 0.5
+        response = outputs.probabilities[positive_index]
+        default_cutoff = 0.5
     elif outputs.scores and model.response_method != "predict_proba":
-        response = outputs.scores[0] if positive == 1 else outputs.scores[0] * -1.0
-        default = 0.0
+        response = outputs.scores[0] if positive_index == 1 else outputs.scores[0] * -1.0
+        default_cutoff = 0.0
     else:
         raise CannotExportError(
             f"its estimator has no {model.response_method}: use response_method='auto'"
         )
-    cutoff = default if threshold is None else float(threshold)
-    index = if_less(response, cutoff, then=1 - positive, otherwise=positive)
+    cutoff = default_cutoff if threshold is None else float(threshold)
+    index = if_less(response, cutoff, then=1 - positive_index, otherwise=positive_index)
     return replace(outputs, predictions=[if_missing(response, math.nan, index)])
 
 

@@ -84,6 +84,7 @@ def run_sql(
 
 
 def _to_arrow(column: pd.Series[Any], kind: InputKind) -> pa.Array:
+    """Convert a column to an Arrow type that databases know, or else to text."""
     if column.isna().all():  # Its dtype is arbitrary. Text can be read as any kind but a duration.
         return pa.nulls(len(column), pa.duration("s") if kind == "duration" else pa.string())
     if isinstance(value_type(column.dtype), pd.PeriodDtype | pd.IntervalDtype):
@@ -136,11 +137,11 @@ def _run_duckdb(query: str, table: pa.Table) -> Sequence[Any]:
 
 def _run_sqlite(query: str, table: pa.Table) -> Sequence[Any]:
     names = ", ".join(map(quote_name, table.column_names))
-    marks = ", ".join("?" * table.num_columns)
+    placeholders = ", ".join("?" * table.num_columns)
     records = (list(map(_to_sqlite, row.values())) for row in table.to_pylist())
     with _reporting_failure("SQLite"), closing(sqlite3.connect(":memory:")) as database:
         database.execute(f"CREATE TABLE {_TABLE} ({names})")
-        database.executemany(f"INSERT INTO {_TABLE} VALUES ({marks})", records)
+        database.executemany(f"INSERT INTO {_TABLE} VALUES ({placeholders})", records)
         return database.execute(query).fetchall()
 
 
@@ -177,6 +178,7 @@ def _to_postgresql(value: object) -> str | None:
 
 @contextmanager
 def _open_cursor(connection: Connection | str) -> Iterator[Cursor]:
+    """Yield a cursor. A connection is closed afterwards only if it was opened here, from a URL."""
     with ExitStack() as stack:
         if isinstance(connection, str):
             connection = stack.enter_context(closing(_connect(connection)))

@@ -37,7 +37,10 @@ _WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
 
 
 def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
-    """Map the categories to themselves, and their values and other spellings to their category."""
+    """Map the categories to themselves, and their values and other spellings to their category.
+
+    Each text is also listed with a space before or after it.
+    """
     spellings = _list_with_leading_zeros(categories) | _list_unpadded(categories)
     padded: dict[Spelling, str] = {
         text: spellings.get(text.strip(), text) for text in _pad(spellings)
@@ -54,11 +57,13 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     if not all(_read_values(name) or _respell(name) for name in categories):
         return {name: name for name in categories}
     spellings = _list_unpadded(categories)
+    # Text with spaces maps to itself, so that it stays unseen instead of matching by its value.
     unseen: dict[Spelling, str] = {text: text for text in _pad(spellings)}
     return unseen | spellings
 
 
 def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
+    """Map each category's name, values and other spellings to it, without adding spaces."""
     spellings: dict[Spelling, str] = {name: name for name in categories}
     for name in categories:
         for text in _respell(name):
@@ -71,7 +76,10 @@ def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
 
 
 def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]:
-    """Pad the integer categories with zeros, to each width that a zero-padded category has."""
+    """Pad the integer categories with zeros, to each width that a zero-padded category has.
+
+    For example, "007" and "12" give "007" and "012". Each of these maps to itself.
+    """
     integers = [name for name in categories if name.isascii() and name.isdecimal()]
     widths = sorted({len(name) for name in integers if name != plain_name(name)})
     filled = (plain_name(name).zfill(width) for name in integers for width in widths)
@@ -79,7 +87,10 @@ def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]
 
 
 def _respell(name: str) -> list[str]:
-    """Return how databases write a boolean, infinity, a huge float or a time of day."""
+    """Return how databases write a boolean, infinity, a huge float or a time of day.
+
+    The list is empty for any other name.
+    """
     if name in ("inf", "-inf"):
         return [name.title(), name.replace("inf", "Infinity")]
     if _HUGE_INTEGER.fullmatch(name) and float(name) == int(name):
@@ -105,18 +116,22 @@ def read_number_value(text: str) -> CategoryValue | None:
 
 
 def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
-    """Map each value to its category. Of "1.1" and "1.10", the first gets it, as in Python."""
+    """Map each value to its category.
+
+    If several categories share a value, as "1.1" and "1.10" do, the one in normal form ("1.1") gets
+    it, as in Python. If none is in normal form, the value is left out.
+    """
     candidates = defaultdict[CategoryValue, list[str]](list)
     for name in categories:
         for value in _read_values(name):
             candidates[value].append(name)
-    values = {}
+    category_of = {}
     for value, names in candidates.items():
         if len(names) == 1:
-            values[value] = names[0]
+            category_of[value] = names[0]
         elif plain_name(names[0]) in names:
-            values[value] = plain_name(names[0])
-    return values
+            category_of[value] = plain_name(names[0])
+    return category_of
 
 
 def _read_values(name: str) -> list[CategoryValue]:

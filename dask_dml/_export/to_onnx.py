@@ -48,6 +48,7 @@ def to_onnx(graph: Graph) -> bytes:
             f"column {reserved[0]!r} cannot be an input in ONNX, where a name must not be empty or "
             "that of an output: rename the column, and fit again"
         )
+    # Internal names start with more underscores than any column's, so the two cannot collide.
     most_underscores = max(len(name) - len(name.lstrip("_")) for name in names)
     writer = _OnnxWriter(prefix="_" * (most_underscores + 1))
     for expression in graph.topological_order():
@@ -80,6 +81,7 @@ def _declare_input(name: str, kind: str) -> ValueInfoProto:
 
 
 def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[ValueInfoProto]:
+    """Add the nodes for the prediction and any probabilities, and return their declarations."""
     double = _import_onnx().TensorProto.DOUBLE
     prediction = writer.tensors[outputs.predictions[0]]
     dtype = double
@@ -122,6 +124,7 @@ class _OnnxWriter:
         return name
 
     def add(self, operator: str, *inputs: str, domain: str = "", **attributes: object) -> str:
+        """Append a node to the graph, and return the name of its output."""
         name = f"{self._prefix}{len(self.nodes)}"
         for key, value in attributes.items():
             if isinstance(value, np.ndarray):
@@ -164,7 +167,7 @@ class _OnnxWriter:
                 return str(parameter.name)
             case "constant":
                 return self.constant(parameter)
-            case "has_zone":
+            case "has_zone":  # In ONNX, times with a zone are always given in UTC.
                 return self.constant(1.0)
             case "asinh":
                 return self._asinh(x[0])
@@ -201,6 +204,7 @@ class _OnnxWriter:
         return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", size, root)))
 
     def _lookup(self, x: Expression, table: LookupTable) -> str:
+        """Find each value's position among the table's keys, and take the result there."""
         results = dict(table.known)
         tensor = self.tensors[x]
         if x.is_text:
@@ -211,15 +215,15 @@ class _OnnxWriter:
                     f"column {x.parameter.name!r} has the empty string as a category, but in ONNX "
                     "it stands for a missing value: replace it with None, and fit again"
                 )
-            keys: dict[str, Any] = {"keys_strings": list(results)}
+            key_attribute: dict[str, Any] = {"keys_strings": list(results)}
         else:
             results[math.nan] = table.missing
-            keys = {"keys_tensor": np.array(list(results), np.float64)}
+            key_attribute = {"keys_tensor": np.array(list(results), np.float64)}
         positions = self.add(
             "LabelEncoder",
             tensor,
             domain=_ML,
-            **keys,
+            **key_attribute,
             values_tensor=np.arange(len(results), dtype=np.int64),
             default_tensor=np.array([len(results)], np.int64),
         )
@@ -232,7 +236,7 @@ class _OnnxWriter:
         splits = [node for node in nodes if isinstance(node, SplitNode)]
         # ONNX numbers the splits and the leaves separately.
         is_leaf = np.array([not isinstance(node, SplitNode) for node in nodes])
-        numbers = np.where(is_leaf, is_leaf.cumsum(), (~is_leaf).cumsum()) - 1
+        onnx_ids = np.where(is_leaf, is_leaf.cumsum(), (~is_leaf).cumsum()) - 1
         left, right = np.array([(split.left, split.right) for split in splits]).T
 
         modes = np.full(len(splits), _AT_MOST, np.uint8)
@@ -255,9 +259,9 @@ class _OnnxWriter:
             nodes_modes=modes,
             nodes_splits=thresholds,
             nodes_missing_value_tracks_true=[int(split.is_missing_left) for split in splits],
-            nodes_truenodeids=numbers[left].tolist(),
+            nodes_truenodeids=onnx_ids[left].tolist(),
             nodes_trueleafs=is_leaf[left].astype(int).tolist(),
-            nodes_falsenodeids=numbers[right].tolist(),
+            nodes_falsenodeids=onnx_ids[right].tolist(),
             nodes_falseleafs=is_leaf[right].astype(int).tolist(),
             leaf_targetids=[0] * int(is_leaf.sum()),
             leaf_weights=np.array([node for node in nodes if not isinstance(node, SplitNode)]),

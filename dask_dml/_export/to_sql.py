@@ -53,6 +53,7 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
 
     texts = [result.text for result in results]
     if graph.outputs.labels is not None:
+        # The prediction follows the kept columns. It is an index, which becomes its label here.
         labels = [_write_label(label, dialect) for label in graph.outputs.labels.tolist()]
         cases = " ".join(f"WHEN {k} THEN {label}" for k, label in enumerate(labels))
         texts[len(kept)] = f"CASE {outputs[0].text} {cases} END"
@@ -89,6 +90,7 @@ def _check_size(expressions: Sequence[Expression]) -> None:
 
 
 def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[str]:
+    """Return the names of the result's columns, and raise if the database would confuse any."""
     names = list(keep)
     if graph.outputs.is_matrix:
         names += [f"prediction_{k}" for k in range(len(graph.outputs.predictions))]
@@ -160,23 +162,23 @@ class _SqlWriter:
 
     def write_stages(self, table: str, results: Sequence[_Sql]) -> list[str]:
         """Return the stages, each with only the columns that later ones need."""
-        needed = {name for result in results for name in result.columns}
+        needed_names = {name for result in results for name in result.columns}
         stages: list[str] = []
         for stage in reversed(range(max(result.stage for result in results))):
-            if len(needed) > self._dialect.max_columns:
+            if len(needed_names) > self._dialect.max_columns:
                 raise IncompatibleError(
-                    f"it needs {len(needed):,} columns at once, and this database allows "
+                    f"it needs {len(needed_names):,} columns at once, and this database allows "
                     f"{self._dialect.max_columns:,}: use fewer features, DuckDB or ONNX"
                 )
-            wanted = {name: sql for name, sql in self._columns.items() if name in needed}
-            computed = {name: sql for name, sql in wanted.items() if sql.stage == stage}
-            passed_on = [name for name in wanted if name not in computed]
+            selected = {name: sql for name, sql in self._columns.items() if name in needed_names}
+            computed = {name: sql for name, sql in selected.items() if sql.stage == stage}
+            passed_on = [name for name in selected if name not in computed]
             stages.append(self._write_stage(stage, table, passed_on, computed))
 
             # The stage before this one must provide what it passes on, and what it reads.
-            needed = set(passed_on)
+            needed_names = set(passed_on)
             for sql in computed.values():
-                needed |= sql.columns
+                needed_names |= sql.columns
         return stages[::-1]
 
     def _write_stage(
@@ -219,6 +221,7 @@ class _SqlWriter:
 
         operands = [self._translated[operand] for operand in expression.operands]
         if operation == "tree":
+            # Bins are converted once to the form that the dialect's membership test needs.
             for j in _list_categorical_operands(parameter):
                 as_member = self._dialect.member.format(operands[j].text)
                 operands[j] = self._derive(as_member, [operands[j]])
@@ -227,26 +230,29 @@ class _SqlWriter:
         costs = [operand.cost + added_cost for operand in operands]
 
         continues_sum = operation == "add" and expression.operands[0].operation == "add"
-        if continues_sum and operands[0].cost > 0:  # A column would have no cost.
+        if continues_sum and operands[0].cost > 0:  # The inner sum is inline, not a column.
             # Sums are evaluated from the left anyway, so the inner parentheses are not needed.
             texts[0] = texts[0][1:-1]
             costs[0] = operands[0].cost + 1
         return _combine(self._write(operation, texts, parameter), operands, max(costs, default=0))
 
     def _derive(self, text: str, parts: Collection[_Sql]) -> _Sql:
-        """Return a column with a function of ``parts``, which all of its uses share."""
+        """Return a reference to a column that computes ``text``, and define it on first use.
+
+        ``parts`` are the expressions in ``text``. If it is just one of them, no column is added.
+        """
         sql = _combine(text, parts)
         if sql not in self._derived:
             self._derived[sql] = sql if sql in parts else self.define(sql)
         return self._derived[sql]
 
     def _read(self, column: str, reading: str) -> _Sql:
-        """Return one of the dialect's readings of a raw column."""
+        """Return a *reading* of a raw column, such as "number" or "trimmed"; see `dialects`."""
         if reading == "raw":
             return _Sql(_read_column(column))
         template = self._dialect.readings[reading]
-        needed = dict.fromkeys(name for _, name, _, _ in Formatter().parse(template) if name)
-        parts = {name: self._read(column, name) for name in needed}
+        placeholders = dict.fromkeys(name for _, name, _, _ in Formatter().parse(template) if name)
+        parts = {name: self._read(column, name) for name in placeholders}
         text = template.format_map({name: part.text for name, part in parts.items()})
         return self._derive(text, parts.values())
 
@@ -260,22 +266,27 @@ class _SqlWriter:
             elif not _is_same(result, table.other):
                 by_value[key.kind][key.value] = result
 
-        parts = []
+        # The SQL is built from the inside out: the lookup by value is the ELSE of that by text.
+        used_readings = []
         otherwise = self._double(table.other)
         for kind, results in by_value.items():
             value = self._read(column, f"{kind}_category")
-            parts.append(value)
+            used_readings.append(value)
             otherwise = self._switch(value.text, results, otherwise)
 
         if _ignores_padding(by_text, table.other):
-            text = self._read(column, "trimmed")
+            reading = self._read(column, "trimmed")
             by_text = {key: by_text[key] for key in by_text if key == key.strip(WHITESPACE)}
         else:
-            text = self._read(column, "text")
+            reading = self._read(column, "text")
         needed = {key: by_text[key] for key in by_text if not _follows_from_value(key, table)}
-        sql = self._switch(self._dialect.bytewise.format(text.text), needed, otherwise)
-        parts.append(text)
-        return _combine(self._unless_missing(text.text, table, sql), parts, _COST * len(parts))
+        sql = self._switch(self._dialect.bytewise.format(reading.text), needed, otherwise)
+        used_readings.append(reading)
+        return _combine(
+            self._unless_missing(reading.text, table, sql),
+            used_readings,
+            _COST * len(used_readings),
+        )
 
     def _write(self, operation: str, x: Sequence[str], parameter: Any) -> str:
         """Write an operation, given the SQL of its operands in ``x``."""
@@ -344,6 +355,7 @@ class _SqlWriter:
         return f"CASE {x} {' '.join(cases)} ELSE {otherwise} END" if cases else otherwise
 
     def _unless_missing(self, x: str, table: LookupTable, switch: str) -> str:
+        """Extend the SQL ``switch`` so that it gives the table's ``missing`` where x is NULL."""
         if table.missing == table.other:
             return switch
         return f"CASE WHEN {x} IS NULL THEN {self._literal(table.missing)} ELSE {switch} END"
@@ -374,8 +386,8 @@ class _SqlWriter:
             members = ",".join(map(str, split.test))
             is_member = self._dialect.is_member.format(x, members)
             return is_member if is_left else f"NOT {is_member}"
-        test = f"{x} {'<=' if is_left else '>'} {self._literal(split.test)}"
-        return f"{test} OR {x} IS NULL" if split.is_missing_left == is_left else test
+        comparison = f"{x} {'<=' if is_left else '>'} {self._literal(split.test)}"
+        return f"{comparison} OR {x} IS NULL" if split.is_missing_left == is_left else comparison
 
 
 def _list_categorical_operands(nodes: Nodes) -> set[int]:

@@ -82,21 +82,23 @@ def transform(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
     if is_identity(step):
         return features
     with blaming(step):
-        for kind, translate in _TRANSFORMERS.items():
-            if type(step) is kind:
+        for our_class, translate in _TRANSFORMERS.items():
+            if type(step) is our_class:
                 return translate(step, features)
-            if type(step) in kind.__bases__ and type(step).__name__ == kind.__name__:
+            if type(step) in our_class.__bases__ and type(step).__name__ == our_class.__name__:
                 # Our class extends this one of scikit-learn, and has the same fitted attributes.
-                counterpart: BaseEstimator = object.__new__(kind)
+                counterpart: BaseEstimator = object.__new__(our_class)
                 vars(counterpart).update(vars(step))
                 return translate(counterpart, features)
+        supported = ", ".join(our_class.__name__ for our_class in _TRANSFORMERS)
         raise CannotExportError(
-            f"it is none of {', '.join(kind.__name__ for kind in _TRANSFORMERS)}. Replace it, or "
+            f"it is none of {supported}. Replace it, or "
             "apply it beforehand and export the steps after it"
         )
 
 
 def _translate_columns(step: ColumnTransformer, features: StepFeatures) -> StepFeatures:
+    """Translate each branch of a `ColumnTransformer`, and put the outputs in their fitted order."""
     outputs: dict[int, Feature] = {}
     weights = step.transformer_weights or {}
     is_float32 = True
@@ -154,7 +156,11 @@ def _as_in_training(
 
 
 def check_precision(x: Expression, thresholds: NDArray[np.float64]) -> None:
-    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32."""
+    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32.
+
+    A threshold between two float32 values has few significant bits. That proves nothing if it is a
+    round number, or if the scaler's constant has few bits too.
+    """
     is_scaled = x.operation in ("add", "subtract", "multiply", "divide")
     if not (is_scaled and x.operands[1].operation == "constant" and len(thresholds)):
         return
@@ -210,6 +216,7 @@ def _translate_min_max_scaler(
 
 
 def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatures:
+    """Fill in the missing values, drop the empty columns, and append any missing indicators."""
     marker: Any = None if pd.isna(step.missing_values) else step.missing_values
     if step._fit_dtype == np.float32:
         features = features.as_dtype(np.float32)
@@ -245,6 +252,7 @@ def _impute_text(feature: Feature, marker: str | None, replacement: str | None) 
 
 
 def _if_marked(x: Expression, marker: object, then: float, otherwise: Operand) -> Expression:
+    """Choose ``then`` where x equals an imputer's ``marker``, or is missing if that is None."""
     if marker is None:
         return if_missing(x, then, otherwise)
     value = float(marker) if isinstance(marker, Real) else math.nan  # No number equals a text.
@@ -252,6 +260,7 @@ def _if_marked(x: Expression, marker: object, then: float, otherwise: Operand) -
 
 
 def _mark_text(feature: Feature, marker: str | None) -> Expression:
+    """Return the missing indicator of a text column: 1 where it equals ``marker``, and else 0."""
     spellings: dict[Spelling, str] = {} if marker is None else {marker: marker}
     return map_categories(
         feature, spellings, lambda names: [float(name == marker) for name in names]
@@ -291,9 +300,9 @@ def _look_up_row(table: NDArray[Any] | Csr, index: Expression) -> list[Expressio
             for column in table.T
         ]
     rows, columns = table.nonzero()
-    codes = dict(zip(rows.tolist(), columns.tolist(), strict=True))
-    code = lookup(index, codes, other=NO_CATEGORY, missing=NO_CATEGORY)
-    return [equals(code, k) for k in range(table.shape[1])]
+    column_of_row = dict(zip(rows.tolist(), columns.tolist(), strict=True))
+    hot_column = lookup(index, column_of_row, other=NO_CATEGORY, missing=NO_CATEGORY)
+    return [equals(hot_column, k) for k in range(table.shape[1])]
 
 
 def _name_times(categories: NDArray[Any]) -> NDArray[Any]:
@@ -350,28 +359,32 @@ def _encode_all_categories(step: BaseEstimator, accepts_unseen: bool) -> NDArray
 
 def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression:
     """Return the index of a row's category, or ``len(categories)`` if it is unseen."""
-    unseen = len(categories)
-    missing = unseen
-    indices = {}
+    unseen_index = len(categories)
+    missing_index = unseen_index
+    index_of_category = {}
     for index, category in enumerate(categories):
         if pd.isna(category):
-            missing = index
+            missing_index = index
         else:
-            indices[category] = index
+            index_of_category[category] = index
 
     if not _has_text(categories):
-        exact = {float(category): index for category, index in indices.items()}
+        exact = {float(category): index for category, index in index_of_category.items()}
         # PostgreSQL's clients read the float32 value 0.1 as the float64 value 0.1.
-        return lookup(as_number(feature), with_float32_keys(exact), unseen, missing)
-    if isinstance(feature, InputColumn) and missing != unseen:
-        # An imputer does not take None for NaN in a column of objects, so None has got this far.
+        return lookup(as_number(feature), with_float32_keys(exact), unseen_index, missing_index)
+    if isinstance(feature, InputColumn) and missing_index != unseen_index:
+        # The encoder saw missing values in training, so no imputer replaced them. This happens
+        # because imputers do not treat None as NaN in a column of objects.
         effective = (imputation for imputation in feature.imputed if imputation.marker is not None)
         feature = feature._replace(imputed=tuple(effective))
 
     def locate(names: list[str | None]) -> list[int]:
-        return [missing if name is None else indices.get(name, unseen) for name in names]
+        return [
+            missing_index if name is None else index_of_category.get(name, unseen_index)
+            for name in names
+        ]
 
-    return map_categories(feature, list_strict_spellings(list(map(str, indices))), locate)
+    return map_categories(feature, list_strict_spellings(list(map(str, index_of_category))), locate)
 
 
 # -- projections ----------------------------------------------------------------------------------
@@ -393,6 +406,7 @@ def _translate_projection(step: BaseEstimator, features: StepFeatures) -> StepFe
     vectors = step.components_ / step._whitening_scales[:, None]
     scores = multiply_centered(features, step._center, vectors)
     is_float32 = step.components_.dtype == np.float32
+    # This is missing for rows with a missing or infinite feature, which Python would reject.
     features.table.checks.append(scores[0] * 0.0)
     return StepFeatures(
         features.table, list(map(float32, scores)) if is_float32 else scores, is_float32

@@ -85,19 +85,19 @@ class _Date(NamedTuple):
 
 def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) -> StepFeatures:
     """Return the output of a fitted `TableVectorizer`."""
-    names = (choice.column for choice in vectorizer._choices)
-    columns = dict(zip(names, features.columns, strict=True))
+    column_names = (choice.column for choice in vectorizer._choices)
+    columns = dict(zip(column_names, features.columns, strict=True))
     schema = vectorizer._schema
-    table = vectorizer._encoder
-    table_names = {choice.column: choice.table_names for choice in vectorizer._choices}
+    table_encoder = vectorizer._encoder
+    category_names = {choice.column: choice.table_names for choice in vectorizer._choices}
     times = {
         name: _read_time(encoder, columns[name], schema[name])
-        for name, encoder in table.times.items()
+        for name, encoder in table_encoder.times.items()
     }
 
     numbers: list[Expression] = []
     codes: list[Expression] = []
-    for encoder in table.encoders:
+    for encoder in table_encoder.encoders:
         name = encoder.column
         if isinstance(encoder, NumberEncoder):
             encoded = _encode_number(encoder, _read_number(encoder, columns[name], schema[name]))
@@ -106,7 +106,7 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
             encoded = _EncodedColumn(numbers=[], codes=[_encode_category(encoder, columns[name])])
         elif isinstance(encoder, HighCardinalityEncoder):
             encoded = _encode_high_cardinality(
-                encoder, table_names[name], columns[name], schema[name]
+                encoder, category_names[name], columns[name], schema[name]
             )
         elif isinstance(encoder, TimeEncoder):
             encoded = _encode_time(encoder, times[name])
@@ -120,8 +120,10 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
             )
         numbers += map(float32, encoded.numbers)
         codes += encoded.codes
-    codes += [_encode_pair(pair, codes) for pair in table.pairs]
-    return StepFeatures(features.table, [*numbers, *_expand_codes(table, codes)], is_float32=True)
+    codes += [_encode_pair(pair, codes) for pair in table_encoder.pairs]
+    return StepFeatures(
+        features.table, [*numbers, *_expand_codes(table_encoder, codes)], is_float32=True
+    )
 
 
 def _expand_codes(table: TableEncoder, codes: Sequence[Expression]) -> list[Feature]:
@@ -174,9 +176,9 @@ def _encode_high_cardinality(
     return _EncodedColumn(numbers, codes)
 
 
-def _get_values(table: CategoryTable, feature: int, values: list[Any]) -> list[float]:
-    positions = [table.locate_value(value) for value in values]
-    return [float(value) for value in table.values[0, positions, feature]]
+def _get_values(table: CategoryTable, feature_index: int, categories: list[Any]) -> list[float]:
+    positions = [table.locate_value(value) for value in categories]
+    return [float(value) for value in table.values[0, positions, feature_index]]
 
 
 def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:
@@ -199,6 +201,7 @@ def _coarsen(side: CoarseColumn, codes: Sequence[Expression]) -> Expression:
 
 
 def _locate(x: Expression, values: Sequence[float]) -> Expression:
+    """Return the index of x in ``values``, or `NO_CATEGORY`."""
     codes = {value: code for code, value in enumerate(values)}
     return lookup(x, codes, other=NO_CATEGORY, missing=NO_CATEGORY)
 
@@ -234,18 +237,19 @@ def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
 
 
 def _compute_number_code(encoder: NumberEncoder, x: Expression) -> Expression:
-    missing = len(encoder.groups[0]) - 1 if encoder.has_missing else NO_CATEGORY
+    """Return the code of a number's bin or category, as `NumberEncoder._write_codes` does."""
+    missing_code = len(encoder.groups[0]) - 1 if encoder.has_missing else NO_CATEGORY
     if encoder.edges:
         edges = np.array(encoder.edges, np.float32).tolist()
-        return fill(step_function(float32(x), edges, range(len(edges) + 1)), missing)
+        return fill(step_function(float32(x), edges, range(len(edges) + 1)), missing_code)
     if encoder.form == DURATION:  # Programs round a fraction of a second in different ways.
         by_microseconds = {
             math.floor(seconds * 1e6 + 0.5): code for code, seconds in enumerate(encoder.categories)
         }
-        return lookup(_round_to_microseconds(x), by_microseconds, NO_CATEGORY, missing)
+        return lookup(_round_to_microseconds(x), by_microseconds, NO_CATEGORY, missing_code)
     values, codes = encoder._codes
     by_value = dict(zip(values.tolist(), codes.tolist(), strict=True))
-    return lookup(x, by_value, NO_CATEGORY, missing)
+    return lookup(x, by_value, NO_CATEGORY, missing_code)
 
 
 def _round_to_microseconds(seconds: Expression) -> Expression:
@@ -280,11 +284,11 @@ def _list_offsets(zone: str) -> tuple[list[float], list[float]]:
         local_times = instants.tz_convert(zone).tz_localize(None).to_numpy()
         return np.asarray(local_times, np.int64) - seconds
 
-    days = np.arange(*_ZONE_RANGE, dtype="M8[D]").astype(np.int64) * _DAY_S
-    offsets = get_offsets(days)
+    midnights = np.arange(*_ZONE_RANGE, dtype="M8[D]").astype(np.int64) * _DAY_S
+    offsets = get_offsets(midnights)
     changes = np.flatnonzero(np.diff(offsets))
-    before = days[changes]
-    after = days[changes + 1]
+    before = midnights[changes]
+    after = midnights[changes + 1]
     while (after - before > 1).any():  # a bisection to the second
         middle = (before + after) // 2
         is_before = get_offsets(middle) == offsets[changes]
@@ -328,7 +332,7 @@ def _join_date(year: Expression, month: Expression, day: Expression) -> Expressi
 
 
 def _map_into_period(period: dates.TrainingPeriod, days: Expression, date: _Date) -> Expression:
-    """Mirror `TrainingPeriod.counterparts`."""
+    """Map each time to a comparable one in the period, as `TrainingPeriod.counterparts` does."""
     nearest = clip(days, period.first, period.last)
     if period.has_short_trend:
         return nearest
@@ -336,16 +340,22 @@ def _map_into_period(period: dates.TrainingPeriod, days: Expression, date: _Date
     if not period.repeats("month"):
         return if_less(period.margin, distance, then=math.nan, otherwise=nearest)
     # This is the negated number of years to move by, since -ceil(x) is floor(-x).
-    years = clip(floor((distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS), -math.inf, -1.0)
-    year = if_less(days, nearest, then=date.year - years, otherwise=date.year + years)
-    moved = clip(_join_date(year, date.month, date.day) + days % 1.0, period.first, period.last)
+    minus_n_years = clip(
+        floor((distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS), -math.inf, -1.0
+    )
+    moved_year = if_less(
+        days, nearest, then=date.year - minus_n_years, otherwise=date.year + minus_n_years
+    )
+    moved = clip(
+        _join_date(moved_year, date.month, date.day) + days % 1.0, period.first, period.last
+    )
     return if_less(period.margin, distance, then=moved, otherwise=nearest)
 
 
 def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColumn:
     days = microseconds / _DAY_US
     date = _split_date(days)
-    parts = {
+    part_values = {
         "year": date.year,
         "month": date.month,
         "weekday": (floor(days) + 3) % 7,  # day 0 was a Thursday
@@ -353,16 +363,16 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
         dates.DAY_OF_MONTH: date.day,
     }
     if encoder.is_plain:
-        numbers = [parts[part] for part in encoder.parts]
+        numbers = [part_values[part] for part in encoder.parts]
         return _EncodedColumn(numbers=[*numbers, days - encoder.center], codes=[])
 
-    period = encoder.training
-    counterpart = days if period is None else _map_into_period(period, days, date)
+    training = encoder.training
+    counterpart = days if training is None else _map_into_period(training, days, date)
     numbers = []
     for slope in encoder.slopes:
         slope_days = counterpart if slope == dates.DAYS else days
         numbers.append(fill(_compute_slope(encoder, slope, slope_days, date), 0.0))
-    codes = _encode_parts(encoder, parts, counterpart)
+    codes = _encode_parts(encoder, part_values, counterpart)
     if encoder.periods:
         first_day = int(np.datetime64(encoder.first, "D").astype(int))
         period_days = encoder.periods[1]  # The first period starts at 0.
@@ -373,7 +383,7 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
 
 
 def _compute_slope(encoder: TimeEncoder, slope: str, days: Expression, date: _Date) -> Expression:
-    """Mirror `TimeEncoder._compute_slope`."""
+    """Return one numeric calendar feature, as `TimeEncoder._compute_slope` does."""
     if slope == dates.DAYS:
         return (days - encoder.center) / encoder.scale
     if slope == dates.STEADY_TREND:
@@ -390,12 +400,14 @@ def _compute_slope(encoder: TimeEncoder, slope: str, days: Expression, date: _Da
 
 
 def _encode_parts(
-    encoder: TimeEncoder, parts: dict[str, Expression], counterpart: Expression
+    encoder: TimeEncoder, part_values: dict[str, Expression], counterpart: Expression
 ) -> list[Expression]:
-    """Mirror `TimeEncoder._write_parts`."""
-    period = encoder.training
-    cycles = encoder.parts if period is None else period.choose_cycles(encoder.parts)
-    has_short_trend = period is not None and period.has_short_trend
+    """Return the code of each date part, such as the month, as `TimeEncoder._write_parts` does."""
+    training = encoder.training
+    extrapolated_parts = (
+        encoder.parts if training is None else training.choose_cycles(encoder.parts)
+    )
+    has_short_trend = training is not None and training.has_short_trend
     codes = []
     for part, training_values in encoder.parts.items():
         if part == "year":
@@ -403,8 +415,8 @@ def _encode_parts(
         elif part == "month" and has_short_trend:
             value = _split_date(counterpart).month
         else:
-            value = parts[part]
-        if part not in cycles:
+            value = part_values[part]
+        if part not in extrapolated_parts:
             value = if_missing(counterpart, then=math.nan, otherwise=value)
         codes.append(_locate(value, training_values))
     return codes
