@@ -149,7 +149,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return [*named, ("remainder", self.remainder)]
 
     def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
-        """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does."""
+        """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does.
+
+        Each branch gets a clone of its transformer, or a `FunctionTransformer` for "passthrough".
+        """
         self._validate_params()
         self._validate_transformers()
         for name, transformer in self._named_branches():
@@ -179,15 +182,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
         """Pair each transformer that is used with its input columns of ``table``."""
         frame = table.frame
-        names = table.columns
+        column_names = table.columns
         if not table.is_raw:
             converter = as_partition_argument(table.converter)
             frame = frame.map_partitions(
-                as_frame, converter, names, meta=table.source, enforce_metadata=False
+                as_frame, converter, column_names, meta=table.source, enforce_metadata=False
             )
         if fitted:
             frame = self._select(frame)
-            names = pd.Index(getattr(self, "feature_names_in_", names))
+            column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
 
         entries = self._list_used(fitted)
         if not entries:
@@ -195,18 +198,18 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
                 "ColumnTransformer would drop all columns of X: give a transformer some columns, "
                 "or use remainder='passthrough'"
             )
-        indices = self._transformer_to_input_indices
-        used_positions = sorted({j for entry in entries for j in indices[entry.name]})
-        shared = frame[list(names[used_positions])]
+        positions_by_branch = self._transformer_to_input_indices
+        used_positions = sorted({j for entry in entries for j in positions_by_branch[entry.name]})
+        shared = frame[list(column_names[used_positions])]
 
         branches = []
         for entry in entries:
-            positions = indices[entry.name]
+            positions = positions_by_branch[entry.name]
             surrogate = None if fitted else _select_surrogate(table, positions)
             branch = _Branch(
                 name=entry.name,
                 transformer=entry.transformer,
-                table=_select_input(shared, names[positions], table.lengths, surrogate),
+                table=_select_input(shared, column_names[positions], table.lengths, surrogate),
                 is_scalar=np.isscalar(entry.columns),
                 weight=entry.weight,
                 shared=shared,
@@ -244,8 +247,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)  # again, now with the partitions' lengths
 
-        summaries = {} if summary is None else summary.branches
-        outputs = [branch.fit_transform(summaries.get(branch.name), y) for branch in branches]
+        branch_summaries = {} if summary is None else summary.branches
+        outputs = [
+            branch.fit_transform(branch_summaries.get(branch.name), y) for branch in branches
+        ]
         metas = [output.meta for output in outputs]
         self._update_fitted_transformers([branch.transformer for branch in branches])
         self._record_output_indices(metas)
@@ -268,6 +273,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         positions = np.arange(len(self._names_out))
         outputs = []
         for branch in branches:
+            # The indices are a slice or an array, and indexing measures either.
             n_features = len(positions[self.output_indices_[branch.name]])
             outputs.append(branch.transform(n_features))
         return self._join(outputs, before)
@@ -283,9 +289,9 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         if not hasattr(self, "feature_names_in_"):
             return super()._select(frame)
         used = set()
-        for branch, transformer, _ in self.transformers_:
+        for branch_name, transformer, _ in self.transformers_:
             if transformer != "drop":
-                used.update(self.feature_names_in_[self._transformer_to_input_indices[branch]])
+                used.update(self.feature_names_in_[self._transformer_to_input_indices[branch_name]])
         absent = sorted(used.difference(frame.columns))
         if absent:
             raise DataError(f"columns are missing: X lacks {', '.join(map(repr, absent))}")
@@ -315,6 +321,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self.output_indices_[name] = _as_slice_if_contiguous(new_positions[columns])
 
     def _hstack(self, Xs: Sequence[Any], *, n_samples: int) -> Any:
+        """Stack in-memory outputs, keeping category codes and the dtypes of text and integers."""
         if _have_codes(Xs):
             block = stack_codes(Xs)
             return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
@@ -395,14 +402,15 @@ class _Branch(NamedTuple):
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
         elif summary is not None:
+            # The first step needs no statistics. These are for later ones; see `keeps_surrogate`.
             surrogate = SurrogateSample.of_summary(summary, table.source, was_counted=False)
             table = replace(table, surrogate=surrogate)
         if _passes_through(self.transformer):
             output = BranchOutput(table.frame, unchanged, table.source, table.surrogate)
             return output.weighted(self.weight)
 
-        takes_encoding = summary is not None or isinstance(steps[0], LazyTransformer)
-        X: Any = table if takes_encoding else self._input
+        accepts_table = summary is not None or isinstance(steps[0], LazyTransformer)
+        X: Any = table if accepts_table else self._input
         for step in steps:
             if hasattr(step, "fit_transform"):
                 X = step.fit_transform(X, y)
@@ -436,6 +444,7 @@ class _Branch(NamedTuple):
         return frame[frame.columns[0]] if self.is_scalar else frame
 
     def _wrap_result(self, result: object, n_features: int) -> BranchOutput:
+        """Wrap a lazy result. One without partitions is discarded, and redone per partition."""
         if not has_partitions(result):
             return self._transform_by_partition(n_features)
         last_step = flatten_pipeline(self.transformer)[-1]
@@ -465,6 +474,7 @@ def _select_input(
     lengths: tuple[int, ...] | None,
     surrogate: SurrogateSample | None,
 ) -> FrameEncoding:
+    """Return the input of one branch: its ``columns`` of the frame that all branches share."""
     # We select the columns inside a function to hide the selection from Dask's optimizer.
     # Otherwise, Dask would push it into the reader and read the data once per transformer.
     selection = map_partitions(partial(_take, columns), shared, lengths)
@@ -486,6 +496,7 @@ def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
 def _transform_part(
     transformer: BaseEstimator, is_scalar: bool, meta: Any, part: pd.DataFrame
 ) -> Any:
+    """Transform a partition. An empty one, which scikit-learn would reject, gives ``meta``."""
     if not len(part):
         return meta
     return transformer.transform(part.iloc[:, 0] if is_scalar else part)
@@ -551,6 +562,7 @@ def _shared_summarizer(branches: Sequence[_Branch]) -> Summarizer | None:
 def _summarize(
     tasks: dict[str, _BranchTask], part: pd.DataFrame, number: int, y: Any
 ) -> _SharedSummary:
+    """Summarize partition ``number`` for each branch, and draw a random sample of its rows."""
     summaries = {
         name: task.summarize(part[task.columns], number, y=y if task.uses_target else None)
         for name, task in tasks.items()

@@ -65,6 +65,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.strategy == "most_frequent":
             self._fit_modes(X, non_empty)
             return
+        # scikit-learn ignores how often each value occurs, so its statistics are then corrected.
         self._fit_matrix(X.counted)
         if self.strategy == "mean":
             self.statistics_[non_empty] = X.moments().mean[non_empty]
@@ -96,6 +97,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             check_numeric(source)
 
     def _validate_input(self, X: Any, in_fit: bool) -> Any:
+        """Convert text to objects, and a DataFrame's columns to floats if `fit` had floats."""
         X = as_pandas(X)
         expects_floats = not in_fit and self._fit_dtype.kind == "f"
         # A partition without NaN may have an integer dtype.
@@ -114,6 +116,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
 
     @property
     def _sources(self) -> list[int]:
+        # A column that was empty in `fit` has no statistic, and is dropped.
         sources: list[int] = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
         if self.add_indicator:
             sources += self.indicator_.features_.tolist()

@@ -92,6 +92,7 @@ def _open_parts(parts: Iterable[Delayed], lengths: tuple[int, ...] | None) -> Fr
 
 
 def _name(column: object) -> str:
+    """Return how an error message refers to the documents."""
     name = getattr(column, "name", None)
     return f"the column {name!r} of X" if isinstance(name, str) else "X"
 

@@ -114,8 +114,9 @@ class TextEmbedder(  # type: ignore[call-arg]
         check_parameters(self)
         if not isinstance(self.model, str | Path):
             raise wrong_argument(self, "model", "the name of a model or a folder", TypeError)
-        open_documents(X)
+        open_documents(X)  # raises unless X is text
         folder = _fetch_model_files(str(self.model), revision="")
+        # The Hub's cache names each folder after its revision.
         self.revision_ = "" if Path(self.model).is_dir() else folder.name
         self._n_features_out = self._load().width
         return self
@@ -229,7 +230,7 @@ class EmbeddingModel:
         token_vectors = next(output for output in outputs if output.ndim == 3)
         if self._uses_cls_token:
             pooled = token_vectors[:, 0]
-        else:
+        else:  # After normalization, the sum equals the mean.
             pooled = (token_vectors * mask[:, :, None]).sum(axis=1)
         return np.asarray(pooled / np.linalg.norm(pooled, axis=1, keepdims=True), np.float32)
 

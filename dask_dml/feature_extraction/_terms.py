@@ -41,9 +41,9 @@ class TermCounts(SizedByAttributes):
 
     def get_documents_by_column(self, n_columns: int) -> NDArray[np.int64]:
         """Return the document frequency of each column of a fixed vocabulary."""
-        documents = np.zeros(n_columns, np.int64)
-        documents[self.terms] = self.documents
-        return documents
+        frequencies = np.zeros(n_columns, np.int64)
+        frequencies[self.terms] = self.documents
+        return frequencies
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,17 +78,20 @@ def count_terms(documents: TokenizedDocuments) -> PartialTermCounts:
 
 
 def count_columns(block: csr_matrix | NDArray[np.number]) -> PartialTermCounts:
-    """Count the entries in the used columns of a document-term matrix, each as one occurrence."""
-    columns, documents = np.unique(csr_matrix(block).indices, return_counts=True)
-    return PartialTermCounts((block.shape[0],), PartialCounts.of(columns, documents, documents))
+    """Count the documents in each non-empty column of a document-term matrix.
+
+    The same counts stand in for the occurrences, whatever the values in the matrix.
+    """
+    columns, n_documents = np.unique(csr_matrix(block).indices, return_counts=True)
+    return PartialTermCounts((block.shape[0],), PartialCounts.of(columns, n_documents, n_documents))
 
 
 def encode_terms(documents: TokenizedDocuments, vocabulary: CodeLookup) -> csr_matrix:
     """Return how often each term of the vocabulary occurs in each document."""
     blocks = []
     for tokens, offsets in _read_batches(documents):
-        positions, terms = factorize_values(tokens)
-        columns = vocabulary.get_codes(terms)[positions]
+        term_of_token, terms = factorize_values(tokens)
+        columns = vocabulary.get_codes(terms)[term_of_token]
         kept_tokens = np.flatnonzero(columns != ABSENT)
         kept_offsets = kept_tokens.searchsorted(offsets)
         blocks.append(_to_matrix(columns[kept_tokens], kept_offsets, len(vocabulary.codes)))
@@ -113,6 +116,7 @@ def _read_batches(documents: TokenizedDocuments) -> Iterator[tuple[Values, list[
 def _to_matrix(
     columns: NDArray[np.int32], offsets: list[int] | NDArray[np.intp], n_columns: int
 ) -> csr_matrix:
+    """Build a document-term matrix from each token's column and each document's token offset."""
     ones = np.ones(len(columns), np.int32)
     matrix = csr_matrix((ones, columns, offsets), shape=(len(offsets) - 1, n_columns), copy=True)
     matrix.sum_duplicates()

@@ -163,20 +163,20 @@ class _WordCounter(_Vectorizer):
     inverse_transform = supervised(sklearn_text.CountVectorizer.inverse_transform)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        count = self._summarizer(documents)
-        if count is None:
+        summarize = self._summarizer(documents)
+        if summarize is None:
             return documents
         counts = documents.surrogate  # A ColumnTransformer may have made the pass already.
         if not isinstance(counts, TermCounts):
-            counts = sum_partitions(count, documents.frame)
+            counts = sum_partitions(summarize, documents.frame)
         if self.fixed_vocabulary_:
-            frequencies = counts.get_documents_by_column(len(self.vocabulary_))
+            document_frequencies = counts.get_documents_by_column(len(self.vocabulary_))
         else:
             kept = self._select_terms(counts)
             terms = np.asarray(counts.terms.take(kept))
             self.vocabulary_ = {term: column for column, term in enumerate(terms)}
-            frequencies = counts.documents[kept]
-        self._fit_idf(frequencies, sum(counts.lengths))
+            document_frequencies = counts.documents[kept]
+        self._fit_idf(document_frequencies, sum(counts.lengths))
         return replace(documents, lengths=counts.lengths)
 
     def _summarizer(
@@ -240,26 +240,26 @@ class _WordCounter(_Vectorizer):
         """Prune the vocabulary as scikit-learn does, and return the positions of the kept terms."""
         if not len(counts.terms):
             raise DataError("empty vocabulary; perhaps the documents only contain stop words")
-        n_rows = sum(counts.lengths)
-        documents = counts.documents.astype(np.int64)
-        min_count = _as_document_count(self.min_df, n_rows)
-        max_count = _as_document_count(self.max_df, n_rows)
-        kept = np.flatnonzero((documents >= min_count) & (documents <= max_count))
+        n_documents = sum(counts.lengths)
+        document_counts = counts.documents.astype(np.int64)
+        min_count = _as_document_count(self.min_df, n_documents)
+        max_count = _as_document_count(self.max_df, n_documents)
+        kept = np.flatnonzero((document_counts >= min_count) & (document_counts <= max_count))
         if self.max_features is not None and len(kept) > self.max_features:
-            occurrences = documents if self.binary else counts.occurrences
+            occurrences = document_counts if self.binary else counts.occurrences
             # Sorting in the same dtype as scikit-learn breaks ties between words in the same way.
             sum_dtype = np.zeros(0, self.dtype).sum().dtype
-            frequency = occurrences[kept].astype(sum_dtype)
-            most_frequent = (-frequency).argsort()[: self.max_features]
+            kept_occurrences = occurrences[kept].astype(sum_dtype)
+            most_frequent = (-kept_occurrences).argsort()[: self.max_features]
             kept = np.sort(kept[most_frequent])
         if not len(kept):
             raise DataError(
                 "After pruning, no terms remain. Try a lower min_df or a higher max_df: the most "
-                f"frequent word is in {documents.max()} of {n_rows} documents"
+                f"frequent word is in {document_counts.max()} of {n_documents} documents"
             )
         return kept
 
-    def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
+    def _fit_idf(self, frequencies: NDArray[np.integer], n_documents: int) -> None:
         """Learn the IDF weights. This does nothing here; `TfidfVectorizer` overrides it."""
 
     def _empty_block(self) -> csr_matrix:
@@ -312,8 +312,8 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
         set_tfidf_transformer(self, transformer)
         return super()._learn(documents)
 
-    def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
-        get_tfidf_transformer(self)._fit_idf(documents, n_rows, self._empty_block().dtype)
+    def _fit_idf(self, frequencies: NDArray[np.integer], n_documents: int) -> None:
+        get_tfidf_transformer(self)._fit_idf(frequencies, n_documents, self._empty_block().dtype)
 
     def _apply_vocabulary(self, vocabulary: CodeLookup, part: pd.DataFrame) -> csr_matrix:
         counts = super()._apply_vocabulary(vocabulary, part)
@@ -352,11 +352,11 @@ class TfidfTransformer(  # type: ignore[call-arg]
             super().fit(rows.X)
             return self
         validate_params(self)
-        counts = with_whole_samples(rows.features())
+        matrix = with_whole_samples(rows.features())
         count = delayed(count_columns, pure=False)
-        totals = compute_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()]).finish()
-        documents = totals.get_documents_by_column(counts.shape[1])
-        self._fit_idf(documents, sum(totals.lengths), _float_type(counts.dtype))
+        totals = compute_sum([count(chunk) for chunk in delayed_chunks(matrix)[0].ravel()]).finish()
+        frequencies = totals.get_documents_by_column(matrix.shape[1])
+        self._fit_idf(frequencies, sum(totals.lengths), _float_type(matrix.dtype))
         return self
 
     def transform(self, X: Any, copy: bool = True) -> Any:
@@ -367,6 +367,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         check_coordinates(self, X)
         if not rows.is_lazy:
             return super().transform(rows.X, copy)
+        # A vectorizer's lazy output is weighted in the same task that computes it.
         is_encoded = isinstance(rows.X, EncodedRows) and not rows.X.is_persisted
         counts: Any = rows.X.encoding if is_encoded else rows.features()
         # `idf_` may have been assigned without a fit, in which case `n_features_in_` is not set.
@@ -374,13 +375,13 @@ class TfidfTransformer(  # type: ignore[call-arg]
         empty = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
         return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), empty)
 
-    def _fit_idf(self, documents: NDArray[Any], n_rows: int, dtype: DTypeLike) -> None:
+    def _fit_idf(self, frequencies: NDArray[Any], n_documents: int, dtype: DTypeLike) -> None:
         """Set the IDF weights, given the document frequency of each word."""
-        self.n_features_in_ = len(documents)
+        self.n_features_in_ = len(frequencies)
         if self.use_idf:
             n_extra = 1 if self.smooth_idf else 0  # Smoothing adds a document that has all words.
-            smoothed = documents.astype(dtype) + float(n_extra)
-            self.idf_ = np.log(np.full_like(smoothed, n_rows + n_extra) / smoothed) + 1.0
+            smoothed = frequencies.astype(dtype) + float(n_extra)
+            self.idf_ = np.log(np.full_like(smoothed, n_documents + n_extra) / smoothed) + 1.0
 
 
 def _as_document_count(limit: float, n_documents: int) -> float:

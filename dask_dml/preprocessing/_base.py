@@ -118,6 +118,7 @@ def open_for_transformer(X: Any) -> Any:
     refuse_extra_dimensions(rows.X)
     X = rows.collections("preprocessing").X
     lengths = None
+    # The lazy output of an earlier step is used as it is, unless it has sparse blocks.
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
     if isinstance(X, da.Array):
@@ -169,6 +170,7 @@ def _is_empty_table(X: Any) -> bool:
 
 
 def _rename_columns(table: FrameEncoding, names: pd.Index[Any]) -> FrameEncoding:
+    """Rename the columns of a raw table. The output of an earlier step is returned unchanged."""
     if not table.is_raw:
         return table
     frame = table.frame.rename(columns=dict(zip(table.columns, names, strict=True)))
@@ -205,7 +207,10 @@ def as_matrix(X: object) -> NDArray[Any] | None:
 
 
 def bind_step(function: Callable[..., Any], before: FrameEncoding) -> Any:
-    """Return the converter ``part -> function(before.columns, before.converter, part)``."""
+    """Return the converter ``part -> function(before.columns, before.converter, part)``.
+
+    The result may be a Delayed, so that a large converter is sent to the workers only once.
+    """
     converter = bind_converter(partial(function, before.columns), before.converter)
     return converter if is_dask_collection(converter) else sent_once_if_large(converter)
 
@@ -228,6 +233,7 @@ def _apply(
 
 
 def _transform_partition(step: LazyTransformer, dtype: DTypeLike, rows: Any) -> Any:
+    """Transform a block into an array, or into a CSR matrix if the step has ``sparse_output``."""
     result = step._transform_rows(rows) if len(rows) else step._empty_output(dtype)
     if issparse(result) and getattr(step, "sparse_output", False):
         return as_csr(result)
@@ -319,8 +325,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         check_is_fitted(self)
         original = X
         X = open_for_model(self, X).frame if are_table_files(X) else X
-        wide = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
-        X = open_for_transformer(X) if wide is None else wide
+        wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
+        X = open_for_transformer(X) if wide_array is None else wide_array
         check_coordinates(self, original if is_data_array(original) else X)
 
         # A dataset that was written from a DataArray has its coordinates as column names. They have
@@ -337,9 +343,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._transform_table(X)
-        elif wide is not None:
+        elif wide_array is not None:
             self._reject_options(options)
-            result = transform_chunks(self, wide)
+            result = transform_chunks(self, wide_array)
         else:
             result = with_default_output(self)._transform_rows(X, **options)
         return in_container(result, original, self)
@@ -359,27 +365,28 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             The result is lazy if X is.
         """
         check_is_fitted(self)
-        names = getattr(self, "feature_names_in_", pd.RangeIndex(self.n_features_in_))
+        input_names = getattr(self, "feature_names_in_", pd.RangeIndex(self.n_features_in_))
         if isinstance(self, OneToOneFeatureMixin) and is_data_array(X):
             check_coordinates(self, X)
         rows = open_rows(X).X
         if not is_dask_collection(rows):
-            return like_rows(super().inverse_transform(rows), X, self, names)
+            return like_rows(super().inverse_transform(rows), X, self, input_names)
         n_columns = rows.shape[1]
-        n_features = len(self.get_feature_names_out())
-        if n_columns != n_features:
+        n_features_out = len(self.get_feature_names_out())
+        if n_columns != n_features_out:
             raise DataError(
-                f"X has {n_columns} columns, but {type(self).__name__} produces {n_features}: pass "
-                "the output of transform to inverse_transform"
+                f"X has {n_columns} columns, but {type(self).__name__} produces {n_features_out}: "
+                "pass the output of transform to inverse_transform"
             )
 
         dtype = self._inverse_type(rows)
         if not hasattr(self, "feature_names_in_") and self._open_wide(rows) is not None:
             return map_chunks(LazyTransformer._restore_rows, self, rows, dtype)
-        restore = partial(_restore, super().inverse_transform, np.empty((0, len(names)), dtype))
+        empty = np.empty((0, len(input_names)), dtype)
+        restore = partial(_restore, super().inverse_transform, empty)
         if has_partitions(rows):
-            return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
-        return map_row_blocks(restore, with_whole_samples(rows), dtype, len(names))
+            return like_rows(map_frame(restore, rows, dtype, input_names), X, self, input_names)
+        return map_row_blocks(restore, with_whole_samples(rows), dtype, len(input_names))
 
     def _restore_rows(self, X: NDArray[Any]) -> NDArray[Any]:
         return np.asarray(super().inverse_transform(X))
@@ -401,8 +408,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
-        wide = self._open_wide(X)
-        X = open_for_transformer(X) if wide is None else wide
+        wide_array = self._open_wide(X)
+        X = open_for_transformer(X) if wide_array is None else wide_array
         remember_coordinates(self, None)  # scikit-learn may call `partial_fit` or `transform`.
         table = X.source if isinstance(X, FrameEncoding) else X
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
@@ -514,6 +521,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return any(getattr(step, "_needs_counts", False) for step in (self, *later))
 
     def _can_learn_from(self, X: SurrogateSample) -> bool:
+        """Whether the surrogate sample from an earlier step has all statistics that `fit` needs."""
         if self._needs_target and not X.targets:
             return False
         if self._needs_quantiles and not X.has_quantiles:
@@ -546,7 +554,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Fit a scikit-learn class that converts its input to one array."""
         matrix = as_matrix(X)
         super().fit(X if matrix is None else matrix)
-        validate_data(self, X, skip_check_array=True)
+        validate_data(self, X, skip_check_array=True)  # records the column names
 
     def _without_names(self, X: pd.DataFrame) -> Self:
         """Check the column names of X, and return a copy that takes its values as an array."""
@@ -563,7 +571,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """
         sources = self._sources
         names = self._names_out
-        if sources is None:
+        if sources is None:  # Statistics cannot be derived, so all rows have to be transformed.
             if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
                 return None
             rows = self._transform_rows(X.sampled_rows)

@@ -78,6 +78,7 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return self._map(copy(self)._convert, X)
 
     def _open(self, X: Any) -> Any:
+        """Return X as a pandas or Dask DataFrame with unique column names."""
         X = X if is_dask_frame(X) else as_pandas(X)
         if not (is_frame(X) or (is_dask_frame(X) and X.ndim == 2)):
             raise TypeError(
@@ -209,8 +210,8 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
         # Include string columns here so that the check below rejects them. Otherwise they would
         # silently pass through unencoded.
-        texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
-        columns = texts if self.columns is None else self.columns
+        non_numeric = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
+        columns = non_numeric if self.columns is None else self.columns
         self.dtypes_ = meta.dtypes[list(columns)].to_dict()
         for name, dtype in self.dtypes_.items():
             is_category = isinstance(dtype, pd.CategoricalDtype)
@@ -235,6 +236,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         return pd.get_dummies(part, columns=list(self.dtypes_), drop_first=self.drop_first)
 
     def _decode(self, part: pd.DataFrame) -> pd.DataFrame:
+        """Undo `_convert`. Dummy columns are found by name if possible, and else by position."""
         if set(self.transformed_columns_) <= set(part.columns):
             part = part[list(self.transformed_columns_)]
         decoded = part.copy(deep=False)
@@ -384,9 +386,9 @@ def _count_labels(y: NDArray[Any]) -> PartialCounts:
 
 
 def _encode_text(classes: CodeLookup, y: NDArray[Any]) -> NDArray[np.intp]:
-    positions, labels = factorize_values(pack_values(y))
-    codes = classes.get_codes(labels)
-    unseen = np.flatnonzero(codes == ABSENT)
+    label_of_row, labels = factorize_values(pack_values(y))
+    label_codes = classes.get_codes(labels)
+    unseen = np.flatnonzero(label_codes == ABSENT)
     if len(unseen):
         raise DataError(f"y contains previously unseen labels: {np.asarray(labels.take(unseen))}")
-    return codes.astype(np.intp)[positions]
+    return label_codes.astype(np.intp)[label_of_row]

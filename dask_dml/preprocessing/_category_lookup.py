@@ -33,15 +33,15 @@ class CategoryLookup:
 
     def locate(self, column: pd.Series[Any]) -> NDArray[np.int32]:
         """Return the position of each row's category, or `ABSENT` if it is unknown."""
-        codes: NDArray[np.integer[Any]]
+        key_of_row: NDArray[np.integer[Any]]
         if self._is_text:
-            codes, names = read_categories(column)
-            values = hash_names(names)
+            key_of_row, names = read_categories(column)
+            keys = hash_names(names)
         else:
-            codes, distinct = pd.factorize(column)
-            values = _pack(undo_float32_rounding(np.asarray(distinct), self._floats))
-        # A missing value has the code -1, which selects the appended position.
-        return np.append(self._lookup.get_codes(values), self._missing_position).take(codes)
+            key_of_row, distinct = pd.factorize(column)
+            keys = _pack(undo_float32_rounding(np.asarray(distinct), self._floats))
+        # A missing value has the index -1, which selects the appended position.
+        return np.append(self._lookup.get_codes(keys), self._missing_position).take(key_of_row)
 
 
 def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
@@ -51,11 +51,11 @@ def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDA
     """
     if categories.dtype != np.float64 or values.dtype.kind not in "fO":
         return values
-    aliases, indices = list_float32_aliases(categories)
-    if not len(aliases):
+    rounded, category_indices = list_float32_aliases(categories)
+    if not len(rounded):
         return values
-    positions = pd.Index(aliases).get_indexer(pd.Index(values))
-    return np.where(positions < 0, values, categories[indices[positions]])
+    matches = pd.Index(rounded).get_indexer(pd.Index(values))
+    return np.where(matches < 0, values, categories[category_indices[matches]])
 
 
 def _pack(values: NDArray[Any]) -> Values:

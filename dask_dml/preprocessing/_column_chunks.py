@@ -62,13 +62,13 @@ def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
-        parts = compute_tasks(tasks, is_local=False)
+        fitted_copies = compute_tasks(tasks, is_local=False)
 
     parameters = step.get_params(deep=False)
-    for name in vars(parts[0]):
+    for name in vars(fitted_copies[0]):
         if name not in parameters:
-            setattr(step, name, _join_attribute(parts, name))
-    validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
+            setattr(step, name, _join_attribute(fitted_copies, name))
+    validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)  # sets `n_features_in_`
 
 
 def _summarize_chunk(
@@ -81,12 +81,13 @@ def _summarize_chunk(
 def _fit_summary(step: ColumnwiseStep, dtype: DTypeLike, total: PartialSummary) -> ColumnwiseStep:
     summary = total.finish()
     source = pd.DataFrame(np.empty((0, len(summary.names)), dtype))
-    part: ColumnwiseStep = clone(step)
-    part._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
-    return part
+    fitted: ColumnwiseStep = clone(step)
+    fitted._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
+    return fitted
 
 
 def _join_attribute(parts: Sequence[ColumnwiseStep], name: str) -> object:
+    """Concatenate a per-column attribute of fitted copies; take any other from the first copy."""
     values = [getattr(part, name) for part in parts]
     if name not in parts[0]._column_attributes:
         return values[0]
@@ -108,7 +109,10 @@ def transform_chunks(step: ColumnwiseStep, X: da.Array) -> da.Array:
 
 
 def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeLike) -> da.Array:
-    """Lazily call ``method(part, chunk)``, with the part of ``step`` for each chunk's columns."""
+    """Lazily call ``method`` on each chunk, with a copy of ``step`` for the chunk's columns.
+
+    Columns that the step drops are left out, and so are chunks that have no others.
+    """
     sources = step._sources
     kept = np.arange(X.shape[1]) if sources is None else np.array(sources, np.intp)
     if not len(kept):
@@ -118,8 +122,8 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
     tasks: dict[Any, Any] = {}
     widths: list[int] = []
     for j, (start, stop) in enumerate(pairwise(column_edges(X.chunks[1]))):
-        first, end = np.searchsorted(kept, [start, stop])
-        columns = kept[first:end]
+        kept_start, kept_stop = np.searchsorted(kept, [start, stop])
+        columns = kept[kept_start:kept_stop]
         if not len(columns):
             continue
         apply = partial(_apply, method, _select(step, columns), columns - start, dtype)
@@ -133,22 +137,22 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
 
 def _select(step: _StepT, columns: NDArray[np.intp]) -> _StepT:
     """Return a copy of ``step`` that looks as if it had been fitted to these columns alone."""
-    part = with_default_output(step)
-    remember_coordinates(part, None)  # Otherwise every task would carry those of all columns.
-    part.n_features_in_ = len(columns)
+    narrowed = with_default_output(step)
+    remember_coordinates(narrowed, None)  # Otherwise every task would carry those of all columns.
+    narrowed.n_features_in_ = len(columns)
     for name in step._column_attributes:
         values = getattr(step, name)
         if np.ndim(values) > 0:
-            setattr(part, name, values[..., columns])
-    return part
+            setattr(narrowed, name, values[..., columns])
+    return narrowed
 
 
 def _apply(
     method: _Method[_StepT],
-    part: _StepT,
+    step: _StepT,
     columns: NDArray[np.intp],
     dtype: DTypeLike,
     chunk: NDArray[Any],
 ) -> NDArray[Any]:
     selected = chunk.take(columns, axis=1)  # A copy, which a step with ``copy=False`` may change.
-    return np.asarray(method(part, selected) if len(chunk) else selected, dtype)
+    return np.asarray(method(step, selected) if len(chunk) else selected, dtype)

@@ -40,12 +40,12 @@ class BaseEncoder(LazyTransformer):
         uncounted = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
         is_grouped = self.min_frequency is not None or self.max_categories is not None
         if uncounted and not (is_grouped and self.handle_unknown != "error"):
-            name = type(self).__name__
-            unknown = "infrequent_if_exist" if name == "OneHotEncoder" else "use_encoded_value"
+            encoder = type(self).__name__
+            unknown = "infrequent_if_exist" if encoder == "OneHotEncoder" else "use_encoded_value"
             raise DataError(
                 f"column {uncounted[0]!r} has more than {MAX_COUNTED_CATEGORIES:,} distinct "
-                f"values, too many for {name}: drop it if it is an id, or keep only frequent "
-                f"values, with {name}(min_frequency=..., handle_unknown={unknown!r}) or "
+                f"values, too many for {encoder}: drop it if it is an id, or keep only frequent "
+                f"values, with {encoder}(min_frequency=..., handle_unknown={unknown!r}) or "
                 "TableVectorizer()"
             )
         super()._fit_surrogate(X.counted)
@@ -71,6 +71,7 @@ class BaseEncoder(LazyTransformer):
 
     def _inverse_type(self, X: Any) -> DTypeLike:
         types = {categories.dtype for categories in self.categories_}
+        # Unknown categories are restored as None, which needs the object dtype.
         return np.result_type(*types) if self.handle_unknown == "error" else object
 
     def _tabulate(self, encode: Callable[[Any, Any], NDArray[Any]]) -> list[NDArray[Any]]:
@@ -86,6 +87,7 @@ class BaseEncoder(LazyTransformer):
 
         # Row i has category i of each column, or an unknown value if the column has no more.
         rows = np.arange(max(sizes) + 1)[:, None]
+        # An encoder that refuses unknown values gets its first category as a placeholder.
         unknown = 0 if self.handle_unknown == "error" else ABSENT
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Found unknown categories")
@@ -107,6 +109,7 @@ class BaseEncoder(LazyTransformer):
         if not isinstance(X, np.ndarray):
             return self._as_fitted(frame, first_rows), inverse
 
+        # An array stays an array, so its values are matched to the fitted categories here.
         distinct = np.take_along_axis(X, np.column_stack(first_rows), axis=0)
         if distinct.dtype == np.float32:  # It could not hold the restored values.
             distinct = distinct.astype(np.float64)
@@ -131,6 +134,7 @@ class BaseEncoder(LazyTransformer):
 
     def _cast_column(self, values: pd.Series[Any], j: int) -> NDArray[Any]:
         """Cast column ``j`` to the type seen in `fit`, since partitions may differ in dtype."""
+        # X may have too many columns, which scikit-learn reports later.
         categories = self.categories_[j] if j < len(self.categories_) else []
         had_missing = len(categories) > 0 and pd.isna(categories[-1])
         had_text = len(categories) > 0 and isinstance(categories[0], str)
@@ -202,11 +206,11 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         """Encode X with scikit-learn, and convert its CSR matrix to a code for each cell of X."""
         one_hot = super()._transform_rows(X)
         n_rows = one_hot.shape[0]
-        first_features = np.cumsum([0, *self._n_features_outs])
+        feature_starts = np.cumsum([0, *self._n_features_outs])
         rows = np.repeat(np.arange(n_rows), np.diff(one_hot.indptr))
-        columns = np.searchsorted(first_features, one_hot.indices, side="right") - 1
+        input_columns = np.searchsorted(feature_starts, one_hot.indices, side="right") - 1
         codes = np.full((n_rows, len(self.categories_)), NO_CATEGORY, np.int32)
-        codes[rows, columns] = one_hot.indices - first_features[columns]
+        codes[rows, input_columns] = one_hot.indices - feature_starts[input_columns]
         return codes
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
@@ -293,11 +297,12 @@ class CategoryLocator:
         handle_unknown = getattr(encoder, "handle_unknown", "ignore")
         checker = OneHotEncoder(
             handle_unknown="ignore" if handle_unknown == "use_encoded_value" else handle_unknown,
+            # This drops nothing here, but any `drop` makes scikit-learn warn of unknown values.
             drop=None if getattr(encoder, "drop", None) is None else "if_binary",
         )
         self._checker = with_default_output(checker)
-        firsts = self._make_frame([categories[:1] for categories in encoder.categories_])
-        sklearn.preprocessing.OneHotEncoder.fit(self._checker, firsts)
+        first_categories = self._make_frame([categories[:1] for categories in encoder.categories_])
+        sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
     def locate(self, rows: Any) -> list[NDArray[np.int32]]:
         """Return the positions for each column, with `ABSENT` for unknown values."""
@@ -338,6 +343,7 @@ class CategoryLocator:
 
 
 def _look_up(locator: CategoryLocator, tables: Sequence[NDArray[Any]], rows: Any) -> NDArray[Any]:
+    """Replace each cell by its entry in its column's table; unknown values get the last entry."""
     encoded = np.empty((len(rows), len(tables)), tables[0].dtype)
     for j, positions in enumerate(locator.locate(rows)):
         encoded[:, j] = tables[j].take(positions)

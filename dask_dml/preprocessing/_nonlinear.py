@@ -49,6 +49,7 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
         super()._summarizer(table, later)  # raises on non-numeric columns
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
+        """Fit to one row of zeros, since only the columns matter."""
         table = self._learn(table, y)
         self._fit_surrogate(SurrogateSample(0.0, index=[0], columns=table.columns))
         return table

@@ -129,6 +129,7 @@ class MinMaxScaler(_Scaler, sklearn.preprocessing.MinMaxScaler):
         self.n_samples_seen_ = X.n_rows
 
     def _is_affine(self, X: SurrogateSample) -> bool:
+        """Whether no value of X is clipped."""
         values = X.counted.to_numpy(np.float64)
         return not (self.clip and np.any((values < self.data_min_) | (values > self.data_max_)))
 
@@ -157,7 +158,8 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
     _needs_quantiles = True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        # scikit-learn loops over the columns in Python, so its `fit` only checks the parameters.
+        # scikit-learn loops over the columns in Python, so we compute the quantiles ourselves.
+        # Its `fit` gets a dummy value, and only checks the parameters.
         self._fit_matrix(pd.DataFrame([0.0]))
         validate_data(self, X, skip_check_array=True)
         matrix = as_matrix(X.sampled_rows)

@@ -282,7 +282,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return encode_table(self._encoder, table, check, known_lengths(X))
 
     def _check_whole_frame(self, frame: Any) -> Any:
-        """Check a Dask DataFrame as one batch without encoding it; see `check_whole_frame`."""
+        """Check a Dask DataFrame as one batch without encoding it; see `check_whole_frame`.
+
+        Returns the same rows. A mismatch raises at once, or warns when these rows are computed.
+        """
         if self.on_mismatch == "raise":
             self.transform(frame)
             return frame
@@ -291,15 +294,18 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return watch_unusable_columns(self._encoder, check, frame, list(map(str, named.columns)))
 
     def _name_by_position(self, table: Any) -> Any:
-        """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ..."""
-        fitted = [choice.column for choice in self._choices]
+        """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ...
+
+        A table with real names, or with another number of columns, is returned unchanged.
+        """
+        fitted_labels = [choice.column for choice in self._choices]
         labels = [str(label) for label in table.columns]
-        if len(labels) != len(fitted) or set(labels) == set(fitted):
+        if len(labels) != len(fitted_labels) or set(labels) == set(fitted_labels):
             return table
-        is_either_default = default_names(len(fitted)) in (fitted, labels)
+        is_either_default = default_names(len(fitted_labels)) in (fitted_labels, labels)
         is_unnamed = all(label.removeprefix("x").isdigit() for label in labels)
         if is_either_default and is_unnamed:
-            return table.rename(columns=dict(zip(table.columns, fitted, strict=True)))
+            return table.rename(columns=dict(zip(table.columns, fitted_labels, strict=True)))
         return table
 
     def _csv_options(self) -> CsvOptions:
@@ -372,7 +378,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return tags
 
     def _learn(self, X: Any, y: Any) -> _TrainingTable:
-        """Set the fitted attributes."""
+        """Set the fitted attributes, and return what is needed to encode the training rows."""
         self._check_arguments()
         with track_call(self) as call:
             if are_table_files(X):
@@ -402,6 +408,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         choices = choose_encoders(summary, options)
         with_groups = partial(with_value_groups, summary=summary)
         if any(means.has_clumped_folds for means in _get_target_means(choices).values()):
+            # Identical rows share a fold, which defeats cross fitting, so draw random folds.
             summary = summarize_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)
             with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
@@ -493,6 +500,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 target = compute_columns(y=target)["y"]
                 check_consistent_length(table, target)
             return target
+        # Interactions require a target, whereas target means and trends can do without one.
         target, _ = Rows(table, unwrap_array(y, "y")).target_and_weight(self)
         if not is_lazy:
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)

@@ -169,19 +169,20 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                 encoding, target_mean = shrink_means(moments, self.smooth)
                 self.encodings_.append(encoding[:-1])  # The last set is for unknown values.
                 target_means.append(target_mean)
-        means = np.array(target_means[: len(labels)])  # All columns have the same.
-        self.target_mean_ = means if self.target_type_ == "multiclass" else means[0]
+        mean_by_label = np.array(target_means[: len(labels)])  # All columns have the same.
+        self.target_mean_ = mean_by_label if self.target_type_ == "multiclass" else mean_by_label[0]
         return self
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        """Fit, and lazily encode each row with the target means of the other folds."""
         n_folds = self._count_folds()
         y = self._get_target(table, y)
         table = self._fit_table(table, y)
-        X = table.surrogate
+        surrogate = table.surrogate
         if self.classes_ is not None:
-            sizes = X.targets[X.columns[0]].count_labels()
-            fewest = int(sizes.min())
-            if fewest < n_folds <= sizes.max():
+            class_sizes = surrogate.targets[surrogate.columns[0]].count_labels()
+            fewest = int(class_sizes.min())
+            if fewest < n_folds <= class_sizes.max():
                 warnings.warn(
                     f"The least populated class in y has only {fewest} members, which is less than "
                     f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
@@ -189,19 +190,19 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                     stacklevel=3,
                 )
 
-        sums = self._sum_by_category(X)
-        tables = _stack_encodings(
+        sums = self._sum_by_category(surrogate)
+        fold_means = _stack_encodings(
             [copy(self)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
         )
         locator = CategoryLocator(self)
         encoding = replace(
             table,
             frame=with_random_groups(table.frame, y, table.lengths or ()),
-            converter=bind_step(partial(_cross_fit, locator, tables), table),
+            converter=bind_step(partial(_cross_fit, locator, fold_means), table),
             columns=self._names_out,
             dtype=np.dtype(np.float64),
             row_nbytes=np.dtype(np.float64).itemsize * len(self._sources),
-            surrogate=self._cross_fit_surrogate(X, locator, tables),
+            surrogate=self._cross_fit_surrogate(surrogate, locator, fold_means),
             has_codes=False,
         )
         return EncodedRows.of_frame(encoding)
@@ -233,7 +234,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         by_category = self._pool_targets(X, np.column_stack(locator.locate(X.counted)))
         n_folds = len(tables[0])
         fold_groups = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
-        label = self._encoded_labels[0]
+        label = self._encoded_labels[0]  # Any label will do, since only row counts are used.
         columns = []
         for output, source in enumerate(self._sources):
             sums = by_category[source]
@@ -280,7 +281,7 @@ def _stack_encodings(encoders: Sequence[TargetEncoder]) -> list[Array]:
 def _encode(
     locator: CategoryLocator, tables: Sequence[Array], folds: NDArray[np.int64] | int, X: Any
 ) -> Array:
-    """Look up each row in the tables of `_stack_encodings`, at the row of its fold."""
+    """Encode X with the tables of `_stack_encodings`. ``folds`` has each sample's fold."""
     positions = locator.locate(X)
     outputs_per_column = len(tables) // len(positions)
     encoded = np.empty((len(X), len(tables)))
@@ -297,7 +298,8 @@ def _cross_fit(
     part: pd.DataFrame,
 ) -> Array:
     """Encode each row of a partition with the encodings that were fitted without its fold."""
-    folds = part[GROUP_COLUMN].to_numpy() % len(tables[0])
+    n_folds = len(tables[0])
+    folds = part[GROUP_COLUMN].to_numpy() % n_folds
     X = part.drop(columns=GROUP_COLUMN)
     X = X if before is unchanged else as_frame(X, before, columns)
     return _encode(locator, tables, folds, X)
