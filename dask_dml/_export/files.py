@@ -114,7 +114,7 @@ def export(
     check_output_file(path)
     graph = translate_pipeline(pipeline)
     if suffix == ".sql":
-        content = _write_sql(pipeline, graph, dialect=dialect, table=table, keep=keep).encode()
+        content = _make_query(pipeline, graph, dialect=dialect, table=table, keep=keep).encode()
         run = partial(run_sql, str(dialect), connection)
     elif dialect is not None or table is not None or len(keep):
         raise IncompatibleError("dialect, table and keep are for SQL: leave them out for ONNX")
@@ -140,7 +140,7 @@ def _check_connection(connection: object, is_needed: bool) -> None:
         )
 
 
-def _write_sql(
+def _make_query(
     pipeline: BaseEstimator,
     graph: Graph,
     dialect: str | None,

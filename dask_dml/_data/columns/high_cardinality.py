@@ -156,7 +156,7 @@ def fit_target_means(
     kept = included[counts.select_frequent(int(n_kept))[included]]
     if for_trees and not any(map(differ_significantly, moments)):
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
-    kept, keys = _arrange(counts, kept)
+    kept, keys = _sort_by_key(counts, kept)
 
     if len(labels) > 1:
         statistics = [f"share of {category_name(label)}" for label in labels]
@@ -200,7 +200,7 @@ def fit_frequencies(
     Also returns the names of the table's categories, or None if they are too many to export.
     """
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
-    kept, keys = _arrange(counts, _select_repeated(counts, included))
+    kept, keys = _sort_by_key(counts, _select_repeated(counts, included))
     n_rows = counts.counts[kept]
     # The two appended values are for missing values and for unseen categories.
     if for_trees:
@@ -236,7 +236,7 @@ def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:
     return float(np.sqrt((n_rows * values**2).sum() / max(n_rows.sum(), 1))) or 1.0
 
 
-def _arrange(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:
+def _sort_by_key(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:
     """Return some categories in the order of their keys in a `CategoryTable`, and these keys.
 
     A name such as "01067" is filed as "1067" unless that is taken, so that both spellings match.

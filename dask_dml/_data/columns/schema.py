@@ -205,7 +205,7 @@ class BatchCheck:
         # encoders of numbers and times describe what is `expected`.
         reports_values = is_all_unusable or (n_unusable and encoder.expected)
         odd_counts = _count_values(values, unusable) if reports_values else Counter()
-        hint = _compare_kinds(encoder, self.schema[encoder.column], values)
+        hint = _describe_unit_change(encoder, self.schema[encoder.column], values)
         caveat = _describe_far_times(encoder, values)
         if is_all_unusable or odd_counts or hint or caveat:
             finding = _ColumnFinding(
@@ -345,7 +345,7 @@ def _describe_far_times(encoder: Encoder, values: Column) -> str:
     )
 
 
-def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
+def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
     """Return a warning message if a column's unit or time zone may differ from that in training.
 
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
@@ -512,7 +512,7 @@ def _encode_lazily(
     elif check is not None:
         collected = PartitionFindings(check.judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
-        table = map_with_position(_number_partition, table)
+        table = map_with_position(_tag_with_position, table)
     if isinstance(encoder, FrameEncoder):
         return map_partitions(encode, table, lengths)
     encoding = FrameEncoding(
@@ -538,7 +538,7 @@ def watch_unusable_columns(
 
     collected = PartitionFindings(partial(_describe_unusable_columns, check.schema))
     watch = partial(_watch_partition, encoder, check, collected, names)
-    watched: dd.DataFrame = map_partitions(watch, map_with_position(_number_partition, frame))
+    watched: dd.DataFrame = map_partitions(watch, map_with_position(_tag_with_position, frame))
     return watched
 
 
@@ -581,7 +581,7 @@ def _describe_unusable_columns(
     return {name: message for name, message in messages.items() if message}
 
 
-def _number_partition(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
+def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
     part = part.copy(deep=False)
     part.attrs[_POSITION_KEY] = number, n_partitions
     return part
