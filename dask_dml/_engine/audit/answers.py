@@ -59,7 +59,10 @@ def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any
 
 
 def _list_parts(value: Any) -> Sequence[object]:
-    """Return what a container or object consists of, in an order that never varies."""
+    """Return what a container or object consists of, in an order that never varies.
+
+    Code, and objects that cannot be pickled, have no parts.
+    """
     if isinstance(value, list | tuple):
         return value
     if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
@@ -119,17 +122,20 @@ def is_finite(answer: object) -> bool:
 
 
 def jitter(value: T) -> T:
-    """Return a copy whose floats have rounding errors. Whole numbers, such as labels, are kept."""
+    """Return a copy with small random errors, like those of rounding, in its float arrays.
+
+    Whole numbers, such as labels, are kept.
+    """
     # Pickle finds all arrays in the value, and hands them over as buffers that can be replaced.
     buffers: list[pickle.PickleBuffer] = []
     pickled = cloudpickle.dumps(value, buffer_callback=buffers.append)
     copies = [bytearray(buffer.raw()) for buffer in buffers]
     rng = np.random.default_rng(0)
     for buffer, copied in zip(buffers, copies, strict=True):
-        code = memoryview(buffer).format[-1]
-        if code in "fd":  # float32 or float64
-            numbers = np.frombuffer(copied, code)
-            errors = _JITTER_ULPS * np.finfo(code).eps * rng.uniform(-1.0, 1.0, len(numbers))
+        type_code = memoryview(buffer).format[-1]
+        if type_code in "fd":  # float32 or float64
+            numbers = np.frombuffer(copied, type_code)
+            errors = _JITTER_ULPS * np.finfo(type_code).eps * rng.uniform(-1.0, 1.0, len(numbers))
             errors[numbers == np.rint(numbers)] = 0.0
             numbers *= 1.0 + errors
     result: T = pickle.loads(pickled, buffers=copies)  # noqa: S301 - it was made just now
@@ -137,10 +143,13 @@ def jitter(value: T) -> T:
 
 
 def estimate_tolerances(arrays: Arrays, jittered: Arrays) -> list[float]:
-    """Return how much other kernels may change each array, given the answer for jittered inputs.
+    """Return how much each array of an answer may differ on a machine that rounds differently.
 
     No fixed tolerance would do: the gradient of a perfect fit consists of rounding errors alone,
     and the steps of a network amplify them. Source: Vignes 1993 (stochastic arithmetic).
+
+    ``jittered`` is the answer for inputs that have been through `jitter`. If it has another number
+    of arrays, all tolerances are infinite.
     """
     if len(arrays) != len(jittered):
         return [math.inf] * len(arrays)
@@ -153,7 +162,7 @@ def estimate_tolerances(arrays: Arrays, jittered: Arrays) -> list[float]:
 def reduce_to_totals(
     arrays: Arrays, tolerances: Sequence[float]
 ) -> tuple[list[NDArray[Any]], list[float]]:
-    """Return the magnitude of each array, and the tolerances of these magnitudes."""
+    """Return each array's sum of absolute values, and how much rounding may change each sum."""
     totals = [np.asarray(compute_digest([array]).magnitude) for array in arrays]
     pairs = zip(arrays, tolerances, strict=True)
     return totals, [max(array.size, 1) * tolerance for array, tolerance in pairs]
@@ -162,12 +171,14 @@ def reduce_to_totals(
 def are_close(first: Arrays, second: Arrays, tolerances: Sequence[float]) -> bool:
     """Whether two flattened answers differ by no more than rounding can explain."""
     if len(first) != len(second):
+        # The tolerances are infinite if rounding alone can change the number of arrays.
         return all(map(math.isinf, tolerances))
     distances = map(_measure_distance, first, second)
     return all(distance <= limit for distance, limit in zip(distances, tolerances, strict=True))
 
 
 def _get_base_tolerance(array: NDArray[Any]) -> float:
+    """Return the change that rounding may always cause: a fraction of the largest value."""
     if not _is_numeric(array):
         return 0.0
     is_single = array.dtype in (np.float16, np.float32, np.complex64)
@@ -176,7 +187,11 @@ def _get_base_tolerance(array: NDArray[Any]) -> float:
 
 
 def _measure_distance(first: NDArray[Any], second: NDArray[Any]) -> float:
-    """Return the largest difference of two arrays, or inf if they cannot be subtracted."""
+    """Return the largest absolute difference between the finite values of two arrays.
+
+    It is inf if they are finite in different places. Arrays that cannot be subtracted have the
+    distance 0 if they are equal, and inf otherwise.
+    """
     can_subtract = first.shape == second.shape and _is_numeric(first) and _is_numeric(second)
     if not can_subtract:
         return 0.0 if np.array_equal(first, second) else math.inf

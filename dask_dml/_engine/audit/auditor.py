@@ -53,7 +53,7 @@ class Workers(Protocol):
     def run(
         self, function: RerunFunction, requests: Sequence[RerunRequest]
     ) -> Sequence[Sequence[Rerun]]:
-        """Return the reruns of each request, or none if none of its workers could do them."""
+        """Return the reruns of each request, which are empty if no worker could do them."""
 
 
 class AuditError(FitError):
@@ -77,7 +77,7 @@ class NotDeterministicError(Exception):
 
 class _Mismatch(NamedTuple):
     entry: Entry
-    second: Receipt
+    second: Receipt  # of the auditor's rerun
 
     @property
     def receipts(self) -> tuple[Receipt, Receipt]:
@@ -126,7 +126,8 @@ class Auditor:
         mismatches: list[_Mismatch] = []
         for wave in self._cut_waves(entries):
             mismatches.extend(self._compare(wave))
-        mismatches.sort(key=self._is_worker_present)  # See `_settle` for why.
+        # Departed workers are judged first, since others may have inherited their corrupt blocks.
+        mismatches.sort(key=self._is_worker_present)
         self._settle(self._drop_rounding_errors(mismatches))
         self._passed_block |= {entry.receipt.worker: entry.receipt.block for entry in entries}
         self._n_audits += 1
@@ -134,14 +135,18 @@ class Auditor:
     # -- comparing --------------------------------------------------------------------------
 
     def _cut_waves(self, entries: Sequence[Entry]) -> Iterator[list[list[Entry]]]:
-        """Yield lists that have one batch of each worker's entries, to be audited in parallel."""
-        get_origin = attrgetter("receipt.worker", "receipt.block")
+        """Divide the entries into waves, whose batches can be audited in parallel.
+
+        A batch has one worker's entries for as many blocks as fit in `_BATCH_BYTES`. A wave has the
+        next batch of each worker.
+        """
+        get_worker_and_block = attrgetter("receipt.worker", "receipt.block")
         # Reruns can only add steps to a block, so its entries go from the fewest steps to the most.
         ordered = sorted(
-            entries, key=lambda entry: (get_origin(entry), len(entry.computation.steps))
+            entries, key=lambda entry: (get_worker_and_block(entry), len(entry.computation.steps))
         )
         queues: dict[tuple[str, ...], list[list[Entry]]] = {}
-        for (worker, block), block_entries in groupby(ordered, get_origin):
+        for (worker, block), block_entries in groupby(ordered, get_worker_and_block):
             # A worker may serve two parties, whose blocks need different auditors.
             queue_key = (worker, *self._workers.list_workers(block))
             batches = queues.setdefault(queue_key, [])
@@ -160,8 +165,8 @@ class Auditor:
         ring = sorted({receipt.worker, *self._workers.list_workers(receipt.block)})
         position = ring.index(receipt.worker)
         others = ring[position + 1 :] + ring[:position]
-        turn = self._n_audits % max(len(others), 1)
-        return others[turn:] + others[:turn]
+        rotation = self._n_audits % max(len(others), 1)
+        return others[rotation:] + others[:rotation]
 
     def _compare(self, wave: Sequence[Sequence[Entry]]) -> Iterator[_Mismatch]:
         """Have other workers rerun the batches, and yield the answers whose checksums differ."""
@@ -175,19 +180,23 @@ class Auditor:
                     yield _Mismatch(entry, second.receipt)
 
     def _rerun_elsewhere(self, wave: Sequence[Sequence[Entry]]) -> list[Sequence[Rerun]]:
-        """Return the reruns of each batch. One that fails is tried again if the workers change."""
-        reruns: list[Sequence[Rerun]] = [() for _ in wave]
-        asked: list[Sequence[str]] = [[] for _ in wave]
+        """Have another worker rerun each batch, and return the reruns by batch.
+
+        A batch that fails is tried again if its possible auditors have changed. If it never
+        succeeds, its reruns are empty.
+        """
+        reruns_by_batch: list[Sequence[Rerun]] = [() for _ in wave]
+        last_auditors: list[Sequence[str]] = [[] for _ in wave]
         for _ in range(_MAX_TRIES):
             requests = {}
             for number, batch in enumerate(wave):
-                if reruns[number]:
+                if reruns_by_batch[number]:
                     continue
                 if self._sees_every_answer:
                     self._workers.await_workers(batch[0].receipt.block, _WORKER_AND_AUDITOR)
                 auditors = self._list_auditors(batch[0].receipt) or self._last_resort
-                if auditors != asked[number]:
-                    asked[number] = auditors
+                if auditors != last_auditors[number]:
+                    last_auditors[number] = auditors
                     computations = [entry.computation for entry in batch]
                     requests[number] = RerunRequest(
                         computations, auditors, may_fall_back_to_copies=True
@@ -196,11 +205,15 @@ class Auditor:
                 break
             results = self._workers.run(rerun, list(requests.values()))
             for number, result in zip(requests, results, strict=True):
-                reruns[number] = result
-        return reruns
+                reruns_by_batch[number] = result
+        return reruns_by_batch
 
     def _drop_rounding_errors(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
-        """Compare the answers themselves where the two workers may round differently."""
+        """Yield the mismatches that rounding does not explain.
+
+        If the two workers round alike, different checksums are enough. Otherwise the answers
+        themselves are compared.
+        """
         unclear = []
         for mismatch in mismatches:
             if mismatch.second.rounds_like(mismatch.entry.receipt):
@@ -231,32 +244,43 @@ class Auditor:
         return receipt.worker in self._workers.list_workers(receipt.block)
 
     def _collect_votes(self, computation: Computation, suspects: Sequence[str]) -> list[Rerun]:
-        """Have the suspects and some others rerun a computation, and the driver if they are few."""
-        function = partial(rerun_in_detail, max_repeats=_MAX_REPEATS)
-        votes: dict[str, Sequence[Rerun]] = {}
+        """Have the suspects and some others rerun a computation, and the driver if they are few.
+
+        Each rerun is a vote. There may be fewer than `QUORUM` if too few workers respond.
+        """
+        rerun_repeatedly = partial(rerun_in_detail, max_repeats=_MAX_REPEATS)
+        reruns_by_voter: dict[str, Sequence[Rerun]] = {}
 
         def has_quorum() -> bool:
-            return sum(len(reruns) for reruns in votes.values()) >= QUORUM
+            return sum(len(reruns) for reruns in reruns_by_voter.values()) >= QUORUM
 
         def ask(voters: Sequence[str]) -> None:
             requests = [RerunRequest([computation], [voter]) for voter in voters]
-            votes.update(zip(voters, self._workers.run(function, requests), strict=True))
+            reruns_by_voter.update(
+                zip(voters, self._workers.run(rerun_repeatedly, requests), strict=True)
+            )
 
         for _ in range(_MAX_TRIES):
-            allowed = set(self._workers.list_workers(computation.block)).difference(votes)
-            suspects_first = sorted(allowed, key=lambda worker: (worker not in suspects, worker))
+            not_yet_asked = set(self._workers.list_workers(computation.block)).difference(
+                reruns_by_voter
+            )
+            suspects_first = sorted(
+                not_yet_asked, key=lambda worker: (worker not in suspects, worker)
+            )
             ask(suspects_first[:_MAX_VOTERS])
-            if not has_quorum() and DRIVER not in votes:
+            if not has_quorum() and DRIVER not in reruns_by_voter:
                 ask([DRIVER])
             if has_quorum():
                 break
-            # A worker that was silent may vote when it is back.
+            # Forget those that left without voting, so that they are asked again if they return.
             present = {DRIVER, *self._workers.list_workers(computation.block)}
-            votes = {
-                worker: reruns for worker, reruns in votes.items() if reruns or worker in present
+            reruns_by_voter = {
+                worker: reruns
+                for worker, reruns in reruns_by_voter.items()
+                if reruns or worker in present
             }
             self._workers.await_workers(computation.block, QUORUM)
-        return [vote for reruns in votes.values() for vote in reruns]
+        return [vote for reruns in reruns_by_voter.values() for vote in reruns]
 
     def _settle(self, mismatches: Iterator[_Mismatch]) -> None:
         """Put the mismatches to the vote, and raise an error unless all are rounding errors.
@@ -264,28 +288,26 @@ class Auditor:
         A worker whose reruns are right may only have inherited a corrupt block. It is accused only
         if no other worker is proven faulty.
         """
-        wrong_once: dict[str, _Case] = {}
+        unproven: dict[str, _Case] = {}  # the workers that were wrong, but not in their reruns
         for mismatch in mismatches:
             entry = mismatch.entry
-            if entry.receipt.worker in wrong_once:
+            if entry.receipt.worker in unproven:
                 continue
             verdict = self._put_to_vote(mismatch)
-            faulty = {
-                worker: errors for worker, errors in verdict.faulty.items() if worker != DRIVER
-            }
-            proven = [worker for worker, errors in faulty.items() if errors.is_proven]
+            faulty = {worker: tally for worker, tally in verdict.faulty.items() if worker != DRIVER}
+            proven = [worker for worker, tally in faulty.items() if tally.is_proven]
             if proven:
-                error = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
-                error.doubted |= self._doubt({*wrong_once, *faulty}.difference(proven))
-                raise error
-            wrong_once |= dict.fromkeys(faulty, _Case(entry, verdict))
-            n_workers = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
-            if len(wrong_once) > max(n_workers // 2, 1):
+                accusation = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
+                accusation.doubted |= self._doubt({*unproven, *faulty}.difference(proven))
+                raise accusation
+            unproven |= dict.fromkeys(faulty, _Case(entry, verdict))
+            n_voters = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
+            if len(unproven) > max(n_voters // 2, 1):
                 raise NotDeterministicError(
                     f"most workers now give other answers than they did, as on {_describe(entry)}"
                 )
-        if wrong_once:
-            raise self._accuse(wrong_once)
+        if unproven:
+            raise self._accuse(unproven)
 
     def _put_to_vote(self, mismatch: _Mismatch) -> Verdict:
         """Return the verdict of a majority, or raise an error if there is none."""
@@ -300,7 +322,11 @@ class Auditor:
         return verdict
 
     def _doubt(self, suspects: Iterable[str], votes: Sequence[Rerun] = ()) -> frozenset[str]:
-        """Return the suspects that may have passed their earlier audits by luck."""
+        """Return the suspects that may have passed their earlier audits by luck.
+
+        An audited worker is exempt if all answers are audited, or if its vote was the same each
+        time.
+        """
         steady = {vote.receipt.worker for vote in votes if vote.is_repeatable}
 
         def is_vouched_for(worker: str) -> bool:
@@ -328,24 +354,24 @@ class Auditor:
         return error
 
     def _began_after_last_audit(self, worker: str, case: _Case) -> bool:
-        """Whether a worker's fault has begun after the last audit that it passed.
+        """Whether a worker's fault is known to have begun after the last audit that it passed.
 
-        A sample vouches for the earlier answers only if this fault could not have passed it, since
-        the worker is now wrong every time, and also for the block that was audited then.
+        If only some answers are audited, the worker may have passed by luck. That is ruled out only
+        if it is now wrong every time, both for the disputed block and for the one that it passed.
         """
         if worker in self.unaudited:
             return False
         if self._sees_every_answer:
             return True
         entry, verdict = case
-        block = self._passed_block.get(worker)
-        if block is None or not _is_always_wrong(worker, verdict):
+        passed_block = self._passed_block.get(worker)
+        if passed_block is None or not _is_always_wrong(worker, verdict):
             return False
-        if block == entry.receipt.block:
+        if passed_block == entry.receipt.block:
             return True
         if entry.computation.input_holders:
             return False  # Its query cannot be asked of another block.
-        votes = self._collect_votes(entry.computation._replace(block=block), [worker])
+        votes = self._collect_votes(entry.computation._replace(block=passed_block), [worker])
         return _is_always_wrong(worker, reach_verdict([], votes, self._kernels))
 
 

@@ -34,7 +34,8 @@ class ReceiptRequest(NamedTuple):
         """Whether an answer needs a receipt, given those that the same task has written so far."""
         if block.number in self.blocks:
             return True
-        # A block without weight proves nothing. The driver learns of it, and gets another instead.
+        # A block whose weights are all 0 proves nothing. Its receipt tells the driver to avoid it,
+        # and further blocks get receipts until one has weight.
         lacks_proof = bool(earlier) and all(receipt.is_weightless for receipt in earlier)
         if lacks_proof or _is_weightless(block):
             return True
@@ -55,7 +56,10 @@ def compute_answer(query: Query[A], n_blocks: int, block: Block, worker: str) ->
 
 
 def describe_error(error: Exception) -> object:
-    """Return what stands for an error in an audit. Its message may depend on the worker."""
+    """Return the answer that stands for an error in an audit: the name of its type, and NaN.
+
+    The NaN marks the answer as not finite. The message is left out, as it may depend on the worker.
+    """
     return type(error).__name__, np.nan
 
 
@@ -79,13 +83,14 @@ def _is_weightless(block: Block) -> bool:
 
 
 def _get_memory_order(X: object) -> str:
+    """Return "C" or "F", or "" for a strided view. Whatever is not an array counts as "C"."""
     if not isinstance(X, np.ndarray) or X.flags.c_contiguous:
         return "C"
     return "F" if X.flags.f_contiguous else ""
 
 
 def get_receipts(error: BaseException) -> list[Receipt]:
-    """Return the receipt of the block that has caused an error, if there is one."""
+    """Return a list with the receipt of the block that caused an error, or an empty list."""
     return [getattr(error, _RECEIPT)] if hasattr(error, _RECEIPT) else []
 
 
@@ -96,7 +101,11 @@ def evaluate_with_receipts(
     worker: str,
     request: ReceiptRequest | None,
 ) -> ShardResult[A]:
-    """Evaluate a query on a shard, whose ``blocks`` may have to be iterated more than once."""
+    """Evaluate a query on a shard, and add the receipts that ``request`` asks for, if any.
+
+    The ``blocks`` may be iterated again, to find the one that caused an error, a NaN or an
+    infinity.
+    """
     if request is None:
         return compute_sums(query, n_blocks, blocks, worker)
     request = request._replace(blocks=set(request.blocks))
@@ -120,7 +129,7 @@ def evaluate_with_receipts(
     again = evaluate(one_by_one)
     if not _has_finite_sums(again):
         return again
-    # This worker has contradicted itself, so the audit gets its first sum.
+    # Now the sums are finite, so this worker has contradicted itself. Its first try is audited.
     receipt = _write_receipt_for_sum(result, blocks, worker)
     return replace(result, receipts=[*result.receipts, receipt])
 
@@ -153,12 +162,12 @@ def _evaluate_in_groups(
             receipts.append(write_receipt(answer, block, worker))
         return result
 
-    def is_alone(block: Block) -> bool:
+    def may_need_receipt(block: Block) -> bool:
         return block.number in request.blocks or not request.expects_finite
 
-    for are_alone, group in groupby(blocks, is_alone):
+    for is_one_by_one, group in groupby(blocks, may_need_receipt):
         results: Iterable[ShardResult[A]]
-        if are_alone:
+        if is_one_by_one:
             results = map(evaluate_alone, group)
         else:
             results = [compute_sums(query, n_blocks, group, worker)]

@@ -76,18 +76,21 @@ class Rerun:
 def rerun(
     computations: Sequence[Computation], sources: Sources, n_blocks: int, worker: str
 ) -> list[Rerun]:
-    """Do each computation once. Those of a block are adjacent, oldest first, and share one read."""
+    """Do each computation once, on a block that is read afresh.
+
+    The computations of a block must be adjacent and oldest first, since they share one read.
+    """
     groups = [list(group) for _, group in groupby(computations, attrgetter("block"))]
-    numbers = [group[0].block for group in groups]
+    block_numbers = [group[0].block for group in groups]
     reruns = []
     with bypassing_cache():
-        raw_blocks = read_ahead((sources[number] for number in numbers), n_ahead=0)
-        for number, group in zip(numbers, groups, strict=True):
-            fresh = _FreshBlock(number, next(raw_blocks), n_blocks, worker)
+        raw_blocks = read_ahead((sources[number] for number in block_numbers), n_ahead=0)
+        for number, group in zip(block_numbers, groups, strict=True):
+            block = _FreshBlock(number, next(raw_blocks), n_blocks, worker)
             for computation in group:
-                receipt = fresh.write_receipt(fresh.evaluate(computation))
+                receipt = block.write_receipt(block.evaluate(computation))
                 reruns.append(Rerun([receipt]))
-            del fresh  # free the memory before the next read
+            del block  # free the memory before the next read
     return reruns
 
 
@@ -122,21 +125,24 @@ def _repeat(
         return _FreshBlock(computation.block, raw, n_blocks, worker)
 
     watch = Stopwatch()
+    # 1. Compute the answer.
     raw = source if isinstance(source, RawBlock) else source()
-    fresh = open_block(raw)
-    answer = fresh.evaluate(computation)
-    receipts = [fresh.write_receipt(answer)]
+    block = open_block(raw)
+    answer = block.evaluate(computation)
+    receipts = [block.write_receipt(answer)]
     arrays = deepcopy(flatten(answer))
 
+    # 2. Compute it from slightly changed inputs, to see how sensitive it is to rounding.
     with np.errstate(all="ignore"):
         # The target is left alone, since it may hold labels.
-        fresh = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
-        jittered = fresh.evaluate(computation._replace(query=jitter(computation.query)))
-    tolerances = estimate_tolerances(arrays, flatten(jittered))
+        block = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
+        jittered_answer = block.evaluate(computation._replace(query=jitter(computation.query)))
+    tolerances = estimate_tolerances(arrays, flatten(jittered_answer))
     if computation.is_confidential:
         arrays, tolerances = reduce_to_totals(arrays, tolerances)
-    del raw, fresh  # free the memory before the next read
+    del raw, block  # free the memory before the next read
 
+    # 3. Repeat the original computation, as often as time permits.
     while len(receipts) < max_repeats:
         if len(receipts) >= _MIN_REPEATS and watch.seconds > _REPEATING_S:
             break
@@ -155,6 +161,10 @@ class _FreshBlock:
         self._n_steps = 0
 
     def evaluate(self, computation: Computation) -> object:
+        """Run the steps that the block still lacks, and return its answer to the query.
+
+        A numerical error is returned as an answer; see `describe_error`.
+        """
         try:
             self._block = self._block.after(computation.steps[self._n_steps :])
             self._n_steps = max(len(computation.steps), self._n_steps)

@@ -69,27 +69,35 @@ class AuditSchedule:
     def request_receipts(
         self, kind: str, round: int, blocks_of: Mapping[str, Sequence[int]]
     ) -> ReceiptRequest:
-        """Choose among the blocks that each worker is about to evaluate for a ``kind`` of query."""
+        """Choose the blocks that get a receipt in the coming query, and set `is_due`.
+
+        ``blocks_of`` maps each worker to the blocks that it is about to evaluate.
+        """
         starts_round = round != self._round or round < 0
         if starts_round:
             self._round = round
             self._kinds_in_round.clear()
         self._mean_blocks = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
-        n_audited = self._count_audited_blocks(starts_round, blocks_of)
-        self.is_due = n_audited > 0
+        n_to_audit = self._count_audited_blocks(starts_round, blocks_of)
+        self.is_due = n_to_audit > 0
         # Even if no audit is due, the first query of its kind in a round gets a receipt.
-        n_chosen = n_audited if kind in self._kinds_in_round else max(n_audited, 1)
+        n_receipts = n_to_audit if kind in self._kinds_in_round else max(n_to_audit, 1)
         self._kinds_in_round.add(kind)
         chosen: list[int] = []
         for worker, blocks in blocks_of.items():
-            chosen.extend(self._choose(worker, blocks, n_chosen))
-        was_finite = kind in self._not_finite and not self._not_finite[kind]
+            chosen.extend(self._choose(worker, blocks, n_receipts))
+        is_known_kind = kind in self._not_finite
+        was_finite = is_known_kind and not self._not_finite[kind]
         return ReceiptRequest(tuple(chosen), expects_finite=was_finite)
 
     def _count_audited_blocks(
         self, starts_round: bool, blocks_of: Mapping[str, Sequence[int]]
     ) -> float:
-        """Return how many of each worker's answers to the coming query are audited at once."""
+        """Return how many of each worker's answers to the coming query to audit; inf means all.
+
+        Each query earns credit for a fraction of its blocks, which is spent here in whole blocks.
+        With a small fraction, one block at most is audited, and only if time and traffic allow it.
+        """
         if self._fraction == 1.0:
             return math.inf
         self._credit_blocks += self._fraction * self._mean_blocks
@@ -101,6 +109,7 @@ class AuditSchedule:
         return n_blocks
 
     def _has_time(self, starts_round: bool) -> bool:
+        """Whether enough time has been saved up for an audit, or the first one is overdue."""
         # An audit within a round verifies no state, so it is worth waiting for the next round.
         needed_s = self._audit_s if starts_round else 2 * self._audit_s
         is_overdue = self._round >= _MAX_FIRST_ROUND and not self._has_audited
@@ -124,6 +133,7 @@ class AuditSchedule:
                 blocks = weighted
         if n_chosen != 1:
             return self._rng.sample(blocks, min(int(n_chosen), len(blocks)))
+        # A single block is chosen again until its audit, so that the auditor reads only that one.
         if self._next_block.get(worker) not in blocks:
             self._next_block[worker] = self._rng.choice(blocks)
         return [self._next_block[worker]]
@@ -143,30 +153,31 @@ class AuditSchedule:
             if entry.receipt.is_weightless:
                 self._weightless_blocks.add(entry.receipt.block)
         requested = set(request.blocks)
-        not_finite = set()
+        not_finite_workers = set()
         for worker, worker_entries in by_worker.items():
             self._entries.pop((worker, kind), None)  # so that the new entries come last
             self._entries[worker, kind] = _select_entries(worker_entries, requested)
             self._last_entry[worker] = worker_entries[-1]
             if not all(entry.receipt.is_finite for entry in worker_entries):
-                not_finite.add(worker)
-        self._note_not_finite(kind, not_finite)
+                not_finite_workers.add(worker)
+        self._note_not_finite(kind, not_finite_workers)
         self._earn_credit(query_s, query_bytes)
 
-    def _note_not_finite(self, kind: str, not_finite: set[str]) -> None:
-        """Make an audit due if a worker's answers have just stopped being finite."""
+    def _note_not_finite(self, kind: str, workers: set[str]) -> None:
+        """Record the workers whose answers are not finite. In training, a new one is audited."""
         # The passes before training often return NaN or inf on purpose, as for missing values.
         is_training = self._round >= 0
-        newly_not_finite = not_finite - self._not_finite.get(kind, set())
+        newly_not_finite = workers - self._not_finite.get(kind, set())
         if is_training and newly_not_finite:
             self.is_due = True
-        self._not_finite[kind] = not_finite
+        self._not_finite[kind] = workers
 
     def _earn_credit(self, query_s: float, query_bytes: int) -> None:
         """Let audits spend their fraction of a query's time and traffic."""
         self._credit_s += self._fraction * query_s
         self._credit_bytes += self._fraction * query_bytes
-        if math.isinf(self._audit_s):  # The first query has waited for the blocks to be read.
+        if math.isinf(self._audit_s):
+            # This is the first query. It has read the blocks, so it tells how long one read takes.
             self._audit_s = _OVERHEAD_S + query_s / max(self._mean_blocks, 1.0)
 
     def note_departures(self, present: Collection[str]) -> set[str]:

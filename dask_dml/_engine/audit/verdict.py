@@ -49,47 +49,53 @@ def reach_verdict(
     A worker is trusted only if it agrees with itself each time. Otherwise, two workers could
     outvote a third by chance, if the computation has a few random outcomes.
 
-    ``kernels`` are those of all workers that may have read the block or run its steps.
+    ``kernels`` has the `identify_kernels` of each worker that may have read or prepared the block.
     """
     repeatable = [rerun for rerun in reruns if rerun.is_repeatable]
     if not repeatable:
         return NoVerdict.NOT_DETERMINISTIC if len(reruns) > 1 else NoVerdict.TIED
 
-    right = _select_majority(repeatable)
-    right_workers = [rerun.receipt.worker for rerun in right]
-    others = [
+    majority = _select_majority(repeatable)
+    majority_workers = [rerun.receipt.worker for rerun in majority]
+    dissenters = [
         rerun
         for rerun in reruns
-        if rerun.receipt.worker not in right_workers and not _varies_within_rounding(rerun, right)
+        if rerun.receipt.worker not in majority_workers
+        and not _varies_within_rounding(rerun, majority)
     ]
 
     # A worker is faulty if its disputed answer was wrong, or if its reruns are.
     n_reruns = {rerun.receipt.worker: len(rerun.receipts) for rerun in reruns}
     faulty = {}
     for receipt in disputed:
-        if _is_refuted(receipt, right, kernels):
+        if _is_refuted(receipt, majority, kernels):
             faulty[receipt.worker] = Errors(
                 n_wrong=0,
                 n_reruns=n_reruns.get(receipt.worker, 0),
-                is_not_finite=_is_wrongly_not_finite(receipt, right),
+                is_not_finite=_is_wrongly_not_finite(receipt, majority),
             )
-    for rerun in others:
-        faulty[rerun.receipt.worker] = _count_errors(rerun, right)
+    for rerun in dissenters:
+        faulty[rerun.receipt.worker] = _count_errors(rerun, majority)
     if not faulty:
-        return Verdict(right_workers, {})
+        return Verdict(majority_workers, {})
 
     # Only a clear majority may accuse them.
-    is_supported = len(right) >= 2 and len(right) >= len(others)
+    is_supported = len(majority) >= 2 and len(majority) >= len(dissenters)
     if not is_supported:
         return NoVerdict.NOT_DETERMINISTIC if len(reruns) >= QUORUM else NoVerdict.TIED
-    are_others_united = all(rerun.is_repeatable and _agree(rerun, others[0]) for rerun in others)
-    if len(others) == len(right) and are_others_united:
+    are_dissenters_united = all(
+        rerun.is_repeatable and _agree(rerun, dissenters[0]) for rerun in dissenters
+    )
+    if len(dissenters) == len(majority) and are_dissenters_united:
         return NoVerdict.TIED
-    return Verdict([worker for worker in right_workers if worker not in faulty], faulty)
+    return Verdict([worker for worker in majority_workers if worker not in faulty], faulty)
 
 
 def _select_majority(reruns: Sequence[Rerun]) -> list[Rerun]:
-    """Return the reruns that agree with the answer that has the most support."""
+    """Return the reruns that agree with the answer that has the most support.
+
+    Support is the number of reruns that agree up to rounding. Identical ones break a tie.
+    """
 
     def list_identical(rerun: Rerun) -> list[Rerun]:
         return [other for other in reruns if other.receipt.checksum == rerun.receipt.checksum]
@@ -103,6 +109,7 @@ def _select_majority(reruns: Sequence[Rerun]) -> list[Rerun]:
 
 
 def _agree(one: Rerun, other: Rerun) -> bool:
+    """Whether two answers are identical, or are close and from workers that round differently."""
     if one.receipt.checksum == other.receipt.checksum:
         return True
     if one.receipt.rounds_like(other.receipt):
@@ -115,23 +122,31 @@ def _agree(one: Rerun, other: Rerun) -> bool:
 
 def _varies_within_rounding(rerun: Rerun, right: Sequence[Rerun]) -> bool:
     """Whether a worker is right although its answers vary, as multithreaded sums may."""
-    has_own_kernels = not any(rerun.receipt.rounds_like(vote.receipt) for vote in right)
+    rounds_differently = not any(rerun.receipt.rounds_like(vote.receipt) for vote in right)
     return (
-        has_own_kernels
+        rounds_differently
         and all(_agree(rerun, vote) for vote in right)
         and not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
     )
 
 
 def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> bool:
-    """Whether an answer of which only the receipt is left was wrong."""
+    """Whether the ``right`` reruns show that the answer behind a receipt was wrong.
+
+    A different checksum is proof if rounding cannot explain it. Otherwise, only the magnitudes can
+    be compared. See `reach_verdict` for ``kernels``.
+    """
     if any(receipt.checksum == vote.receipt.checksum for vote in right):
         return False
     # Another worker may have prepared the block, so the checksum is proof only if the answer is
     # identical under all kernels.
-    expected = {vote.receipt.checksum for vote in right if receipt.rounds_like(vote.receipt)}
-    agreeing_kernels = {vote.receipt.kernels for vote in right if vote.receipt.checksum in expected}
-    if expected and kernels <= agreeing_kernels:
+    expected_checksums = {
+        vote.receipt.checksum for vote in right if receipt.rounds_like(vote.receipt)
+    }
+    agreeing_kernels = {
+        vote.receipt.kernels for vote in right if vote.receipt.checksum in expected_checksums
+    }
+    if expected_checksums and kernels <= agreeing_kernels:
         return True
     return not any(_has_similar_magnitude(receipt, vote) for vote in right)
 
@@ -143,10 +158,11 @@ def _has_similar_magnitude(receipt: Receipt, rerun: Rerun) -> bool:
 
 
 def _count_errors(rerun: Rerun, right: Sequence[Rerun]) -> Errors:
+    """Count the wrong answers of a worker that is known to disagree with the ``right`` ones."""
     n_reruns = len(rerun.receipts)
     is_not_finite = _is_wrongly_not_finite(rerun.receipt, right)
     if rerun.is_repeatable:
-        return Errors(n_reruns, n_reruns, is_not_finite)
+        return Errors(n_wrong=n_reruns, n_reruns=n_reruns, is_not_finite=is_not_finite)
     n_wrong = sum(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
     return Errors(max(n_wrong, 1), n_reruns, is_not_finite)
 
