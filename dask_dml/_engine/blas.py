@@ -59,16 +59,16 @@ def _has_per_thread_setting(library: LibController) -> bool:
     return uses_openmp and library.internal_api == "openblas"
 
 
-def _set_threads(libraries: Sequence[LibController], numbers: Iterable[int]) -> list[int]:
+def _set_threads(libraries: Sequence[LibController], thread_counts: Iterable[int]) -> list[int]:
     """Set each library's thread count, and return the previous counts."""
     before = [int(lib.num_threads or 1) for lib in libraries]
-    for lib, number in zip(libraries, numbers, strict=False):
+    for lib, n_threads in zip(libraries, thread_counts, strict=False):
         # Since threadpoolctl 3.7, the first Python thread that sets OpenBLAS's thread count keeps
         # control of it permanently, and calls from other threads are silently ignored.
         give_up_control = getattr(lib, "clear_controlling_thread", None)
         if give_up_control is not None:
             give_up_control(force=True)
-        lib.set_num_threads(number)
+        lib.set_num_threads(n_threads)
         if give_up_control is not None:
             give_up_control(force=True)
     return before
@@ -104,7 +104,10 @@ def blas_version() -> str:
 
 
 def blas_environment() -> dict[str, str]:
-    """Return environment variables that make new processes use this process's BLAS kernels."""
+    """Return environment variables that make new processes use this process's BLAS kernels.
+
+    The dict is empty unless OpenBLAS is loaded, and all its copies use the same kernels.
+    """
     kernels = {_architecture(lib) for lib in _blas.libraries if lib.internal_api == "openblas"}
     return {"OPENBLAS_CORETYPE": kernels.pop()} if len(kernels) == 1 else {}
 

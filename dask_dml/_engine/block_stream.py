@@ -46,6 +46,7 @@ class BlockStream:
         return source if isinstance(source, Block) else self._open(number, source())
 
     def _open(self, number: int, loaded: Block | RawBlock) -> Block:
+        """Run the steps on a block that was just read. One that was in memory has had them."""
         if isinstance(loaded, Block):
             return loaded
         block = StreamedBlock(number, *loaded)
@@ -54,15 +55,15 @@ class BlockStream:
             block = block._replace(kept={**block.kept, step.name: value})
         return block
 
-    def _run_step(self, step: Step, index: int, block: Block) -> object:
+    def _run_step(self, step: Step, step_index: int, block: Block) -> object:
         """Return a step's value. That of a stateful step is computed once, if there is room."""
         is_kept = step.is_stateful and (block.number in self.states or self.request_room())
         if not is_kept:
             return step(block)
-        values = self.states.setdefault(block.number, {})
-        if index not in values:
-            values[index] = step(block)
-        return values[index]
+        kept_values = self.states.setdefault(block.number, {})
+        if step_index not in kept_values:
+            kept_values[step_index] = step(block)
+        return kept_values[step_index]
 
 
 class _BlocksByNumber(Mapping[int, Block]):
@@ -87,7 +88,7 @@ def index_blocks(blocks: Iterable[Block]) -> Mapping[int, Block]:
 
 
 def take_batch(blocks: Iterator[Block]) -> list[Block]:
-    """Return as many of the next blocks as may be in memory at once."""
+    """Take blocks from the iterator until the streamed ones among them fill `_BATCH_BYTES`."""
     batch = []
     streamed_bytes = 0
     for block in blocks:

@@ -207,7 +207,11 @@ class StateKeeper:
         self._earlier_workers: Sequence[str] = ()  # those that have computed the restored state
 
     def return_to(self, record: Record | None, faulty: Collection[str]) -> None:
-        """Resume from what `roll_back` has returned, and from no other work of these workers."""
+        """Prepare to resume from ``record``, which `roll_back` returned in the previous attempt.
+
+        If it is None, a loaded state is used as usual, unless a ``faulty`` worker has contributed
+        to it.
+        """
         self._faulty = faulty
         if record is not None:
             self._loaded = None
@@ -238,7 +242,11 @@ class StateKeeper:
         return record
 
     def _choose_record(self) -> Record | None:
-        """Return the state to resume from, unless a faulty worker may have spoiled it."""
+        """Return the state to resume from, unless a faulty worker may have spoiled it.
+
+        A spoiled state is deleted, with all other saved ones. The result becomes the verified
+        state.
+        """
         self._owns_saved_states = True
         record = self._verified if self._is_rollback else self._loaded
         if record is None:
@@ -254,7 +262,7 @@ class StateKeeper:
         return record
 
     def check_data(self, summary: DataSummary) -> None:
-        """Add the data summary to the fit's description, which a saved state has to match."""
+        """Add statistics of the data to the fit's identity, which a saved state has to match."""
         self._identity = self._identity | {
             "rows": summary.n_rows,
             "sum of the weights": summary.weight,
@@ -276,10 +284,10 @@ class StateKeeper:
 
         self._log.rows[:] = record["history"]
         self._earlier_workers = record.get("workers", ())
-        if not self._is_rollback:
-            saved = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
+        if not self._is_rollback:  # After a rollback, the log already has the earlier faults.
+            saved_faults = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
             failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
-            self._log.faults[:] = saved + failed_audits
+            self._log.faults[:] = saved_faults + failed_audits
         try:
             state = solver.restore(Encoded(*deepcopy(record["state"])))
         except MALFORMED_CONTENT_ERRORS as error:
@@ -305,6 +313,7 @@ class StateKeeper:
         passes = 0.0
         cost_s = summary.seconds
         faults = summary.faults
+        # 1. Repeat a query whose result the state holds, and compare the two results.
         if (query := solver.recall(state)) is not None:
             result = executor.run_round(query, last_round)
             with single_threaded_blas():
@@ -318,6 +327,7 @@ class StateKeeper:
             cost_s += result.seconds
             faults += result.faults
 
+        # 2. Report that the fit has resumed.
         if state.reason:
             action = f"nothing left to do: {state.reason} in round {last_round}"
         else:
@@ -343,7 +353,7 @@ class StateKeeper:
         """Save the state after the last completed round, if it is time to do so."""
 
     def _replace_saved_states(self, record: Record | None) -> None:
-        """Make ``record`` the only saved state, or leave none."""
+        """Make ``record`` the newest saved state. If it is None, remove all saved states."""
 
     def __enter__(self) -> Self:
         return self
@@ -365,7 +375,11 @@ class StateKeeper:
         }
 
     def _reject_state(self, difference: str) -> BaseException:
-        """Return the error for a restored state that does not belong to the data."""
+        """Return the error for a restored state that does not belong to the data.
+
+        After a rollback, this also drops the state. The `AuditError` then makes the fit start
+        afresh.
+        """
         if not self._is_rollback:
             return self._mismatch_error(difference)
         self._verified = None
@@ -424,12 +438,12 @@ class Replicator(StateKeeper):
         self._due_s = clock() + _REPLICA_S
 
     def check_data(self, summary: DataSummary) -> None:
-        """Look for the state that an earlier driver kept for this fit and this data."""
+        """Complete the fit's identity, and load any state that an earlier driver kept for it."""
         super().check_data(summary)
         token = _digest(list(self._identity.items())).removeprefix("digest ")
         self._key = self._store.make_state_key(token)
-        if (record := self._store.get(self._key)) is not None:
-            self._loaded = from_bytes(record)
+        if (content := self._store.get(self._key)) is not None:
+            self._loaded = from_bytes(content)
 
     def write_if_due(self) -> None:
         begun_s = self._clock()
@@ -447,6 +461,7 @@ class Replicator(StateKeeper):
     def roll_back(self, doubted: Collection[str]) -> Record | None:
         record = super().roll_back(doubted)
         if self._key:
+            # This lets the next attempt get the same key.
             self._store.release_state_key(self._key)
         return record
 
@@ -514,7 +529,11 @@ class CheckpointManager(StateKeeper):
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
     def _read_newest(self) -> Record | None:
-        """Load the newest checkpoint that is not corrupt, or return None if there is none."""
+        """Load the newest checkpoint that is not corrupt, or return None if there is none.
+
+        The record gets two more keys: its "name", and the "evidence" for the event of the
+        resumption.
+        """
         damaged: list[str] = []
         for name in reversed(self._list_checkpoints()):
             location = self._folder.at(name)
@@ -562,7 +581,7 @@ class CheckpointManager(StateKeeper):
         return record
 
     def check_data(self, summary: DataSummary) -> None:
-        """Raise an `IncompatibleError` if the data summary does not match the checkpoint."""
+        """Complete the fit's identity, and raise `IncompatibleError` if the checkpoint differs."""
         super().check_data(summary)
         self._compare(self._identity)
 
@@ -577,19 +596,21 @@ class CheckpointManager(StateKeeper):
             cost_s=cost_s,
         )
 
-    def _compare(self, here: Mapping[str, object]) -> None:
+    def _compare(self, identity: Mapping[str, object]) -> None:
         """Raise `IncompatibleError` if the loaded checkpoint describes another fit."""
         if self._loaded is None:
             return
-        there = self._loaded["identity"]
-        differing = [name for name, value in here.items() if there.get(name) != value]
-        if not differing:
+        saved_identity = self._loaded["identity"]
+        differing_names = [
+            name for name, value in identity.items() if saved_identity.get(name) != value
+        ]
+        if not differing_names:
             return
         difference = "; ".join(
-            f"{name} is {there.get(name)!r} there and {here[name]!r} here"
-            for name in differing[:_MAX_LISTED_DIFFERENCES]
+            f"{name} is {saved_identity.get(name)!r} there and {identity[name]!r} here"
+            for name in differing_names[:_MAX_LISTED_DIFFERENCES]
         )
-        if all(name.startswith("sum") for name in differing):
+        if all(name.startswith("sum") for name in differing_names):
             difference += (
                 " (the last bits of a sum also change if the rows are in another order, or on "
                 "another type of CPU)"
@@ -614,6 +635,7 @@ class CheckpointManager(StateKeeper):
             self._write()
 
     def _is_due(self, n_rounds: int) -> bool:
+        """Whether an interval has passed. Without any, writing gets a fraction of the time."""
         since_s = self._clock() - self._tried_s
         if self._every_rounds is None and self._every_s is None:
             return self._cost_s <= _MAX_COST_FRACTION * since_s
@@ -634,21 +656,24 @@ class CheckpointManager(StateKeeper):
 
     def _add_resume_hint(self, error: BaseException) -> None:
         """Say in the error where the checkpoint is, unless repeating the call would fail again."""
-        is_interrupted = isinstance(error, FitError | ClusterError | StoreError)
-        if isinstance(error, DaskDMLError) and not is_interrupted:
+        is_resumable_error = isinstance(error, FitError | ClusterError | StoreError)
+        if isinstance(error, DaskDMLError) and not is_resumable_error:
             return
         hint = (
             f"Its state after {self._n_rounds_written} rounds is kept in "
             f"{self._folder.at(self._complete[-1]).url}: the same call resumes from there, on any "
             "cluster"
         )
-        if is_interrupted:
+        if is_resumable_error:
             error.args = (f"{str(error).rstrip('.')}. {hint}", *error.args[1:])
-        else:
+        else:  # Ctrl-C, or an error of other code, whose message we leave alone
             error.add_note(hint)
 
     def _write(self) -> None:
-        """Write a checkpoint of the last completed round, unless it has already been written."""
+        """Write a checkpoint of the last completed round, unless it has already been written.
+
+        A failure raises `StoreError` if there is no earlier checkpoint, and otherwise only warns.
+        """
         progress = self.progress
         begun_s = self._clock()
         if progress is None or progress.n_rounds <= self._n_rounds_written:
@@ -675,6 +700,7 @@ class CheckpointManager(StateKeeper):
         self._cost_s = self._tried_s - begun_s
 
     def _replace_saved_states(self, record: Record | None) -> None:
+        """Make ``record`` the newest checkpoint. If it is None, remove all checkpoints."""
         n_rounds = 0 if record is None else record["n_rounds"]
         for name in reversed(self._list_checkpoints()):
             if int(name.removeprefix("round-")) > n_rounds:
@@ -686,6 +712,7 @@ class CheckpointManager(StateKeeper):
             self._save(record)
 
     def _save(self, record: Record) -> None:
+        """Write a checkpoint, and then remove all but the last `_N_KEPT`."""
         name = _name_checkpoint(record["n_rounds"])
         # In object storage, every array costs a request, so we pack everything into a single one.
         content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
@@ -748,10 +775,11 @@ def identify_fit(
 
 
 def _digest(*values: NDArray[np.generic] | Sequence[object]) -> str:
-    digest = hashlib.blake2b(digest_size=8)
+    """Return a hash of the values as it appears in messages: "digest" and 16 hex digits."""
+    hasher = hashlib.blake2b(digest_size=8)
     for value in values:
         if isinstance(value, np.ndarray):
-            digest.update(value.tobytes())
+            hasher.update(value.tobytes())
         else:
-            digest.update(json.dumps(value, default=str).encode())
-    return f"digest {digest.hexdigest()}"
+            hasher.update(json.dumps(value, default=str).encode())
+    return f"digest {hasher.hexdigest()}"

@@ -112,7 +112,8 @@ class EncodeTarget(Step):
         if len(self.classes) == 2:
             codes = (y == self.classes[1]).astype(np.int32)
         else:
-            # The codes index arrays in kernels, even if a faulty worker has lost the last class.
+            # Leaving out the last class keeps every code in bounds, even for a label that a faulty
+            # worker has failed to report. Compiled kernels use the codes as unchecked indices.
             codes = np.searchsorted(self.classes[:-1], y).astype(np.int32)
         if self.class_weight is not None:
             factors = self.class_weight[codes]
@@ -339,8 +340,8 @@ def compute_block_summary(
     summarize_target = TargetSummaryPhase(kind)
     summarize_features = FeatureSummaryPhase(feature_names, first=0)
     target_summary, weight = summarize_target(Block(block, X, y, sample_weight), None)
-    moments = summarize_features(block, X, weight)
-    summary: DataSummary = target_summary.with_columns([moments])
+    feature_statistics = summarize_features(block, X, weight)
+    summary: DataSummary = target_summary.with_columns([feature_statistics])
     return replace(summary, longest_row=longest_row(X))
 
 
@@ -386,12 +387,13 @@ class FeatureSummaryPhase(Phase):
     def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnStatistics:
         _check_structure(X, block)
         moments = compute_moments(X, weight)
-        is_bad = ~np.isfinite(moments.scatter)
-        if not is_bad.any():
+        is_bad_column = ~np.isfinite(moments.scatter)
+        if not is_bad_column.any():
             return moments
+        # Either X holds NaN or infinity, or its squares have overflowed.
         if not np.all(np.isfinite(_get_stored_values(X))):
             raise DataError(self._locate_not_finite(X, block))
-        column = int(is_bad.argmax())
+        column = int(is_bad_column.argmax())
         largest = max(abs(moments.minimum[column]), abs(moments.maximum[column]))
         raise DataError(
             f"X is too large to be squared in column {self.first + column} "
@@ -410,14 +412,14 @@ class FeatureSummaryPhase(Phase):
         values = entries.data[is_bad]
         rows = entries.row[is_bad]
         columns = entries.col[is_bad]
-        first = np.lexsort((rows, columns))[0]
-        column = int(columns[first])
+        leftmost = np.lexsort((rows, columns))[0]
+        column = int(columns[leftmost])
         n_others = len(np.unique(columns)) - 1
-        kind = "NaN" if np.isnan(values[first]) else "infinity"
+        kind = "NaN" if np.isnan(values[leftmost]) else "infinity"
         others = f", {n_others} more such columns" if n_others else ""
         return (
             f"Input X contains {kind} in block {block}, column {self.first + column} "
-            f"({self.feature_names[column]!r}), first at row {rows[first]} of the block"
+            f"({self.feature_names[column]!r}), first at row {rows[leftmost]} of the block"
             f"{others}: fill in or drop such values before fit (NaN and inf cannot be fitted)"
         )
 
@@ -452,21 +454,21 @@ class TargetSummaryPhase(Phase):
 
     kind: TargetKind
 
-    def __call__(self, rows: Block, scores: None, /) -> TargetResult:
-        block, X, y, sample_weight, _ = rows
+    def __call__(self, block: Block, scores: None, /) -> TargetResult:
+        block_number, X, y, sample_weight, _ = block
         n_rows = len(y) if X is None else X.shape[0]
         for name, values in (("y", y), ("sample_weight", sample_weight)):
             if values is not None and len(values) != n_rows:
                 raise DataError(
-                    f"{name} has {len(values)} rows where X has {n_rows} in block {block}: "
+                    f"{name} has {len(values)} rows where X has {n_rows} in block {block_number}: "
                     f"give X and {name} the same rows in the same blocks"
                 )
         weight = aligned_weight(sample_weight)
         total_weight = float(n_rows)
         if weight is not None:
             total_weight = float(weight.sum())
-            _check_weights(weight, block)
-        empty = np.empty(0)
+            _check_weights(weight, block_number)
+        empty = np.empty(0)  # a placeholder for the statistics that are filled in later
         summary = DataSummary(
             n_rows=n_rows,
             feature_moments=Moments(total_weight, empty, empty),
@@ -478,9 +480,9 @@ class TargetSummaryPhase(Phase):
             row_chunks=(n_rows,),
         )
         if self.kind is TargetKind.CLASSES:
-            summary = _add_classes(summary, y, weight, block)
+            summary = _add_classes(summary, y, weight, block_number)
         else:
-            summary = _add_numbers(summary, y, weight, block)
+            summary = _add_numbers(summary, y, weight, block_number)
         return TargetResult(summary, weight)
 
 
@@ -497,19 +499,22 @@ def _check_weights(weight: Array, block: int) -> None:
 def _add_numbers(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
-    """Return the summary with the statistics of a regression target."""
+    """Return the summary with the statistics of a regression target.
+
+    If y has several columns, `target_moments` and `lowest_target` describe only the first.
+    """
     columns = y.T if y.ndim == 2 else [y]
-    targets = tuple(_summarize_target(column, weight, block) for column in columns)
+    column_moments = tuple(_summarize_target(column, weight, block) for column in columns)
     lowest = math.inf
-    row = -1
+    lowest_row = -1
     if summary.n_rows:
-        row = int(np.argmin(columns[0]))
-        lowest = float(columns[0][row])
+        lowest_row = int(np.argmin(columns[0]))
+        lowest = float(columns[0][lowest_row])
     return replace(
         summary,
-        target_moments=targets[0],
-        lowest_target=(lowest, block, row),
-        targets=targets if y.ndim == 2 else (),
+        target_moments=column_moments[0],
+        lowest_target=(lowest, block, lowest_row),
+        targets=column_moments if y.ndim == 2 else (),
     )
 
 
@@ -550,8 +555,8 @@ def _add_classes(
     if y.dtype.kind == "f":
         _check_labels(y, block)
     try:
-        classes, class_rows, class_weight, first = _count_labels(y, weight)
-    except TypeError as error:
+        classes, class_rows, class_weight, first_rows = _count_labels(y, weight)
+    except TypeError as error:  # The labels cannot be sorted.
         missing = [row for row, label in enumerate(y.tolist()) if label is None]
         if missing:
             raise DataError(
@@ -568,7 +573,7 @@ def _add_classes(
         classes=classes,
         class_rows=class_rows,
         class_weight=class_weight,
-        class_runs=(BlockClasses(block, classes, class_rows, first),) if len(y) else (),
+        class_runs=(BlockClasses(block, classes, class_rows, first_rows),) if len(y) else (),
     )
 
 
@@ -601,6 +606,7 @@ def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
         counts = _count_candidates(candidates, y, weight)
         if counts.rows.sum() == len(y):
             return counts
+    # There are many classes, or the first rows lack some.
     classes, first, codes = np.unique(y, return_index=True, return_inverse=True)
     return _LabelCounts(
         classes=classes,
@@ -613,16 +619,17 @@ def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
 def _count_candidates(
     candidates: NDArray[np.generic], y: NDArray[np.generic], weight: Array | None
 ) -> _LabelCounts:
-    rows = np.zeros(len(candidates))
-    weights = np.zeros(len(candidates))
-    first = np.zeros(len(candidates), np.intp)
+    """Count the rows of each candidate label. Rows with any other label are left out."""
+    class_rows = np.zeros(len(candidates))
+    class_weight = np.zeros(len(candidates))
+    first_rows = np.zeros(len(candidates), np.intp)
     for start in range(0, len(y), _BATCH_ROWS):
         batch = slice(start, start + _BATCH_ROWS)
         for k, label in enumerate(candidates):
             is_match = y[batch] == label
             n_matches = np.count_nonzero(is_match)
-            if n_matches > 0 and rows[k] == 0:
-                first[k] = start + is_match.argmax()
-            rows[k] += n_matches
-            weights[k] += n_matches if weight is None else weight[batch][is_match].sum()
-    return _LabelCounts(candidates, rows, weights, first)
+            if n_matches > 0 and class_rows[k] == 0:
+                first_rows[k] = start + is_match.argmax()
+            class_rows[k] += n_matches
+            class_weight[k] += n_matches if weight is None else weight[batch][is_match].sum()
+    return _LabelCounts(candidates, class_rows, class_weight, first_rows)

@@ -83,9 +83,11 @@ class LocalExecutor(Executor):
         if sum(block_nbytes) > memory_bytes:
             check_state_fits(self.source, memory_bytes)
             memory_bytes -= self.source.state_row_bytes * sum(self.source.row_chunks)
-        placed = dict.fromkeys(range(self._n_blocks), _WORKER)
+        worker_of_block = dict.fromkeys(range(self._n_blocks), _WORKER)
         budgets = {_WORKER: memory_bytes}
-        return sorted(choose_resident(block_nbytes, placed, budgets, self._read_with_previous))
+        return sorted(
+            choose_resident(block_nbytes, worker_of_block, budgets, self._read_with_previous)
+        )
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         return self._evaluate(query, self._map)
@@ -108,17 +110,18 @@ class LocalExecutor(Executor):
         query: Query[A],
         map_shards: Callable[[Callable[[int], ShardResult[A]], range], Iterable[ShardResult[A]]],
     ) -> RoundResult[A]:
+        """Sum a query over all shards. ``map_shards`` works like `map`, on their indices."""
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
         shards = self._cut_shards(query)
 
-        def evaluate(shard: int) -> ShardResult[A]:
-            return query.evaluate_shard(self._n_blocks, self._open(shards[shard]), _WORKER)
+        def run_shard(index: int) -> ShardResult[A]:
+            return query.evaluate_shard(self._n_blocks, self._open(shards[index]), _WORKER)
 
         total: TreeSum[A] = TreeSum(self._n_blocks)
         busy_s = 0.0
-        for result in map_shards(evaluate, range(len(shards))):
+        for result in map_shards(run_shard, range(len(shards))):
             total.update(result.nodes)
             busy_s += result.busy_s
         if self._cache is not None:
@@ -145,7 +148,7 @@ class LocalExecutor(Executor):
 
     def derive(self, step: Step) -> None:
         self._load()
-        self._steps.append(step)
+        self._steps.append(step)  # for the blocks that are reloaded in every round
 
         def run_step(block: Block) -> Block:
             return block.after([step.for_block(block.number)])
@@ -186,6 +189,7 @@ class LocalExecutor(Executor):
         return [Block(number, *raw) for number, raw in zip(numbers, loaded, strict=True)]
 
     def _map(self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+        """Like `map`, but in parallel on the thread pool."""
         # Run in a copy of the caller's context, so that user code can find its client or worker.
         calls: list[Callable[[], R]] = [
             partial(copy_context().run, partial(function, item)) for item in items
@@ -198,6 +202,7 @@ class LocalExecutor(Executor):
         return chain([first()], other_results)
 
     def _open(self, numbers: Sequence[int]) -> Iterable[Block]:
+        """Return the given blocks. Those that are not in memory are read during the iteration."""
         if len(self._blocks) == self._n_blocks:
             return map(self._blocks.__getitem__, numbers)
         sources = {number: self._blocks.get(number, self._readers[number]) for number in numbers}

@@ -181,41 +181,46 @@ def run_solver(
     driven = _DrivenSolver(solver, executor, spec.run_id)
 
     # 1. Start afresh, or resume from a saved state.
-    progress = None if checkpoints is None else checkpoints.restore(solver)
-    if checkpoints is None or progress is None:
+    restored = None if checkpoints is None else checkpoints.restore(solver)
+    if checkpoints is None or restored is None:
         n_rounds = 0
         with single_threaded_blas():
             state = solver.start()
     else:
-        n_rounds = progress.n_rounds
-        state = progress.state
+        n_rounds = restored.n_rounds
+        state = restored.state
         driven.run_new_steps(state)
-        summary, check_passes = checkpoints.verify_row_order(solver, executor, summary, progress)
-        passes += progress.passes + check_passes
+        summary, verification_passes = checkpoints.verify_row_order(
+            solver, executor, summary, restored
+        )
+        passes += restored.passes + verification_passes
     emit(FitStarted(spec, summary, first_round=n_rounds))
 
-    results: list[RoundResult[object]] = []  # of the queries of the current round
+    query_results: list[RoundResult[object]] = []  # of the queries of the current round
     while not state.reason:
         # 2. Ask the solver for a query, and sum its answers over all blocks.
         driven.run_new_steps(state)
         query = driven.ask(state)
-        results.append(executor.run_round(query, n_rounds))
-        is_first_query = len(results) == 1
-        # Later in a round, the solver may have changed the previous state in place.
-        if checkpoints is not None and is_first_query and results[-1].is_verified:
+        query_results.append(executor.run_round(query, n_rounds))
+        is_first_query = len(query_results) == 1
+        # An audit verifies the previous round's state. That state is kept only at the first query,
+        # since `tell` may go on to change it in place.
+        if checkpoints is not None and is_first_query and query_results[-1].is_verified:
             checkpoints.mark_verified()
 
         # 3. Tell the solver the total. It may need more queries to complete the round.
-        state = driven.tell(state, query, results[-1].total, n_rounds)
+        state = driven.tell(state, query, query_results[-1].total, n_rounds)
         if state.is_between:
-            results[-1] = replace(results[-1], total=None)  # free memory for the next result
+            query_results[-1] = replace(
+                query_results[-1], total=None
+            )  # free memory for the next result
             continue
 
         # 4. Report the round, and save its state.
-        result = join_results(results)
-        results = []
+        round_result = join_results(query_results)
+        query_results = []
         n_rounds += 1
-        passes += result.passes
+        passes += round_result.passes
         if checkpoints is not None:
             checkpoints.progress = Progress(state, n_rounds, passes)
         emit(
@@ -223,12 +228,12 @@ def run_solver(
                 run=spec,
                 round=n_rounds - 1,
                 order=query.order,
-                what=query.what if result.passes else f"{query.what}, from the data summary",
+                what=query.what if round_result.passes else f"{query.what}, from the data summary",
                 objective=state.value,
                 gap=state.gap,
                 n_iter=state.n_iter,
                 passes=passes,
-                result=result,
+                result=round_result,
                 share=query.share if is_first_query else 1.0,
                 validation_loss=state.validation_loss,
             )
@@ -236,8 +241,8 @@ def run_solver(
         if checkpoints is not None:
             checkpoints.write_if_due()
 
-    is_planned = state.reason == MAX_ITER and spec.tol <= 0.0
-    emit(FitEnded(spec, ALL_ROUNDS if is_planned else state.reason, state.gap))
+    ran_all_rounds_on_purpose = state.reason == MAX_ITER and spec.tol <= 0.0
+    emit(FitEnded(spec, ALL_ROUNDS if ran_all_rounds_on_purpose else state.reason, state.gap))
     return state, passes
 
 
@@ -251,7 +256,10 @@ class _DrivenSolver(Generic[S]):
         self._n_steps_done = 0
 
     def run_new_steps(self, state: S) -> None:
-        """Run the solver's new `Step` objects, which cache values with each block."""
+        """Run the solver's new `Step` objects, which cache values with each block.
+
+        A step that is listed twice in a row runs only once.
+        """
         steps = self._solver.steps(state)
         for number in range(self._n_steps_done, len(steps)):
             is_repeat = number > 0 and steps[number] is steps[number - 1]
@@ -265,7 +273,7 @@ class _DrivenSolver(Generic[S]):
             return self._solver.ask(state)
 
     def tell(self, state: S, query: Query[Any], total: object, round: int) -> S:
-        """Return the next state. A `FitError` of the solver learns its run and round here."""
+        """Return the next state. A `FitError` is raised again with the run and round added."""
         try:
             with self._limit_blas():
                 return self._solver.tell(state, query, total)

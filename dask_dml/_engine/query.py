@@ -295,7 +295,10 @@ def list_needed_blocks(query: Query[A], n_blocks: int) -> list[int] | None:
 
 
 def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, list[int]]:
-    """Map each needed block to the adjacent skipped ones, whose place it fills in a `TreeSum`."""
+    """Map each needed block to the skipped ones for which it adds empty leaves to a `TreeSum`.
+
+    If blocks 1 and 3 of five are needed, the result is ``{1: [0, 2], 3: [4]}``.
+    """
     if needed is None:
         return {}
     # A block stands for those up to the next needed one, and the first also for those before it.

@@ -28,12 +28,12 @@ def choose_resident(
     for worker, budget_bytes in memory_bytes.items():
         blocks = [block for block, holder in placed.items() if holder == worker]
         groups = group_reads(blocks, read_with_previous)
-        nbytes = [sum(block_nbytes[block] for block in group) for group in groups]
+        nbytes_by_group = [sum(block_nbytes[block] for block in group) for group in groups]
         # Of the bytes up to any group, at most this fraction is resident.
-        fraction = min(budget_bytes / max(sum(nbytes), 1.0), 1.0)
+        fraction = min(budget_bytes / max(sum(nbytes_by_group), 1.0), 1.0)
         seen_nbytes = 0.0
         resident_nbytes = 0.0
-        for group, group_nbytes in zip(groups, nbytes, strict=True):
+        for group, group_nbytes in zip(groups, nbytes_by_group, strict=True):
             seen_nbytes += group_nbytes
             if resident_nbytes + group_nbytes <= fraction * seen_nbytes:
                 resident_nbytes += group_nbytes
@@ -42,7 +42,7 @@ def choose_resident(
 
 
 def check_state_fits(source: Source, available_bytes: float) -> None:
-    """Raise IncompatibleError if what has to stay in memory of streamed blocks is too large."""
+    """Raise IncompatibleError if the training state, which cannot be streamed, is too large."""
     state_bytes = source.state_row_bytes * sum(source.row_chunks)
     if state_bytes > available_bytes:
         raise IncompatibleError(

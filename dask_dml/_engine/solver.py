@@ -206,8 +206,8 @@ def _restorable_types(initial: State) -> dict[str, type]:
 
 def _record_types(value: object) -> dict[str, type]:
     """Map class names to classes for all dataclasses and named tuples nested in `value`."""
-    if (record := get_fields(value)) is not None:
-        return _record_types(record) | {type(value).__name__: type(value)}
+    if (field_values := get_fields(value)) is not None:
+        return _record_types(field_values) | {type(value).__name__: type(value)}
     if not isinstance(value, dict | list | tuple):
         return {}
     items = value.values() if isinstance(value, dict) else value
@@ -253,27 +253,27 @@ class SequentialSolver(Solver[SequentialState]):
     def tell(self, state: SequentialState, query: Query[Any], answer: object) -> SequentialState:
         if self.second_solver is None:
             return self._advance(self._first.tell(state.first, query, answer))
-        second = self.second_solver.tell(state.second, query, answer)
-        return SequentialState(first=state.first, second=second, **_base_fields(second))
+        second_state = self.second_solver.tell(state.second, query, answer)
+        return SequentialState(first=state.first, second=second_state, **_base_fields(second_state))
 
-    def _advance(self, first: State) -> SequentialState:
+    def _advance(self, first_state: State) -> SequentialState:
         """Wrap the first solver's state, and start the second solver if the first has stopped."""
-        state = SequentialState(first=first, **_base_fields(first))
-        if not first.reason:
-            return state
-        self.second_solver = self._make_second(first)
-        second = self.second_solver.start()
-        return replace(state, second=second, reason=second.reason)
+        combined = SequentialState(first=first_state, **_base_fields(first_state))
+        if not first_state.reason:
+            return combined
+        self.second_solver = self._make_second(first_state)
+        second_state = self.second_solver.start()
+        return replace(combined, second=second_state, reason=second_state.reason)
 
     def restore(self, stored: Encoded) -> SequentialState:
-        parts = stored.split_record()
-        first = self._first.restore(parts["first"])
-        second = None
-        if first.reason:
-            self.second_solver = self._make_second(first)
-            second = self.second_solver.restore(parts["second"])
-        base = {field.name: decode(parts[field.name]) for field in fields(State)}
-        return SequentialState(first=first, second=second, **base)
+        encoded_fields = stored.split_record()
+        first_state = self._first.restore(encoded_fields["first"])
+        second_state = None
+        if first_state.reason:
+            self.second_solver = self._make_second(first_state)
+            second_state = self.second_solver.restore(encoded_fields["second"])
+        base = {field.name: decode(encoded_fields[field.name]) for field in fields(State)}
+        return SequentialState(first=first_state, second=second_state, **base)
 
 
 def _base_fields(state: State) -> dict[str, Any]:

@@ -66,15 +66,18 @@ def _field_names(kind: type) -> tuple[str, ...]:
 
 
 def _add(a: Any, b: Any) -> Any:
-    """Add two results. Lists, tuples and dicts are added item by item, and None absorbs all."""
+    """Add two results. Lists, tuples and dicts are added item by item.
+
+    If either is None, so is the sum. A key that only one of two dicts has keeps its value.
+    """
     if a is None or b is None:
         return None
     # Subclasses that define their own addition, such as `Counter`, keep it.
-    plus = getattr(type(a), "__add__", None)
-    if plus is None and isinstance(a, dict):
+    add_method = getattr(type(a), "__add__", None)
+    if add_method is None and isinstance(a, dict):
         sums_of_shared_keys = {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
         return a | b | sums_of_shared_keys
-    would_concatenate = plus is list.__add__ or plus is tuple.__add__
+    would_concatenate = add_method is list.__add__ or add_method is tuple.__add__
     if not would_concatenate:
         return a + b
     if len(a) != len(b):
@@ -168,7 +171,8 @@ class TreeSum(Generic[T]):
             raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
         path_to_root = [(up, index >> (up - level)) for up in range(level, self._root_level + 1)]
         is_within_a_sum = not self._nodes.keys().isdisjoint(path_to_root)
-        if node in self._touched or is_within_a_sum:
+        contains_a_sum = node in self._touched
+        if contains_a_sum or is_within_a_sum:
             raise ValueError(f"node {node} was added before, or a part of it")
         self._touched.update(path_to_root)
 
@@ -179,11 +183,15 @@ class TreeSum(Generic[T]):
 
     @property
     def nodes(self) -> list[tuple[Node, T]]:
-        """The nodes that have not been merged yet, in block order."""
+        """The nodes that have not been merged yet, in block order.
+
+        Values with an attribute ``zero`` may be added in any order. The first node then carries
+        their total, and the others carry that zero.
+        """
         nodes = sorted(self._nodes, key=_first_block)
         values = [self._nodes[node] for node in nodes]
         zero = getattr(values[0], "zero", None) if len(values) > 1 else None
-        if zero is not None:  # The order does not matter, so the first node carries the total.
+        if zero is not None:
             values = [reduce(_merge, values)] + [zero] * (len(values) - 1)
         return list(zip(nodes, values, strict=True))
 

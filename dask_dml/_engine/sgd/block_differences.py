@@ -70,17 +70,19 @@ class CompareBlocks(Query[BlockScatter]):
                 weights=0.0,
                 weight_squares=0.0,
             )
-        weight = aligned_weight(block.sample_weight)
-        features = compute_moments(block.X, weight)
-        target_means = self.target_means
-        if len(target_means):
-            target_means = compute_moments(block.y.reshape(n_rows, -1), weight).mean
-        trust = _trust(n_rows, self.mean_block_rows)
+        sample_weight = aligned_weight(block.sample_weight)
+        moments = compute_moments(block.X, sample_weight)
+        block_target_means = self.target_means  # empty for classification
+        if len(block_target_means):
+            block_target_means = compute_moments(block.y.reshape(n_rows, -1), sample_weight).mean
+        discount = _trust(n_rows, self.mean_block_rows)
         return BlockScatter(
-            features=trust * features.weight * (features.mean - self.feature_means) ** 2,
-            targets=trust * features.weight * (target_means - self.target_means) ** 2,
-            weights=trust * n_rows * (features.weight / n_rows - self.mean_weight) ** 2,
-            weight_squares=float(n_rows if weight is None else np.square(weight).sum()),
+            features=discount * moments.weight * (moments.mean - self.feature_means) ** 2,
+            targets=discount * moments.weight * (block_target_means - self.target_means) ** 2,
+            weights=discount * n_rows * (moments.weight / n_rows - self.mean_weight) ** 2,
+            weight_squares=float(
+                n_rows if sample_weight is None else np.square(sample_weight).sum()
+            ),
         )
 
 
@@ -101,11 +103,13 @@ def list_differences(
 
     if len(summary.classes):
         chance = _bound_chance(degrees_of_freedom * (len(summary.classes) - 1))
-        is_target_unlike = _compute_chi_squared(summary) > _MAX_FRACTION * summary.n_rows + chance
+        does_target_differ = _compute_chi_squared(summary) > _MAX_FRACTION * summary.n_rows + chance
     else:
-        totals = np.array([target.target_moments.scatter for target in summary.split_targets()])
-        is_target_unlike = select_most_different(scatter.targets, totals) is not None
-    differences = ["y"] if is_target_unlike else []
+        total_scatter = np.array(
+            [target.target_moments.scatter for target in summary.split_targets()]
+        )
+        does_target_differ = select_most_different(scatter.targets, total_scatter) is not None
+    differences = ["y"] if does_target_differ else []
 
     weight_limit = _MAX_FRACTION + _bound_chance(degrees_of_freedom) / summary.n_rows
     if scatter.weights > weight_limit * scatter.weight_squares:
@@ -134,11 +138,17 @@ def _compute_chi_squared(summary: DataSummary) -> float:
 
 
 def _trust(n_rows: float, mean_block_rows: float) -> float:
-    """Discount a short block, such as the last, which one rare value would make look different."""
+    """Return the factor, at most 1, by which a block's deviation counts.
+
+    A short block, such as the last, counts less, since one rare value would make it look different.
+    """
     return min(n_rows / mean_block_rows, 1.0)
 
 
 def _bound_chance(degrees_of_freedom: int, n_tests: int = 1) -> float:
-    """Bound the largest of some chi-squared variables (Laurent & Massart 2000, lemma 1)."""
+    """Return a value that any of ``n_tests`` chi-squared variables is unlikely to exceed.
+
+    The probability is at most `_FALSE_ALARMS` (Laurent & Massart 2000, lemma 1).
+    """
     level = math.log(n_tests / _FALSE_ALARMS)
     return degrees_of_freedom + 2.0 * math.sqrt(degrees_of_freedom * level) + 2.0 * level

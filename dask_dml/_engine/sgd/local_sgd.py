@@ -115,15 +115,15 @@ class DescentProgress:
         self.objectives = np.append(self.objectives, objective.mean())
         self._count_stalled_epochs(losses if has_validation else objective)
         is_finite = bool(np.all(np.isfinite(objective)))
-        should_stop = is_finite and bool(np.min(self.n_stalled) >= self.n_iter_no_change)
-        if should_stop and self.is_adaptive and self.eta > self.min_eta:
+        has_converged = is_finite and bool(np.min(self.n_stalled) >= self.n_iter_no_change)
+        if has_converged and self.is_adaptive and self.eta > self.min_eta:
             self.eta /= _ADAPTIVE_FACTOR
             self.n_stalled = 0
-            should_stop = False
+            has_converged = False
         n_iter = len(self.objectives)
         obstacle = "" if is_finite else OVERFLOW
         self.reason = check_convergence(
-            n_iter=n_iter, max_iter=self.max_iter, is_exact=should_stop, obstacle=obstacle
+            n_iter=n_iter, max_iter=self.max_iter, is_exact=has_converged, obstacle=obstacle
         )
 
     def _count_stalled_epochs(self, monitored: Array) -> None:
@@ -180,11 +180,13 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
         return self.query.schedule
 
     def start(self) -> DescentState:
+        """Continue where `query` leaves off: from its parameters, and at its `stop`."""
+        n_outputs = self.query.state.shape[1]
         return DescentState(
             parameters=self.query.state,
             step=self.query.stop,
             epoch_start=self.query.stop,
-            losses=np.zeros(self.query.state.shape[1]),
+            losses=np.zeros(n_outputs),
             progress=self.progress,
         )
 
@@ -214,11 +216,14 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
             n_parts=state.n_parts + 1,
             losses=state.losses + query.share * answer.losses / answer.n_rows,
         )
-        if state.n_parts < len(self._divide_epoch(state)):
+        has_parts_left = state.n_parts < len(self._divide_epoch(state))
+        if has_parts_left:
             return replace(state, is_between=True)
 
+        # The epoch is complete.
         progress = replace(state.progress)  # a copy, since `end_epoch` changes it
-        progress.end_epoch(state.losses, query.penalty(state.parameters[0]), query.has_validation)
+        penalties = query.penalty(state.parameters[0])  # The other entries are optimizer state.
+        progress.end_epoch(state.losses, penalties, query.has_validation)
         return replace(
             state,
             value=progress.objectives[-1],
@@ -238,8 +243,10 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
         """Move the parameters to the blocks' average, and further by the outer momentum."""
         if not np.any(self.outer_momentum):
             return replace(state, parameters=average)
-        last_stop = self.query.stop + self.progress.max_iter * self.schedule.n_steps
-        n_rounds_left = max(last_stop - query.stop, 0.0) / (query.stop - query.start)
+        first_step_of_fit = self.query.stop
+        last_step_of_fit = first_step_of_fit + self.progress.max_iter * self.schedule.n_steps
+        steps_per_round = query.stop - query.start
+        n_rounds_left = max(last_step_of_fit - query.stop, 0.0) / steps_per_round
         momentum = self.outer_momentum * min(n_rounds_left / _FADING_ROUNDS, 1.0)
         velocity = momentum * state.velocity + (average - state.parameters)
         return replace(state, parameters=average + momentum * velocity, velocity=velocity)

@@ -64,15 +64,20 @@ class BlockSchedule:
         n_blocks = sum(map(len, self.groups))
         if n_blocks == 1:
             return [Part(epoch)]
-        n_steps = self.n_steps / n_blocks
+        steps_per_block = self.n_steps / n_blocks
         slices = []
-        for first, stride in _list_doubling_slices(n_steps, n_steps_before=step / n_blocks):
-            n_pieces = max(math.ceil(n_steps / stride / self.max_local_steps), 1)
+        for first, stride in _list_doubling_slices(steps_per_block, n_steps_before=step / n_blocks):
+            # A slice with too many steps for one round is cut into interleaved pieces.
+            n_pieces = max(math.ceil(steps_per_block / stride / self.max_local_steps), 1)
             # The rows may be sorted, so the pieces are visited in a fixed random order.
             pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
             slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
-        turns = np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
-        return [Part(epoch, first, stride, group) for first, stride in slices for group in turns]
+        group_order = (
+            np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
+        )
+        return [
+            Part(epoch, first, stride, group) for first, stride in slices for group in group_order
+        ]
 
     def get_share(self, part: Part) -> float:
         """Return the fraction of all rows that are in a part."""
@@ -102,9 +107,9 @@ class BlockSchedule:
         """
         rows_per_step = part.stride * self.batch_size
         n_steps = max(math.ceil(n_rows / rows_per_step), 1)
-        max_full_steps = math.ceil(self.max_full_rows / rows_per_step)
-        factor = min(max_full_steps / n_steps, 1.0)
-        return factor * self._group_rows[part.group] / max(self._group_rows)
+        max_steps_at_full_rate = math.ceil(self.max_full_rows / rows_per_step)
+        block_factor = min(max_steps_at_full_rate / n_steps, 1.0)
+        return block_factor * self._group_rows[part.group] / max(self._group_rows)
 
     @cached_property
     def _group_rows(self) -> list[int]:
@@ -114,7 +119,9 @@ class BlockSchedule:
     def max_full_rows(self) -> float:
         """The length of the largest block that takes steps at the full learning rate.
 
-        Smaller blocks lose some weight, which we allow so that tiny ones do not slow the rest.
+        A shorter block moves less, and so loses some of its weight in the average. This is the
+        largest limit at which these losses total `_MAX_LOST_WEIGHT`, so that a few tiny blocks do
+        not slow down the rest.
         """
         sizes = np.sort(self.row_chunks)
         fractions = sizes / sizes.sum()
@@ -128,7 +135,11 @@ class BlockSchedule:
 
 
 def _list_doubling_slices(n_steps: float, n_steps_before: float) -> list[tuple[int, int]]:
-    """Return pairs (first, stride) that cover all rows, as in 0::4, 2::4 and 1::2."""
+    """Return pairs (first, stride) that cover all rows, as in 0::4, 2::4 and 1::2.
+
+    All rows together take ``n_steps`` steps. The first slice takes at most ``n_steps_before`` or
+    `_FIRST_STEPS`, whichever is more, and each later one as many as all before it.
+    """
     max_first_steps = max(n_steps_before, _FIRST_STEPS)
     n_halvings = max(math.ceil(math.log2(n_steps / max_first_steps)), 0)
     stride = 2**n_halvings

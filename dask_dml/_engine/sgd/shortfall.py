@@ -61,7 +61,10 @@ class ObjectiveCheck(NamedTuple):
 def measure_change(
     objective: TrueObjective, start: Array, end: Array, tol: float
 ) -> ObjectiveCheck:
-    """Like `measure_outcome`, in one pass, for a fit that does not aim for the minimum."""
+    """Check only whether ``end`` is worse than ``start``, which takes one pass.
+
+    This replaces `measure_outcome` for a fit that does not aim for the minimum.
+    """
     start_value, value = objective.evaluate([start, end]).tolist()
     is_worse = _is_worse(value, start_value, tol)
     return ObjectiveCheck(
@@ -72,10 +75,14 @@ def measure_change(
 def measure_outcome(
     objective: TrueObjective, start: Array, end: Array, n_rows: int, tol: float
 ) -> ObjectiveCheck:
-    """Judge the parameters ``end``, in two passes. Differences up to ``tol`` do not count."""
+    """Check whether ``end`` is worse than ``start``, and whether it is short of the minimum.
+
+    It is short if one of a few trial points has a clearly lower objective. Differences up to
+    ``tol`` do not count. This takes two passes.
+    """
     value, gradient = objective.differentiate(end)
-    noise = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
-    required_fall = max(_compute_tolerance(value, tol), noise * abs(value))
+    noise_fraction = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
+    required_fall = max(_compute_tolerance(value, tol), noise_fraction * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
         points = [start, extrapolate(start, end)]
         for direction in (*objective.list_directions(end, gradient), end - start):
@@ -83,15 +90,15 @@ def measure_outcome(
             if np.isfinite(slope) and slope != 0.0:
                 # If a parabola with this slope falls by `required_fall` anywhere, it does so here.
                 points.append(end - 2.0 * required_fall / slope * direction)
-        start_value, further_value, *others = objective.evaluate(points).tolist()
-    has_lower = any(other < value - required_fall for other in others)
-    has_lower |= has_barely_begun(start_value, value, further_value, tol)
+        start_value, further_value, *trial_values = objective.evaluate(points).tolist()
+    can_improve = any(trial < value - required_fall for trial in trial_values)
+    can_improve |= has_barely_begun(start_value, value, further_value, tol)
     is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * abs(start_value)
     return ObjectiveCheck(
         value=value,
         start_value=start_value,
         is_worse_than_start=_is_worse(value, start_value, tol),
-        is_short_of_minimum=has_lower and not is_as_good_as_zero,
+        is_short_of_minimum=can_improve and not is_as_good_as_zero,
     )
 
 
@@ -107,7 +114,10 @@ def _compute_tolerance(value: float, tol: float) -> float:
 
 
 def whiten(gradient: Array, moments: Array) -> Array:
-    """Return Newton's direction, given a matrix that is roughly proportional to the Hessian."""
+    """Return Newton's direction, given a matrix that is roughly proportional to the Hessian.
+
+    If the matrix is not finite, the gradient is returned as it is.
+    """
     scales = np.sqrt(np.diag(moments))
     scales = np.where(scales > 0.0, scales, np.inf)
     correlations = moments / np.outer(scales, scales) + _DAMPING * np.eye(len(scales))
@@ -137,12 +147,12 @@ def falls_without_end(
     """Whether an objective has no lower bound in a direction; see `TrueObjective.evaluate`."""
     with np.errstate(all="ignore"):
         values = evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
-    falls = -np.diff(values[np.isfinite(values)])
-    keeps_falling = np.all(falls > 0.0)
+    decreases = -np.diff(values[np.isfinite(values)])
+    keeps_falling = np.all(decreases > 0.0)
     ends_far_below_zero = values[-1] < -abs(values[0])
     if not (keeps_falling and ends_far_below_zero):
         return False
     if np.isneginf(values[-1]):
         return True
     # An objective that approaches a bound would fall less and less.
-    return bool(falls[-1] > falls[-2] / 2.0)
+    return bool(decreases[-1] > decreases[-2] / 2.0)
