@@ -196,16 +196,20 @@ def map_rows(
         zeros = np.zeros((1, estimator.n_features_in_), rows.dtype)
         with np.errstate(all="ignore"):
             meta = function(block_format.features(zeros))
-    empty = np.asarray(meta)[:0]
-    apply = partial(_apply, function, block_format, empty)
-    mapped = estimator._map_rows(apply, rows.X, empty.dtype, empty.shape[1:])
+    empty_result = np.asarray(meta)[:0]
+    apply = partial(_apply, function, block_format, empty_result)
+    mapped = estimator._map_rows(apply, rows.X, empty_result.dtype, empty_result.shape[1:])
     return as_predictions(mapped, estimator)
 
 
 def _apply(
-    function: Callable[[Any], Any], block_format: BlockFormat, empty: NDArray[np.generic], X: Any
+    function: Callable[[Any], Any],
+    block_format: BlockFormat,
+    empty_result: NDArray[np.generic],
+    X: Any,
 ) -> Any:
-    return function(block_format.features(X)) if X.shape[0] else empty
+    """Call the user's function on a block, unless the block has no rows."""
+    return function(block_format.features(X)) if X.shape[0] else empty_result
 
 
 @dataclass(frozen=True)
@@ -225,6 +229,7 @@ class BlockFormat:
         return make_read_only(X)
 
     def __call__(self, block: Block) -> Block:
+        """Return the block with read-only arrays, and with y as None unless there is a target."""
         y = block.y if self.has_target else None
         without_features = make_read_only(block._replace(X=None, y=y))
         return without_features._replace(X=self.features(block.X))
@@ -248,6 +253,7 @@ def open_samples(
 
 
 def _open_dataset_samples(estimator: Estimator, rows: Rows) -> tuple[Rows, BlockFormat]:
+    """Do the work of `open_samples` for a dataset, whose own target is the default for y."""
     dataset = rows.dataset
     assert dataset is not None
     y = rows.y
@@ -267,15 +273,16 @@ def _shape_unless_flat(sample_shape: tuple[int, ...]) -> tuple[int, ...]:
 def check_sample_shape(estimator: Estimator, block_format: BlockFormat) -> None:
     """Raise a `DataError` if the samples have other dimensions than those of the training data.
 
-    The numbers of features of matrices are compared later, together with their names.
+    Two flat shapes always pass here. Their lengths are compared later, with the feature names.
     """
     check_is_fitted(estimator)
-    fitted = vars(estimator).get("sample_shape_", (estimator.n_features_in_,))
-    if block_format.shape != _shape_unless_flat(fitted):
+    fitted_shape = vars(estimator).get("sample_shape_", (estimator.n_features_in_,))
+    if block_format.shape != _shape_unless_flat(fitted_shape):
         actual = f"samples of shape {block_format.shape}" if block_format.shape else "flat samples"
         raise DataError(
             f"X has {actual}, but {type(estimator).__name__} was fitted on samples of shape "
-            f"{fitted}: use X.reshape{(-1, *fitted)}, where the X of a dataset is dataset.X"
+            f"{fitted_shape}: use X.reshape{(-1, *fitted_shape)}, where the X of a dataset "
+            "is dataset.X"
         )
 
 
@@ -314,6 +321,7 @@ def _normalize_memory(array: NDArray[np.generic]) -> NDArray[np.generic]:
 
 
 def _list_attributes(value: object) -> list[str]:
+    """Name the attributes in which `make_read_only` looks for arrays. Most objects have none."""
     if is_csr(value):
         return ["data", "indices", "indptr"]
     if is_dataclass(value) and not isinstance(value, type):

@@ -424,8 +424,8 @@ class Estimator(FitsNearWorkers, Storable):
     ) -> Any:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
-        See `map_row_blocks` for ``dtype`` and ``width``. Only a `ColumnSum` leaves column chunks
-        apart.
+        See `map_row_blocks` for ``dtype`` and ``width``. If X is chunked by columns, the chunks
+        are joined into whole rows first, unless the function is a `ColumnSum`.
         """
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
@@ -434,11 +434,12 @@ class Estimator(FitsNearWorkers, Storable):
                 f"{rows.dataset.url} may not be brought together: use a linear model"
             )
         row_shape = _as_row_shape(width)
+        # A Dask DataFrame is mapped by partition, if the result fits in a Series or a DataFrame.
         if has_partitions(rows.X) and len(row_shape) < 2:
             n_columns = row_shape[0] if row_shape else 0
             return self._map_partitions(function, rows.X, dtype, n_columns)
 
-        def apply(features: Any) -> Any:
+        def map_blocks(features: Any) -> Any:
             if isinstance(function, ColumnSum) and has_column_chunks(features):
                 return function.map_chunks(features, dtype, row_shape)
             if isinstance(features, da.Array):
@@ -450,19 +451,24 @@ class Estimator(FitsNearWorkers, Storable):
             # The result is federated data too, on which the next step of a pipeline can be fitted.
             placement = self._runtime().place(rows.parties)
             assert isinstance(rows.dataset, JoinedRows)
-            return rows.dataset.with_features(apply(widen_integers(rows.dataset.X)), placement)
-        return self._apply(apply, rows)
+            return rows.dataset.with_features(map_blocks(widen_integers(rows.dataset.X)), placement)
+        return self._apply(map_blocks, rows)
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0
     ) -> Any:
-        """Apply a function to each partition of a Dask DataFrame; see `map_frame`."""
+        """Apply a function to each partition of a Dask DataFrame; see `map_frame`.
+
+        ``width`` is the number of columns of the result, or 0 for one value per row.
+        """
         if not isinstance(self, RowTransformer) and is_of_frame(X):
-            refuse_calibration()
-        columns: Any = None
+            refuse_calibration()  # raises only if CalibratedClassifierCV is the caller
+        output_columns: Any = None
         if width:
-            columns = self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
-        mapped = map_frame(function, X, dtype, columns)
+            output_columns = (
+                self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
+            )
+        mapped = map_frame(function, X, dtype, output_columns)
         self._feature_schema.check_width(len(X.columns))
         return mapped
 
@@ -493,7 +499,10 @@ class Estimator(FitsNearWorkers, Storable):
         return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 
     def _pin_to_parties(self, values: Any, X: object) -> Any:
-        """If X is federated, compute values for its rows at the parties that own those rows."""
+        """Make lazy ``values`` for the rows of X compute at the parties that own those rows.
+
+        Unless X is federated, they are returned as they are.
+        """
         parties = get_parties(X)
         return values if parties is None else self._runtime().place(parties).pin(values)
 
@@ -548,9 +557,9 @@ class WeightedClasses(Estimator):
             )
         factors = self._class_factors(summary)
         if factors is not None:
-            class_weight = summary.class_weight * factors
-            summary = replace(summary, class_weight=class_weight)
-            summary = summary.with_weight(float(class_weight.sum()))
+            weighted_totals = summary.class_weight * factors
+            summary = replace(summary, class_weight=weighted_totals)
+            summary = summary.with_weight(float(weighted_totals.sum()))
         present = classes[summary.class_weight > 0.0].tolist()
         if len(present) < self._min_classes:
             contents = "only one class" if present else "none"
@@ -568,8 +577,9 @@ class WeightedClasses(Estimator):
         if given is None:
             return None
         if isinstance(given, str):  # "balanced"; a class without weight gets the factor 0
-            totals = np.where(summary.class_weight > 0.0, summary.class_weight, np.inf)
-            return np.asarray(summary.class_weight.sum() / (len(classes) * totals))
+            totals = summary.class_weight  # the sum of the sample weights in each class
+            divisors = np.where(totals > 0.0, totals, np.inf)
+            return np.asarray(totals.sum() / (len(classes) * divisors))
         unknown = [label for label in given if label not in classes]
         if unknown:
             raise ValueError(

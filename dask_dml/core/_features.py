@@ -85,12 +85,15 @@ class FeatureSchema:
     def check_dataset(self, dataset: BaseDataset) -> None:
         """Check that a dataset has the same features, in the same order and at the same parties."""
         self.check_width(dataset.n_columns)
-        fitted = dataset.feature_names if self.names is None else self.names
-        for j, (name, actual) in enumerate(zip(fitted, dataset.feature_names, strict=True)):
-            if str(name) != actual:
+        # A model that was fitted without names accepts any.
+        expected_names = dataset.feature_names if self.names is None else self.names
+        for j, (expected, actual) in enumerate(
+            zip(expected_names, dataset.feature_names, strict=True)
+        ):
+            if str(expected) != actual:
                 raise DataError(
-                    f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
-                    f"give {self._estimator_name} the columns of its fit, in order"
+                    f"column {j} of {dataset.url} is {actual!r}, and that of the fit was "
+                    f"{expected!r}: give {self._estimator_name} the columns of its fit, in order"
                 )
         ownership = self._estimator._ownership
         if ownership is not None and isinstance(dataset, OwnedDataset):

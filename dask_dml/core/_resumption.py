@@ -66,7 +66,7 @@ class Resumption:
     def _open_replica(self, source: Source, history: History) -> Replicator | None:
         """If the driver is on a worker, arrange for the fit to survive that worker.
 
-        A fit that could not write a checkpoint has no replica either, and would start afresh.
+        Returns None if the driver is the client, or if the fit cannot be resumed.
         """
         if (driver := current_driver()) is None:
             return None

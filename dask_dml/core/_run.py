@@ -84,7 +84,10 @@ class Run:
         return summary
 
     def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:
-        """Repeat a failed query without the shuffle, so that its error names the stored row."""
+        """Repeat a failed query without the shuffle, so that its error names the stored row.
+
+        Returns that error, or the given one if there was no shuffle or the query now succeeds.
+        """
         if self.open_stored is not None:
             with closing(self.open_stored()) as executor:
                 try:
@@ -176,9 +179,9 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
         if cache is None:
             cache = settings.runtime._create_cache(builder.source)
             resources.callback(cache.close)
-        shuffle = settings.plan_shuffle(builder.source)
-        if shuffle is not None:
-            builder.shuffle(shuffle, cache)
+        shuffle_plan = settings.plan_shuffle(builder.source)
+        if shuffle_plan is not None:
+            builder.shuffle(shuffle_plan, cache)
 
         executor = builder.open_executor(settings.expected_rounds(builder.source), cache)
         is_on_cluster = not isinstance(executor, LocalExecutor)
@@ -228,7 +231,7 @@ class _RunBuilder:
             self._local_copy = load_into_this_process(self.source)
 
     def shuffle(self, plan: ShufflePlan, cache: FitCache) -> None:
-        """Replace the source by its shuffled rows."""
+        """Replace the source by its shuffled rows, but keep a way to open the stored order."""
         self._settings.call.begin("shuffling the rows")
         if self._local_copy is not None:
             self._open_stored = partial(LocalExecutor, self._local_copy)
@@ -259,14 +262,14 @@ class _RunBuilder:
                 keeper=None,
                 history=self._history,
                 scope=self._settings.scope,
-                get_obstacle=lambda _: "",
+                get_obstacle=lambda _: "",  # Nothing prevents another attempt.
             ),
         ):
             executor.run_round(DataSummaryQuery(self._settings.target_kind, sample.feature_names))
 
     def open_executor(self, expected_rounds: int, cache: FitCache | None) -> Executor:
         """Create the executor, and note in the history where it computes."""
-        # From here on, the executor reports the faults.
+        # Copy the faults of this call so far. The executor reports the later ones.
         for fault in self._settings.scope.list_owners_faults():
             self._history.add_fault_if_new(fault.event, fault.round)
         if self._local_copy is None:
@@ -295,8 +298,9 @@ class _RunBuilder:
                 executor, keeper, self._history, settings.scope, get_obstacle=lambda _: obstacle
             )
             self._resources.enter_context(auditing)
-        chunks = self.source.row_chunks
-        settings.call.size = sum(chunks), len(self.source.feature_names), len(chunks)
+        n_rows = sum(self.source.row_chunks)
+        n_blocks = len(self.source.row_chunks)
+        settings.call.size = n_rows, len(self.source.feature_names), n_blocks
         return Run(
             source=self.source,
             executor=executor,

@@ -43,14 +43,16 @@ class LBFGSSolver(Solver[LBFGSState]):
 
     def tell(self, state: LBFGSState, query: Query[Array], answer: Array) -> LBFGSState:
         search = state.search
-        trial = self._complete_evaluation(search, answer[0])
-        if (retry := continue_line_search(search, trial)) is not None:
-            reason = retry.reason
+        evaluation = self._complete_evaluation(search, answer[0])
+        if (continued := continue_line_search(search, evaluation)) is not None:
+            # The trial point is rejected. The search tries another, unless it has a reason to stop.
+            reason = continued.reason
             if reason and _is_within_float32_rounding(search):
                 reason = CONVERGED
-            return replace(state, search=retry, reason=reason)
+            return replace(state, search=continued, reason=reason)
 
-        search = search.accept_pair(trial, search.step * search.direction)
+        # The trial point is accepted, and the next line search starts from it.
+        search = search.accept_pair(evaluation, search.step * search.direction)
         search = search.start_line(_compute_direction(search))
         is_below_tol = search.predicted_decrease <= self.tol * search.size
         n_below_tol = state.n_below_tol + 1 if is_below_tol else 0
@@ -65,7 +67,10 @@ class LBFGSSolver(Solver[LBFGSState]):
         )
 
     def _complete_evaluation(self, search: WolfeState, sums: Array) -> Evaluation:
-        """Return the objective at the trial point, or inf, which rejects it, after an overflow."""
+        """Return the objective and its gradient at the trial point, given the sums of the blocks.
+
+        After an overflow, the objective is inf, which makes the line search reject the point.
+        """
         value, gradient = self.objective.complete(search.trial, sums)
         numbers = np.append(gradient, value)
         if not search.is_evaluated:
@@ -76,13 +81,15 @@ class LBFGSSolver(Solver[LBFGSState]):
 
 
 def _compute_direction(search: WolfeState) -> Array:
+    """Return the L-BFGS direction, with a multiple of the identity as the initial Hessian."""
+
     def apply_initial(alpha: Array, vector: Array) -> Array:
         """Limit the first step to length 1, and scale later ones by the last step's curvature."""
         if not len(search.steps):
             return vector / max(float(np.linalg.norm(vector)), 1.0)
         step = search.steps[-1]
-        change = search.changes[-1]
-        return vector * float(step @ change) / float(change @ change)
+        gradient_change = search.changes[-1]
+        return vector * float(step @ gradient_change) / float(gradient_change @ gradient_change)
 
     return search.compute_direction(apply_initial)
 

@@ -174,7 +174,7 @@ class Minimizer(RunParameters, Estimator):
         """
         self._check_arguments()
         start = np.array(self.start, np.float64)
-        rows, form = open_samples(self, X, y, sample_weight)
+        rows, block_format = open_samples(self, X, y, sample_weight)
         has_stored_weights = getattr(rows.dataset, "sample_weight", None) is not None
         if sample_weight is not None or has_stored_weights:
             self._check_loss_takes_weights()
@@ -188,39 +188,41 @@ class Minimizer(RunParameters, Estimator):
                 loss=self.loss,
                 penalty=self.penalty,
                 shape=start.shape,
-                form=form,
+                form=block_format,
                 n_rows=summary.total.n_rows,
                 total_weight=summary.total.weight,
             )
-            theta = start.ravel()
-            block = _choose_inspected_block(run)
-            check_penalty(objective, theta, self.check_loss)
-            run.run_query(CheckLoss(objective, theta, block, self.check_loss))
+            flat_start = start.ravel()
+            inspected_block = _choose_inspected_block(run)
+            check_penalty(objective, flat_start, self.check_loss)
+            run.run_query(CheckLoss(objective, flat_start, inspected_block, self.check_loss))
 
             tol = self._tol
             if self.learning_rate is None and _is_badly_scaled(summary.total):
-                scales = run.run_query(GradientScales(objective, theta, block))
+                scales = run.run_query(GradientScales(objective, flat_start, inspected_block))
                 objective = replace(objective, scales=scales)
-                theta = theta / scales
+                flat_start = flat_start / scales
                 tol *= _BADLY_SCALED_TOL
             if self.solver == "lbfgs":
-                result = self._run_lbfgs(run, summary, objective, start=theta, tol=tol)
+                minimum = self._run_lbfgs(run, summary, objective, start=flat_start, tol=tol)
             else:
-                result = self._run_sgd(run, summary, objective, start=theta, seed=seed)
+                minimum = self._run_sgd(run, summary, objective, start=flat_start, seed=seed)
 
             may_be_unbounded = (
-                bool(result.warning) or result.n_iter == 0 or result.value < _SUSPICIOUS_LOSS
+                bool(minimum.warning) or minimum.n_iter == 0 or minimum.value < _SUSPICIOUS_LOSS
             )
             if may_be_unbounded:
                 _check_lower_bound(
-                    WholeObjective(run.run_query, objective, block), theta, result.theta
+                    WholeObjective(run.run_query, objective, inspected_block),
+                    flat_start,
+                    minimum.theta,
                 )
-        self.theta_ = (result.theta * objective.scales).reshape(start.shape)
-        self.loss_ = result.value
-        self.n_iter_ = result.n_iter
-        self.n_passes_ = result.passes
-        if result.warning:
-            warnings.warn(result.warning, ConvergenceWarning, stacklevel=3)
+        self.theta_ = (minimum.theta * objective.scales).reshape(start.shape)
+        self.loss_ = minimum.value
+        self.n_iter_ = minimum.n_iter
+        self.n_passes_ = minimum.passes
+        if minimum.warning:
+            warnings.warn(minimum.warning, ConvergenceWarning, stacklevel=3)
         return self
 
     @property
@@ -266,11 +268,12 @@ class Minimizer(RunParameters, Estimator):
             eta=eta,
             min_eta=_FINAL_FRACTION * eta,
         )
-        query = MiniBatchSteps(schedule=schedule, state=start[None, None], objective=objective)
+        parameters = start[None, None]  # the layout of `LocalSteps.state`, for one output
+        query = MiniBatchSteps(schedule=schedule, state=parameters, objective=objective)
 
         why = explain_schedule(run, schedule)
         spec = run.describe("stochastic gradient descent", "custom", why)
-        diverged = FitError(
+        divergence_error = FitError(
             f"Minimizer's loss became NaN or enormous during SGD with learning_rate={eta:.3g}: "
             "pass a smaller one, standardize the features, look for rows that give log(0), and "
             "make sure that the loss has a lower bound"
@@ -278,7 +281,7 @@ class Minimizer(RunParameters, Estimator):
         try:
             state = run.descend(LocalSGD(query=query, progress=progress), spec, summary)
         except NotFiniteError:
-            raise diverged from None
+            raise divergence_error from None
 
         theta = state.parameters.ravel()
         outcome = measure_outcome(
@@ -288,8 +291,9 @@ class Minimizer(RunParameters, Estimator):
             n_rows=schedule.n_rows,
             tol=0.0,
         )
-        if not outcome.value < _DIVERGENCE_FACTOR * max(abs(outcome.start_value), 1.0):
-            raise diverged
+        max_loss = _DIVERGENCE_FACTOR * max(abs(outcome.start_value), 1.0)
+        if not outcome.value < max_loss:  # NaN fails this test too.
+            raise divergence_error
         return _Minimum(
             theta=theta,
             value=outcome.value,
@@ -301,6 +305,10 @@ class Minimizer(RunParameters, Estimator):
     def _choose_eta(
         self, run: Run, objective: CustomObjective, start: Array, batch_size: int
     ) -> float:
+        """Return the default learning rate: half of 1 / curvature at the start, up to a limit.
+
+        The curvature is measured over a short step, or over a long one if a kink may inflate it.
+        """
         block = _choose_inspected_block(run)
         over_short = run.run_query(Curvature(objective, start, block, batch_size, step=_SHORT_STEP))
         over_long = run.run_query(Curvature(objective, start, block, batch_size, step=_LONG_STEP))

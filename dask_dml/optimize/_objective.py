@@ -59,6 +59,7 @@ class CustomObjective:
         weight = block.sample_weight
         if weight is not None:
             weight = aligned_weight(weight if rows is None else weight[rows])
+            # The wrapper keeps the function's name, for error messages.
             loss = update_wrapper(partial(loss, sample_weight=make_read_only(weight)), loss)
         return self._call("loss", loss, theta, X, y)
 
@@ -77,25 +78,32 @@ class CustomObjective:
         return value / expected_weight, gradient / expected_weight + penalty_gradient
 
     def complete(self, theta: Array, sums: Array) -> tuple[float, Array]:
-        """Return the objective and its gradient, given the total of `Evaluate` at one point."""
+        """Return the objective and its gradient, given the total of `Evaluate` at one point.
+
+        ``sums`` holds the gradient of the loss, followed by the loss itself.
+        """
         penalty, penalty_gradient = self.compute_penalty(theta)
         means = sums / self.total_weight
         return float(means[-1]) + penalty, means[:-1] + penalty_gradient
 
     def _call(
-        self, name: str, function: Callable[..., Any], theta: Array, *rows: object
+        self, name: str, function: Callable[..., Any], theta: Array, *data: object
     ) -> tuple[float, Array]:
-        """Call the user's loss or penalty, as `name` says, and validate what it returns."""
+        """Call the user's loss or penalty, as `name` says, and validate what it returns.
+
+        ``data`` is X and y for the loss, and empty for the penalty. ``theta`` and the returned
+        gradient are flat and rescaled, as the solvers need them.
+        """
         # A trial step may overflow. The solvers notice that, and take a shorter one.
         with np.errstate(all="ignore"):
-            result = call_guarded(function, (theta * self.scales).reshape(self.shape), *rows)
+            result = call_guarded(function, (theta * self.scales).reshape(self.shape), *data)
         if not (isinstance(result, tuple | list) and len(result) == 2):
             type_name = type(result).__name__
             raise _invalid(f"returned {type_name}: return the pair ({name}, gradient)", name)
         value = np.asarray(result[0], np.float64)
         gradient = np.asarray(result[1], np.float64)
         if value.size != 1:
-            remedy = "its sum over the rows" if rows else "one number"
+            remedy = "its sum over the rows" if data else "one number"
             raise _invalid(f"returned a {name} of shape {value.shape}: return {remedy}", name)
         is_scalar = gradient.size == 1 and theta.size == 1
         if gradient.shape != self.shape and not is_scalar:
@@ -107,8 +115,8 @@ class CustomObjective:
         return value.item(), gradient.ravel() * self.scales
 
 
-def _invalid(problem: str, function: str = "loss") -> IncompatibleError:
-    return IncompatibleError(f"Minimizer's {function} function {problem}")
+def _invalid(problem: str, function_name: str = "loss") -> IncompatibleError:
+    return IncompatibleError(f"Minimizer's {function_name} function {problem}")
 
 
 @dataclass(frozen=True, eq=False)
@@ -180,7 +188,12 @@ class MiniBatchSteps(LocalSteps):
                 value, gradient = self.objective.estimate(theta, block, batch)
                 theta = theta - eta * gradient
                 mean_loss += value * len(batch) / len(rows)
-            return StepSums(n_rows, n_rows * theta[None, None], np.array([n_rows * mean_loss]))
+            # The results are weighted by the block's size, for the average over all blocks.
+            return StepSums(
+                n_rows=n_rows,
+                state=n_rows * theta[None, None],
+                losses=np.array([n_rows * mean_loss]),
+            )
 
 
 @dataclass(frozen=True, eq=False)
@@ -195,6 +208,7 @@ class Inspect(Query[Any]):
         return [self.block]
 
     def __call__(self, block: Block) -> Any:
+        """Call `examine` on a fixed random sample of the rows, avoiding those of weight 0."""
         rng = np.random.default_rng(0)
         rows = np.arange(len(block.y))
         if block.sample_weight is not None and block.sample_weight.any():
@@ -246,6 +260,7 @@ class Curvature(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> float:
+        """Run the power iteration, with differences of gradients as products with the Hessian."""
         rows = rows[: self.batch_size]
         direction = rng.normal(size=len(self.theta))
         _, gradient = self.objective.estimate(self.theta, block, rows)
@@ -278,6 +293,7 @@ class CheckLoss(Inspect):
             raise
 
     def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> int:
+        """Run the checks. The number of rows is returned only because a query needs a result."""
         if block.sample_weight is not None:
             # Equal weights, or zeros, would hide a mistake in their use.
             block = block._replace(sample_weight=rng.uniform(0.5, 2.0, len(block.y)))
@@ -297,6 +313,7 @@ class CheckLoss(Inspect):
         return np.append(value, gradient)
 
     def _check_sum(self, theta: Array, block: Block, rows: NDArray[np.intp]) -> None:
+        """Raise an error unless the losses and gradients of groups of rows add up to the whole."""
         n_groups = min(max(len(rows) // MIN_GROUP_ROWS, 1), _CHECKED_GROUPS)
         groups = np.array_split(rows, n_groups)
         whole = self._sum_as_vector(theta, block, rows)
@@ -310,6 +327,7 @@ class CheckLoss(Inspect):
             )
 
     def _check_weights(self, block: Block, rows: NDArray[np.intp]) -> None:
+        """Raise an error unless doubling the weights doubles the loss and its gradient."""
         if block.sample_weight is None:
             return
         doubled = block._replace(sample_weight=2.0 * block.sample_weight)
@@ -326,7 +344,7 @@ def check_penalty(objective: CustomObjective, theta: Array, is_smooth: bool) -> 
     """Raise an `IncompatibleError` if the penalty function is faulty; see `CheckLoss`."""
     if objective.penalty is None:
         return
-    penalty = replace(objective, total_weight=1.0).compute_penalty
+    penalty = replace(objective, total_weight=1.0).compute_penalty  # as the user returns it
     value, gradient = penalty(theta)
     if not np.isfinite(np.append(value, gradient)).all():
         raise _invalid("or its gradient is NaN or infinite at start: choose another", "penalty")
@@ -342,6 +360,7 @@ def _adds_up(parts: Sequence[Array], whole: Array) -> bool:
 
 
 def _move_away(theta: Array, distance: float, rng: np.random.Generator) -> Array:
+    """Return a random point near theta. ``distance`` is both a relative and an absolute shift."""
     return theta * (1.0 + distance) + distance * rng.random(len(theta))
 
 
@@ -371,7 +390,7 @@ def _check_gradient(
                 allowed = _GRADIENT_RTOL * abs(gradient[j]) + rounding_error + curvature_error
                 if abs(estimates[-1] - gradient[j]) <= allowed:
                     break
-            else:
+            else:  # No step size has confirmed the derivative.
                 raise _invalid(
                     f"returned the derivative {gradient[j]:.6g} for entry {j} of theta, but finite "
                     f"differences of its {name} give {estimates[0]:.6g}: correct the gradient, or "
