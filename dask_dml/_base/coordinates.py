@@ -38,19 +38,24 @@ def check_coordinates(model: object, X: object, argument: str = "X") -> None:
     """
     coordinates = read_coordinates(X, argument)
     for receiver in _iter_receivers(model):
-        fitted = receiver._coordinates if hasattr(type(receiver), "_coordinates") else None
-        if coordinates is None and fitted is None:
+        fitted_coordinates = (
+            receiver._coordinates if hasattr(type(receiver), "_coordinates") else None
+        )
+        if coordinates is None and fitted_coordinates is None:
             continue
         compare_labels(
             coordinates or _get_names(X),
-            fitted or getattr(receiver, "feature_names_in_", None),
+            fitted_coordinates or getattr(receiver, "feature_names_in_", None),
             argument=argument,
             reference=f"the training data of {type(receiver).__name__}",
         )
 
 
 def _get_names(X: object) -> list[str] | None:
-    """Return the column names of a frame or a dataset, unless they merely count the columns."""
+    """Return the column names of a frame or a dataset, as text.
+
+    The result is None if X has no names, if they merely number the columns, or if they are tuples.
+    """
     if isinstance(X, str | PathLike) and not are_table_files(X):
         X = open_rows(X).X
     names = list(getattr(X, "columns", getattr(X, "feature_names", ())))
@@ -62,7 +67,10 @@ def _get_names(X: object) -> list[str] | None:
 
 
 def _iter_receivers(model: BaseEstimator) -> Iterator[BaseEstimator]:
-    """Yield the model, and the estimators within it that get its input unchanged."""
+    """Yield the model, and the estimators within it that get its input unchanged.
+
+    A pipeline is not yielded itself: its first step takes its place.
+    """
     if isinstance(model, Pipeline):
         inner = next(iter(flatten_pipeline(model)), None)
     else:

@@ -42,8 +42,10 @@ def takes_lazy_data(value: Any) -> bool:
         return True
     if not hasattr(value, "get_params"):
         return False
-    modules = {name for kind in type(value).__mro__ for name in kind.__module__.split(".")}
-    if modules.isdisjoint({"dask", "dask_dml", "dask_ml"}):
+    module_name_parts = {
+        name for base in type(value).__mro__ for name in base.__module__.split(".")
+    }
+    if module_name_parts.isdisjoint({"dask", "dask_dml", "dask_ml"}):
         return False
     # Wrappers and searches convert the data for their inner estimators themselves.
     converts = isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer)
@@ -57,19 +59,20 @@ def to_memory(*given: Any) -> list[Any]:
     """
     opened = [_open(values) for values in given]
     lazy_indices = [index for index, values in enumerate(opened) if is_dask_collection(values)]
-    tasks = [_list_tasks(opened[index]) for index in lazy_indices]
+    task_lists = [_list_tasks(opened[index]) for index in lazy_indices]
+    # Masked arrays are filled here. The lazy values are replaced below.
     results = [widen_and_fill(values) for values in given]
-    if not tasks:
+    if not task_lists:
         return results
-    for index, parts in zip(lazy_indices, compute_tasks(tasks, is_local=False), strict=True):
+    for index, blocks in zip(lazy_indices, compute_tasks(task_lists, is_local=False), strict=True):
         if is_dask_frame(opened[index]):
             from dask.dataframe.dispatch import concat
 
-            results[index] = concat(parts)  # unlike pandas.concat, this merges the categories
+            results[index] = concat(blocks)  # unlike pandas.concat, this merges the categories
         else:
             rows = open_rows(given[index])
             names = None if rows.dataset is None else rows.names
-            results[index] = as_standard(_join(parts, axis=0), names)
+            results[index] = as_standard(_join(blocks, axis=0), names)
     return results
 
 
@@ -94,21 +97,28 @@ def as_standard(X: Any, names: Any = None) -> Any:
 def route_weights(
     estimator: BaseEstimator, weights: object, params: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Add a dataset's sample weights to the fit parameters, unless they already include weights."""
-    name = "sample_weight"
-    if weights is None or any(key.endswith(name) for key in params):
+    """Add a dataset's sample weights to the fit parameters, unless they already include weights.
+
+    Without metadata routing, they go to the last step of a pipeline. If that step takes no weights,
+    they are left out.
+    """
+    keyword = "sample_weight"
+    if weights is None or any(key.endswith(keyword) for key in params):
         return dict(params)
     if get_config()["enable_metadata_routing"]:
-        return {**params, name: weights}
+        return {**params, keyword: weights}
     prefix = ""
-    last = estimator
-    while isinstance(last, Pipeline):
-        step_name, last = last.steps[-1]
+    last_step = estimator
+    while isinstance(last_step, Pipeline):
+        step_name, last_step = last_step.steps[-1]
         prefix += f"{step_name}__"
-    if has_fit_parameter(last, name):
-        return {**params, prefix + name: weights}
-    if not takes_lazy_data(last):
-        message = f"{type(last).__name__}.fit takes no {name}, so it ignores the dataset's weights"
+    if has_fit_parameter(last_step, keyword):
+        return {**params, prefix + keyword: weights}
+    if not takes_lazy_data(last_step):
+        message = (
+            f"{type(last_step).__name__}.fit takes no {keyword}, so it ignores the "
+            "dataset's weights"
+        )
         warnings.warn(message, UserWarning, stacklevel=2)
     return dict(params)
 
@@ -118,18 +128,19 @@ def _open(values: Any) -> Any:
     if is_dask_frame(values):
         return freeze_frames(values)[0]
     if isinstance(values, BaseDataset | TransformedRows):
-        return open_rows(values).collections("an estimator or scorer of another package").X
+        requester = "an estimator or scorer of another package"  # for error messages
+        return open_rows(values).collections(requester).X
     return unwrap_if_array(values, "X")
 
 
 def _join(parts: Any, axis: int) -> Any:
     """Concatenate the blocks of an array, given as nested lists with one level per axis."""
-    if not isinstance(parts, list):
+    if not isinstance(parts, list):  # a single block
         return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
-    blocks = [_join(part, axis + 1) for part in parts]
-    if any(map(scipy.sparse.issparse, blocks)):
+    joined_parts = [_join(part, axis + 1) for part in parts]
+    if any(map(scipy.sparse.issparse, joined_parts)):
         stack = scipy.sparse.vstack if axis == 0 else scipy.sparse.hstack
-        return stack(blocks, format="csr")
-    if axis > 0 and len(blocks) == 1:
-        return blocks[0]  # Joining the rows will copy it anyway.
-    return np.concatenate(blocks, axis=axis)
+        return stack(joined_parts, format="csr")
+    if axis > 0 and len(joined_parts) == 1:
+        return joined_parts[0]  # Joining the rows will copy it anyway.
+    return np.concatenate(joined_parts, axis=axis)

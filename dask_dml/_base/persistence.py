@@ -158,11 +158,12 @@ def check_savable(estimator: BaseEstimator) -> None:
             state["transformers"] = [transformer for _, transformer, _ in state["transformers"]]
         return state
 
-    saved: object = estimator
+    to_encode: object = estimator
     if isinstance(estimator, Storable) and _is_custom(type(estimator)):
-        saved = estimator._plain_params()
+        to_encode = estimator._plain_params()
     try:
-        encode(saved, get_state)
+        # This is a dry run. Its error begins with the name of the offending attribute.
+        encode(to_encode, get_state)
     except TypeError as error:
         raise IncompatibleError(f"{type(estimator).__name__}.{error}") from None
 
@@ -173,13 +174,14 @@ def _is_model(value: object) -> bool:
 
 
 def _check_wrapper(wrapper: BaseEstimator) -> None:
-    """Raise IncompatibleError for an argument of a wrapper that cannot be saved, naming it."""
+    """Raise IncompatibleError if an argument of a wrapper cannot be saved."""
     name = type(wrapper).__name__
     if get_wrapped(wrapper)[0] is None:
         raise IncompatibleError(
             f"{name}({WRAPPERS[name].parameter}=None) cannot be saved without pickle: pass a "
             "model of dask_dml"
         )
+    # Only a TransformedTargetRegressor has these arguments.
     for argument in ("func", "inverse_func", "transformer"):
         value = vars(wrapper).get(argument)
         try:
@@ -217,7 +219,10 @@ def _encode_model(model: BaseEstimator) -> Encoded:
 
 
 def _describe(model: BaseEstimator) -> dict[str, Any]:
-    """Return a dict of all that is saved: the class name, attributes and library versions."""
+    """Return a dict of all that is saved: the class name, attributes and library versions.
+
+    The state of a `Storable` is merged into the dict. Any other is nested under the key "state".
+    """
     if not _is_model(model):
         raise _cannot_save(model)
     check_can_predict(model)
@@ -255,13 +260,14 @@ def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
 
 
 def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
+    """Return the attributes to save, or raise IncompatibleError if the class is unsupported."""
     if is_wrapper(estimator):
         _check_wrapper(estimator)
     if saved_wrappers.is_wrapper_or_part(estimator):
         return saved_wrappers.get_wrapper_state(estimator)
     cls = type(estimator)
     try:
-        loaded_class = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
+        class_on_load = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
     except LookupError:
         raise _cannot_save(estimator) from None
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
@@ -271,12 +277,13 @@ def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
         return estimator._state()
     # A scikit-learn transformer nested in one of ours can be saved if we have a subclass with the
     # same name. It will be loaded as that subclass.
-    if issubclass(loaded_class, type(estimator)) and not issubclass(loaded_class, Storable):
+    if issubclass(class_on_load, type(estimator)) and not issubclass(class_on_load, Storable):
         return dict(vars(estimator))
     raise _cannot_save(estimator)
 
 
 def _cannot_save(model: BaseEstimator) -> IncompatibleError:
+    """Return the error for an unsupported model, which suggests our class of that name, if any."""
     name = type(model).__name__
     library = type(model).__module__.partition(".")[0]
     modules = (f"dask_dml.{package}" for package in _PACKAGES)
@@ -337,32 +344,33 @@ def load_model(
     >>> loaded.predict([[0.0], [3.0]]).tolist()
     [0, 1]
     """
-    loaded = _read_stores(store, storage_options)
-    unused = set(functions)
+    named_contents = _read_stores(store, storage_options)
+    unused_functions = set(functions)
 
     def get_function(**fields: str) -> Callable[..., Any]:
-        unused.discard(fields["parameter"])
+        """Return the caller's function for a parameter, or a stand-in that raises if called."""
+        unused_functions.discard(fields["parameter"])
         return functions.get(fields["parameter"], SavedFunction(**fields))
 
-    def get_class(name: str) -> Callable[..., Any]:
+    def get_constructor(name: str) -> Callable[..., Any]:
         return get_function if name == SavedFunction.__name__ else _get_class(name)
 
     try:
         if isinstance(store, list | tuple):
-            model = _from_description(join_slices(loaded, _get_class))
+            model = _from_description(join_slices(named_contents, _get_class))
         else:
-            _, encoded = loaded[0]
-            model = _decode_model(encoded, get_class)
+            _, encoded = named_contents[0]
+            model = _decode_model(encoded, get_constructor)
     except DaskDMLError:
         raise
     except MALFORMED_CONTENT_ERRORS as error:
         raise StoreFormatError(
             f"{without_secrets(store)} does not hold a model that this version reads: {error!r}"
         ) from error
-    if unused:
+    if unused_functions:
         raise IncompatibleError(
-            f"load_model({min(unused)}=...): no parameter of that name was a function when this "
-            f"{type(model).__name__} was saved; leave the argument out"
+            f"load_model({min(unused_functions)}=...): no parameter of that name was a function "
+            f"when this {type(model).__name__} was saved; leave the argument out"
         )
     return model
 
@@ -387,33 +395,37 @@ def _read_stores(
     return loaded
 
 
-def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> BaseEstimator:
+def _decode_model(encoded: Encoded, get_class: Callable[[str], Any]) -> BaseEstimator:
     """Rebuild an estimator or pipeline from the output of `_encode_model`."""
-    if (kind := model.data.get("kind")) in (WHOLE, SLICE):
-        return _from_description(decode(model, get_class))
+    if (kind := encoded.data.get("kind")) in (WHOLE, SLICE):
+        return _from_description(decode(encoded, get_class))
     if kind != PIPELINE:
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
     steps = []
-    for number, step in enumerate(model.data["steps"]):
+    for number, step in enumerate(encoded.data["steps"]):
         prefix = f"{number}/"
-        data = step["attributes"]
-        arrays = {
+        step_data = step["attributes"]
+        step_arrays = {
             name.removeprefix(prefix): array
-            for name, array in model.arrays.items()
+            for name, array in encoded.arrays.items()
             if name.startswith(prefix)
         }
-        estimator = _decode_model(Encoded(data, arrays), get_class) if data else "passthrough"
+        estimator = (
+            _decode_model(Encoded(step_data, step_arrays), get_class)
+            if step_data
+            else "passthrough"
+        )
         steps.append((step["name"], estimator))
     return Pipeline(steps)
 
 
-def _from_description(model: dict[str, Any]) -> BaseEstimator:
+def _from_description(description: dict[str, Any]) -> BaseEstimator:
     """Rebuild an estimator from the output of `_describe`."""
-    name = model["estimator"]
-    if name in WRAPPERS and not model.get("is_custom"):
-        return saved_wrappers.build_wrapper(name, **model["state"])
-    cls = _get_custom_class(name) if model.get("is_custom") else _get_estimator_class(name)
-    state = model if issubclass(cls, Storable) else model["state"]
+    name = description["estimator"]
+    if name in WRAPPERS and not description.get("is_custom"):
+        return saved_wrappers.build_wrapper(name, **description["state"])
+    cls = _get_custom_class(name) if description.get("is_custom") else _get_estimator_class(name)
+    state = description if issubclass(cls, Storable) else description["state"]
     return _build_estimator(cls, **state)
 
 
@@ -429,11 +441,12 @@ def _build_nested(
 
 
 def _build_estimator(cls: type[BaseEstimator], /, **state: Any) -> BaseEstimator:
+    """Create an estimator from its saved state. Only a `Storable` has its constructor called."""
     if issubclass(cls, Storable):
         # If the model was saved per party, "parameters" is None except for the party that holds
         # the target.
         estimator = cls(**(state["parameters"] or {}))
-        if "n_features" in state:
+        if "n_features" in state:  # An unfitted estimator has only parameters.
             estimator._restore(state)
         return estimator
     estimator = object.__new__(cls)
@@ -450,7 +463,10 @@ def _build_estimator(cls: type[BaseEstimator], /, **state: Any) -> BaseEstimator
 
 
 def _get_class(name: str) -> Callable[..., Any]:
-    """Return a constructor for the class ``name``, which raises LookupError if not allowed."""
+    """Return a function that builds an instance of the class ``name`` from its saved fields.
+
+    An unknown name is taken for an estimator. If there is none, the returned function raises.
+    """
     if name == "ufunc":
         return saved_wrappers.get_logarithm
     if name == "Index":
@@ -466,7 +482,7 @@ def _build_index(data: list[object], dtype: str) -> object:
     import pandas as pd
 
     parsed = pd.api.types.pandas_dtype(dtype)
-    # No real index has such a dtype, which could be of any width.
+    # No real index has a fixed-width dtype, with which a forged file could exhaust the memory.
     is_fixed_width = dtype != "str" and isinstance(parsed, np.dtype) and parsed.kind in "SUV"
     require(not is_fixed_width, "dtype")
     return pd.Index(data, dtype=dtype)
@@ -477,7 +493,7 @@ def _get_estimator_class(name: str) -> type[BaseEstimator]:
     if name in _PARTS:
         part: type[BaseEstimator] = getattr(import_module(_PARTS[name]), name)
         return part
-    # The private models have the same names as the linear ones, so they are saved with a prefix.
+    # The models in `privacy` are named like the linear ones, so they are saved with a prefix.
     packages = ["privacy"] if name.startswith("privacy.") else _PACKAGES
     name = name.removeprefix("privacy.")
     for package in packages:
@@ -507,10 +523,11 @@ def _get_custom_class(name: str) -> type[BaseEstimator]:
     for cls in classes:  # The list grows as we iterate.
         classes += cls.__subclasses__()
     by_module = {cls.__module__: cls for cls in classes if cls.__name__ == name and _is_custom(cls)}
-    # Rerunning a notebook's cell or unpickling defines a class again. Its module has the right one.
-    for module, latest in by_module.items():
-        current = getattr(sys.modules.get(module), name, None)
-        by_module[module] = current if current in classes else latest
+    # Rerunning a notebook's cell or unpickling defines a class again. Of such duplicates, we prefer
+    # the one that the module now has under that name.
+    for module, last_found in by_module.items():
+        in_module = getattr(sys.modules.get(module), name, None)
+        by_module[module] = in_module if in_module in classes else last_found
     if len(by_module) != 1:
         defined = f"classes of that name in {sorted(by_module)}" if by_module else "no such class"
         raise IncompatibleError(
@@ -640,7 +657,10 @@ class Storable(BaseEstimator):
         return parameters
 
     def _unlisted_attributes(self) -> dict[str, Any]:
-        """Return the fitted attributes that only this kind of model has, if they can be saved."""
+        """Return the fitted attributes that only this kind of model has.
+
+        Raises IncompatibleError if one of them cannot be saved.
+        """
         attributes = {
             name: value
             for name, value in vars(self).items()
@@ -678,18 +698,21 @@ class Storable(BaseEstimator):
 
     def _check_shapes(self) -> None:
         """Raise ValueError unless the restored attributes agree with `_shapes` and each other."""
-        lengths = {"p": self.n_features_in_}
+        # "p" counts the features. `_check_shape` adds other letters, such as "k" for the outputs.
+        axis_lengths = {"p": self.n_features_in_}
         attributes = vars(self)
-        names = attributes.get("feature_names_in_")
+        feature_names = attributes.get("feature_names_in_")
         min_features = 1 if self._slice_owner is None else 0  # a party may hold only the target
-        require(lengths["p"] >= min_features, "n_features")
-        require(names is None or names.shape == (lengths["p"],), "feature_names")
+        require(axis_lengths["p"] >= min_features, "n_features")
+        require(
+            feature_names is None or feature_names.shape == (axis_lengths["p"],), "feature_names"
+        )
         for name in self._shapes.keys() & self._fitted:
             if self._slice_owner is not None and f"{name}_" not in attributes:
-                continue
-            _check_shape(name, np.asarray(attributes[f"{name}_"]), self._shapes[name], lengths)
+                continue  # It is in the slice of another party.
+            _check_shape(name, np.asarray(attributes[f"{name}_"]), self._shapes[name], axis_lengths)
         if (classes := attributes.get("classes_")) is not None:
-            n_outputs = lengths.get("k", classes.size)
+            n_outputs = axis_lengths.get("k", classes.size)
             is_binary = n_outputs == 1 and classes.size == 2
             has_output_per_class = n_outputs > 0 and n_outputs == classes.size
             require(classes.ndim == 1 and (is_binary or has_output_per_class), "classes")
@@ -719,7 +742,8 @@ class Storable(BaseEstimator):
 def _describe_classes(classes: NDArray[np.generic] | None) -> dict[str, object] | None:
     if classes is None:
         return None
-    dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
+    has_variable_width = classes.dtype.kind in "OT"  # objects, or NumPy's StringDType
+    dtype = "object" if has_variable_width else classes.dtype.str
     return {"dtype": dtype, "values": _as_plain(classes.tolist())}
 
 
@@ -732,18 +756,18 @@ def _restore_numbers(name: str, value: object) -> object:
 
 
 def _check_shape(
-    name: str, array: NDArray[np.generic], shapes: Sequence[str], lengths: dict[str, int]
+    name: str, array: NDArray[np.generic], patterns: Sequence[str], axis_lengths: dict[str, int]
 ) -> None:
-    """Raise ValueError unless an array holds floats and has one of ``shapes``, such as "kp".
+    """Raise ValueError unless an array holds floats and matches one of ``patterns``, such as "kp".
 
-    ``lengths`` has the value of each letter. The first array that uses a letter adds it.
+    Each letter is an axis. If ``axis_lengths`` lacks a letter, its length in this array is added.
     """
-    letters = next((shape for shape in shapes if len(shape) == array.ndim), "")
+    letters = next((pattern for pattern in patterns if len(pattern) == array.ndim), "")
     for letter, length in zip(letters, array.shape, strict=False):
-        lengths.setdefault(letter, length)
-    expected = tuple(lengths[letter] for letter in letters)
+        axis_lengths.setdefault(letter, length)
+    expected = tuple(axis_lengths[letter] for letter in letters)
     if array.dtype.kind != "f" or array.shape != expected:
-        raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {lengths}")
+        raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {axis_lengths}")
 
 
 def _is_fitted_name(name: str) -> bool:

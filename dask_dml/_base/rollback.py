@@ -56,8 +56,8 @@ def make_attempt_opener(estimator: object) -> Callable[[], AbstractContextManage
 
 def get_rollback(estimator: object) -> Rollback | None:
     """Return the rollback of the call that is fitting an estimator, if there is one."""
-    reference = _current.get()
-    rollback = None if reference is None else reference()
+    weak_reference = _current.get()
+    rollback = None if weak_reference is None else weak_reference()
     if rollback is None or rollback.estimator is not estimator:
         return None
     return rollback
@@ -78,8 +78,10 @@ class Rollback:
     def open_attempt(self) -> Iterator[None]:
         """Reset the estimator if an audit fails, and swallow its error unless that is fatal."""
         attributes = vars(self.estimator)
-        before = dict(attributes)
-        rewinds = [_save_generator(generator) for generator in _iter_generators(before.values())]
+        attributes_before = dict(attributes)
+        rewinds = [
+            _save_generator(generator) for generator in _iter_generators(attributes_before.values())
+        ]
         self._n_runs = 0
         token = _current.set(ref(self))
         try:
@@ -87,7 +89,7 @@ class Rollback:
                 yield
         except AuditError as error:
             attributes.clear()
-            attributes.update(before)
+            attributes.update(attributes_before)
             if error.is_fatal:
                 raise
             for rewind in rewinds:
@@ -124,20 +126,20 @@ class Rollback:
 
         ``get_obstacle`` returns the reason why there can be no next attempt, or "".
         """
-        number = self._n_runs
+        run_number = self._n_runs
         self._n_runs += 1
         if keeper is not None:
-            keeper.return_to(self._records.get(number), self.faulty)
+            keeper.return_to(self._records.get(run_number), self.faulty)
         try:
             with _audit_at_exit(executor, history):
                 yield
         except AuditError as error:
             if obstacle := get_obstacle(error):
                 error.make_fatal(obstacle)
-            record = None if keeper is None else keeper.roll_back(error.doubted)
-            self._records = {number: record}
+            verified_record = None if keeper is None else keeper.roll_back(error.doubted)
+            self._records = {run_number: verified_record}
             self.faulty = self.faulty.union(error.faulty)
-            events = _describe_faults(error, record)
+            events = _describe_faults(error, verified_record)
             for event in events:
                 executor.publish(event)
             scope.record_round(events, error.round)
@@ -172,7 +174,7 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
         raise
     except Exception as error:
         if isinstance(error, FitError) and error.worker:
-            raise
+            raise  # It already names the worker that has failed.
         # The error may blame the data or the settings for what a faulty worker has done.
         with suppress(ClusterError, OSError):
             executor.finish_audits()
@@ -182,8 +184,13 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
 
 
 def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEvent, ...]:
-    start = "starts afresh" if record is None else f"returns to round {record['n_rounds']}"
-    action = "the fit was stopped" if error.is_fatal else f"it gets no more blocks; the fit {start}"
+    """Return an event for each faulty worker. ``record`` is the state that the fit returns to."""
+    continuation = "starts afresh" if record is None else f"returns to round {record['n_rounds']}"
+    action = (
+        "the fit was stopped"
+        if error.is_fatal
+        else f"it gets no more blocks; the fit {continuation}"
+    )
     action += ". Earlier steps of a pipeline are neither audited nor repeated"
     driver = current_driver()
     if driver is not None and driver.address in error.faulty:

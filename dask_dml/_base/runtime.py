@@ -197,7 +197,7 @@ class Runtime:
         fit in memory go to ``cache``, if there is one. See `ClusterExecutor` for ``faulty``.
         """
         client = self._client()
-        is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
+        is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self._secede_if_waiting(source)
         if self.groups is not None:
             cluster = _cluster(client)
@@ -207,11 +207,13 @@ class Runtime:
         if client is None or client == "local":
             return LocalExecutor(source, cache=cache)
         # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
-        lazy = source.arrays if isinstance(source, DaskSource) and not is_on_cluster else ()
+        lazy_arrays = (
+            source.arrays if isinstance(source, DaskSource) and not is_data_on_cluster else ()
+        )
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.executor import ClusterExecutor
 
-        with dask.annotate(**annotations_of(lazy)):
+        with dask.annotate(**annotations_of(lazy_arrays)):
             return ClusterExecutor(
                 client,
                 source,
@@ -232,7 +234,10 @@ class Runtime:
         return open_shuffled(source, plan, cache, faulty)
 
     def _sample_chunks(self, source: Source) -> DaskSource | None:
-        """Return a chunk for each worker to read, or None if reading cannot be audited."""
+        """Return a source of the first chunks, one per worker, to audit how the workers read.
+
+        Returns None if no such audit is wanted or possible.
+        """
         client = _cluster(self._client())
         if client is None or not self.faults.audit:
             return None
@@ -243,8 +248,8 @@ class Runtime:
 
     def _secede_if_waiting(self, source: Source) -> None:
         """Leave the worker's thread pool if this task will wait for others, which need a thread."""
-        is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
-        if is_in_task() and (isinstance(self._client(), Client) or is_on_cluster):
+        is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
+        if is_in_task() and (isinstance(self._client(), Client) or is_data_on_cluster):
             with suppress(KeyError, AttributeError):  # raised if the task has already seceded
                 secede()
 
@@ -256,31 +261,32 @@ class Runtime:
         Raises `IncompatibleError` if complete rows are needed, but the columns belong to different
         parties or the rows are too large.
         """
-        needs_rows = request.arrange is Arrange.WHOLE_ROWS
+        needs_whole_rows = request.arrange is Arrange.WHOLE_ROWS
         columns = source.columns
-        owners = ", ".join(map(repr, filter(None, columns.all_parties)))
+        party_names = ", ".join(map(repr, filter(None, columns.all_parties)))
+        # The data of parties is never merged, whether it is split by rows or by columns.
         if columns.block_parties:
-            return source, f"rows of {owners} stay with their parties"
+            return source, f"rows of {party_names} stay with their parties"
         if columns.n_parts == 1 or not isinstance(source, DaskSource):
             return source, ""
         if columns.is_owned:
-            if needs_rows:
+            if needs_whole_rows:
                 raise IncompatibleError(
                     f"{request.requester} needs products of all columns of a row, and those of "
-                    f"{owners} may not be brought together: use solver='auto', 'lbfgs', "
+                    f"{party_names} may not be brought together: use solver='auto', 'lbfgs', "
                     "'block-newton' or 'gd', of an estimator that has them"
                 )
-            return source, f"columns of {owners} stay with their parties"
+            return source, f"columns of {party_names} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid
 
         if request.arrange is Arrange.AS_STORED:
             why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
         fleet = describe_fleet(_cluster(self._client()), self.faults.wait_for_workers_s)
-        chosen = arrange(source, fleet, request.requester if needs_rows else "")
-        if not chosen.is_together:
-            return source, chosen.why
-        return merge_column_blocks(source, chosen.is_recut), chosen.why
+        arrangement = arrange(source, fleet, request.requester if needs_whole_rows else "")
+        if not arrangement.is_together:
+            return source, arrangement.why
+        return merge_column_blocks(source, arrangement.is_recut), arrangement.why
 
     def _fetch_memory_bytes(self) -> float:
         """Return the smallest memory limit among this process and the workers."""
@@ -301,6 +307,7 @@ class Runtime:
         return Placement(reader, parties.by_chunk)
 
     def _client(self) -> Client | Literal["local"] | None:
+        """Return `client`, with None replaced by the current client unless this is a Dask task."""
         if self.client is None and not is_in_task():
             return current_client()
         return self.client
@@ -320,7 +327,11 @@ def default_runtime() -> Runtime:
 
 
 def get_runtime(estimator: object) -> Runtime | None:
-    """Return the runtime that decides on the driver: the most specific one among all steps."""
+    """Return the runtime of an estimator or of one nested in it, or None if there is none.
+
+    Of several, one that keeps the driver in the client wins, then one that puts it on a worker, and
+    then one that names a client.
+    """
 
     def rank(runtime: Runtime) -> tuple[bool, bool, bool]:
         return runtime.stays_in_client, runtime.driver == "worker", runtime.client is not None

@@ -67,12 +67,14 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
         if not isinstance(state.get(name), str | int | float | np.number | None):
             state[name] = SavedFunction.of(name, state[name])
     if is_wrapper(wrapper):
-        attributes = WRAPPERS[cls.__name__]
-        if attributes.fitted in state:
-            # The unfitted model may hold column selectors, and a frozen one would be saved twice.
-            del state[attributes.parameter]
+        attribute_names = WRAPPERS[cls.__name__]
+        if attribute_names.fitted in state:
+            # Only the fitted model is saved. The given one may hold column selectors, which cannot
+            # be saved, or be frozen, and so be the same model again.
+            del state[attribute_names.parameter]
     if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         state["pos_label"] = compat.get_tuned_pos_label(wrapper)
+    # What calibrators take as input depends on the version of scikit-learn, so we record it.
     if "calibrators" in state and hasattr(wrapper.estimator, "predict_proba"):
         state["calibrates_probabilities"] = compat.calibrates_probabilities()
     if cls.__name__ == "IsotonicRegression":
@@ -97,7 +99,8 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
         require(
             models and all(isinstance(model, BaseEstimator) for model in models), parameter_name
         )
-        setattr(wrapper, parameter_name, models[0])  # A new fit clones it.
+        # The fitted model stands in for the given one, which was not saved. A new fit clones it.
+        setattr(wrapper, parameter_name, models[0])
     if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         compat.set_tuned_pos_label(wrapper, state["pos_label"])
     if "X_thresholds_" in state:  # a fitted IsotonicRegression
@@ -107,14 +110,14 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
     return wrapper
 
 
-def _check_calibration(calibrated_probabilities: bool) -> None:
+def _check_calibration(was_fitted_on_probabilities: bool) -> None:
     """Raise IncompatibleError if saved calibrators would get other inputs than in their fit."""
-    if calibrated_probabilities != compat.calibrates_probabilities():
-        needed = ">=1.10" if calibrated_probabilities else "<1.10"
+    if was_fitted_on_probabilities != compat.calibrates_probabilities():
+        versions = ">=1.10" if was_fitted_on_probabilities else "<1.10"
         raise IncompatibleError(
-            f"this CalibratedClassifierCV was saved with scikit-learn{needed}, and the installed "
+            f"this CalibratedClassifierCV was saved with scikit-learn{versions}, and the installed "
             f"{sklearn.__version__} calibrates other scores, so its probabilities could be wrong: "
-            f"install 'scikit-learn{needed}', or calibrate the model again"
+            f"install 'scikit-learn{versions}', or calibrate the model again"
         )
 
 

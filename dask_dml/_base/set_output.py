@@ -51,6 +51,8 @@ class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ign
 
 
 def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorate `transform` or `fit_transform` to pass its result through `in_container`."""
+
     @wraps(method)
     def call(self: RowTransformer, X: object, *args: object, **options: object) -> Any:
         return in_container(method(self, X, *args, **options), X, self)
@@ -92,13 +94,16 @@ def _is_sparse(output: object) -> bool:
 
 
 def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = None) -> Any:
-    """If X is a DataFrame, convert ``output`` to the same type, with named columns."""
+    """Convert ``output`` to the type of X if that is a table, and otherwise return it as it is.
+
+    The column ``names`` default to the transformer's output names.
+    """
     if is_frame(X) or is_dask_frame(X):
         return _to_frame(output, X, "pandas", transformer._names_out if names is None else names)
     library = type(X).__module__.partition(".")[0]
     if library == "pyarrow":
-        table = like_rows(output, as_pandas(X), transformer, names)
-        return type(X).from_pandas(table, preserve_index=False)
+        pandas_frame = like_rows(output, as_pandas(X), transformer, names)
+        return type(X).from_pandas(pandas_frame, preserve_index=False)
     if library not in get_frame_adapters():
         return output
     if names is None:
@@ -107,7 +112,10 @@ def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = N
 
 
 def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
-    """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy."""
+    """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy.
+
+    X is the transformer's input, from which a pandas result takes its index.
+    """
     adapter = get_frame_adapters()[library]
     if adapter.is_supported_container(output):
         return output

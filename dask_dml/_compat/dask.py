@@ -52,22 +52,24 @@ _READERS: dict[type, type] = {
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
 
 
-def _freeze_sort(sort: type[Expr]) -> type:
+def _freeze_sort(sort_class: type[Expr]) -> type:
     """Return a subclass of a sort whose partitions do not depend on what is computed from it.
 
     A sort cuts its partitions at quantiles of its input. Dask moves filters and repartitioning past
     it in some computations only, which changes those quantiles. The quantiles are also estimated
     from a sample that is seeded with the name of the optimized input, and after a merge that name
-    depends on the selected columns. So only column selections may pass, and only to simple inputs.
+    depends on the selected columns. So only column selections may pass, and only if every
+    operation before the sort works partition by partition.
     """
 
     def simplify_up(self: Expr, parent: Expr, dependents: Any) -> object:
-        is_simple = all(isinstance(node, Blockwise) for node in self.frame.walk())
-        if is_simple and isinstance(parent, Projection):
-            return sort._simplify_up(self, parent, dependents)
+        """Return the expression with ``parent`` moved before the sort, or None for no change."""
+        is_input_blockwise = all(isinstance(node, Blockwise) for node in self.frame.walk())
+        if is_input_blockwise and isinstance(parent, Projection):
+            return sort_class._simplify_up(self, parent, dependents)
         return None
 
-    return type(f"Frozen{sort.__name__}", (sort,), {"_simplify_up": simplify_up})
+    return type(f"Frozen{sort_class.__name__}", (sort_class,), {"_simplify_up": simplify_up})
 
 
 _SORTS = {sort: _freeze_sort(sort) for sort in (SetIndex, SortValues)}
@@ -102,30 +104,30 @@ def _needs_freezing(node: Expr) -> bool:
     return is_replaced or _shuffle_parameter(node) is not None
 
 
-def _freeze_expression(node: Expr, frozen: dict[str, Expr]) -> Any:
-    """Return the frozen version of an expression. ``frozen`` caches the results by name."""
+def _freeze_expression(node: Expr, cache: dict[str, Expr]) -> Any:
+    """Return the frozen version of an expression. ``cache`` has earlier results, by name."""
     if _repartitions_by_size(node):
         # Drop `repartition(partition_size=...)`. Its result depends on which columns are selected,
         # and measuring the size with all columns would mean reading the whole frame.
-        return _freeze_expression(node.frame, frozen)
+        return _freeze_expression(node.frame, cache)
     if type(node) is Categorize and node.operand("index") is None:
         # Replace `categorize` with the equivalent `astype`. Dask's optimizer fails if two column
         # selections share one `categorize` expression.
         dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
-        return _freeze_expression(node.frame.astype(dtypes), frozen)
-    if node._name not in frozen:
-        frozen[node._name] = _rebuild_frozen(node, frozen)
-    return frozen[node._name]
+        return _freeze_expression(node.frame.astype(dtypes), cache)
+    if node._name not in cache:
+        cache[node._name] = _rebuild_frozen(node, cache)
+    return cache[node._name]
 
 
-def _rebuild_frozen(node: Expr, frozen: dict[str, Expr]) -> Expr:
+def _rebuild_frozen(node: Expr, cache: dict[str, Expr]) -> Expr:
     """Give an expression frozen inputs, a deterministic shuffle and a frozen class, as needed."""
     operands = [
-        _freeze_expression(operand, frozen) if isinstance(operand, Expr) else operand
+        _freeze_expression(operand, cache) if isinstance(operand, Expr) else operand
         for operand in node.operands
     ]
-    if (name := _shuffle_parameter(node)) is not None:
-        slot = node._parameters.index(name)
+    if (shuffle_parameter := _shuffle_parameter(node)) is not None:
+        slot = node._parameters.index(shuffle_parameter)
         method = operands[slot] or get_default_shuffle_method()
         if method == "disk":
             # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
@@ -181,8 +183,8 @@ def map_to_delayed(
     mapped = dd.map_partitions(
         call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
     ).optimize()
-    # Unless it is fused, a frame that is made from an array is a task's result. Dask measures that
-    # column by column, which keeps the worker from answering for seconds if it is wide.
+    # Fusing keeps a frame that is made from an array from being a task's result. Dask would measure
+    # its size column by column, which blocks the worker for seconds if the frame is wide.
     unfused = convert_legacy_graph(extract_tasks(mapped))
     tasks = fuse_linear_task_spec(unfused, mapped.__dask_keys__())
     graph = HighLevelGraph({name: tasks}, {name: set()})
@@ -203,6 +205,7 @@ def has_arbitrary_order(frame: Any) -> bool:
         seen.add(node._name)
         if isinstance(node, ShuffleBase | DropDuplicates):
             return True
+        # A merge needs no shuffle if one side has a single partition.
         if isinstance(node, Merge) and min(count_partitions(side) for side in inputs) > 1:
             return True
         nodes += inputs
@@ -233,11 +236,11 @@ def have_same_rows(frames: Sequence[Any]) -> bool:
     sources = {}
     for frame in frames:
         node = frame.expr
-        while isinstance(node, Elemwise):
+        while isinstance(node, Elemwise):  # These operations keep the rows of their input.
             node = node.dependencies()[0]
         sources[node._name] = node
-    source, *others = sources.values()
-    if others:
+    source, *other_sources = sources.values()
+    if other_sources:
         return False
     is_shuffled = any(_shuffle_parameter(node) is not None for node in source.walk())
     return not is_shuffled

@@ -45,7 +45,10 @@ class MappedRead(NamedTuple):
 
 
 def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRead | MappedRead]:
-    """Yield the sources of a frame. They reflect selections only if the frame was simplified."""
+    """Yield a description of each reader that a frame derives from.
+
+    Selections of columns or partitions show in it only if the frame has been simplified.
+    """
     for node in frame.expr.walk():
         if isinstance(node, ReadParquetFSSpec | ReadParquetPyarrowFS):
             read = _describe_parquet(node)
@@ -74,6 +77,7 @@ def _describe_parquet(node: ReadParquetFSSpec | ReadParquetPyarrowFS) -> Parquet
 
 
 def _list_pieces(node: ReadParquetFSSpec) -> Iterator[tuple[str, tuple[int, ...] | None]]:
+    """Yield the path and the row groups of each read. None stands for all row groups."""
     plan = node._plan
     if plan["empty"]:
         return

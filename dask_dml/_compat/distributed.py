@@ -115,11 +115,12 @@ async def gather_shielded(
     Dask combines concurrent gathers into one request. Cancelling one of them cancels the others,
     and if the request has not started yet, also every later gather of the client.
     """
-    gathering = client.gather(list(futures), direct=direct, asynchronous=True)
-    (results,) = await asyncio.shield(asyncio.gather(gathering, return_exceptions=True))
-    if isinstance(results, BaseException):
-        raise results
-    return list(results)
+    request = client.gather(list(futures), direct=direct, asynchronous=True)
+    # `asyncio.gather` turns an error into a result, so that none is logged after a cancellation.
+    (outcome,) = await asyncio.shield(asyncio.gather(request, return_exceptions=True))
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return list(outcome)
 
 
 def in_loop(node: Client | Worker, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
@@ -137,7 +138,10 @@ def is_loop_closed(worker: Worker) -> bool:
 def call_scheduler(
     node: Client | Worker, op: str, /, **message: object
 ) -> Coroutine[Any, Any, Any]:
-    """Call a handler of the scheduler. The reply is None if it has no such handler."""
+    """Return a coroutine that calls the scheduler's handler ``op``.
+
+    Its result is None if there is no such handler.
+    """
     request: Coroutine[Any, Any, Any] = getattr(node.scheduler, op)(**message)
     return request
 
@@ -170,7 +174,10 @@ async def run_on_worker(
     function: Callable[..., object],
     *args: object,
 ) -> Any:
-    """Like `Client.run` for one worker, but not through the scheduler; see `call_handler`."""
+    """Like `Client.run` for one worker, but not through the scheduler; see `call_handler`.
+
+    An error is returned rather than raised.
+    """
     message = {"function": dumps(function), "args": dumps(args)}
     reply = await call_handler(pool, worker, "run", limit_s, **message)
     if isinstance(reply, Exception):
@@ -313,7 +320,7 @@ def runs_its_workers(client: Client) -> bool:
 
 
 def address_of(client: Client) -> str:
-    """Return the address of a client's scheduler."""
+    """Return the address of a client's scheduler, or a phrase for messages if it is closed."""
     return str(client.scheduler.address if client.scheduler else "a client that is closed")
 
 
@@ -347,6 +354,7 @@ def retry_key(client: Client, key: Hashable) -> None:
 
 def install_scheduler_plugin(client: Client, module: str, class_name: str) -> None:
     """Have the scheduler import and create a plugin, unless it already has one of that name."""
+    # When the scheduler unpickles these, the first imports the class, and the second calls it.
     plugin_class = CallOnLoad(resolve_name, f"{module}:{class_name}")
     plugin = CallOnLoad(operator.call, plugin_class)
     request = partial(call_scheduler, client, "register_scheduler_plugin")
@@ -440,7 +448,7 @@ def task_pool(worker: Worker) -> tuple[Executor, int]:
 
 @contextmanager
 def holding_cancelled_tasks(worker: Worker, keys: Collection[Hashable]) -> Iterator[list[int]]:
-    """Yield the IDs of the threads that still run any of ``keys``, although nobody wants it.
+    """Yield the IDs of the threads that are still running cancelled tasks among ``keys``.
 
     These threads cannot move on to other tasks until the context ends.
     """
@@ -515,7 +523,8 @@ class _ScaleLimit:
         with self._lock:
             self._n_jobs += 1
             if self._n_jobs == 1:
-                self._replace(self._cluster, "scale", partial(self._scale, self._cluster.scale))
+                original_scale = self._cluster.scale
+                self._replace(self._cluster, "scale", partial(self._scale, original_scale))
 
     def __exit__(self, *exc: object) -> None:
         with self._lock:
@@ -528,10 +537,12 @@ class _ScaleLimit:
         self._undo.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
-    def _scale(self, scale: Callable[..., T], /, *args: object, **kwargs: object) -> T | None:
+    def _scale(
+        self, original_scale: Callable[..., T], /, *args: object, **kwargs: object
+    ) -> T | None:
         """Scale in the cluster's event loop, so that adaptive scaling cannot step in halfway."""
-        scale_and_limit = partial(self._scale_and_limit, partial(scale, *args, **kwargs))
-        if self._cluster.asynchronous:
+        scale_and_limit = partial(self._scale_and_limit, partial(original_scale, *args, **kwargs))
+        if self._cluster.asynchronous:  # We are in that loop already.
             return scale_and_limit()
 
         async def call() -> None:
@@ -540,13 +551,14 @@ class _ScaleLimit:
         self._cluster.sync(call)
         return None
 
-    def _scale_and_limit(self, scale: Callable[[], T]) -> T:
+    def _scale_and_limit(self, apply_scaling: Callable[[], T]) -> T:
         """Scale the cluster, and keep adaptive scaling from undoing it."""
         n_before = len(self._cluster.plan)
-        result = scale()
+        result = apply_scaling()
         n_after = len(self._cluster.plan)
         adaptive = getattr(self._cluster, "_adaptive", None)
-        # Adaptive scaling itself calls `scale` only upwards, and within its maximum.
+        # Adaptive scaling itself calls `scale` only upwards, and within its maximum. Any other call
+        # is the user's, and sets the new maximum.
         if adaptive is None or n_before <= n_after <= adaptive.maximum:
             return result
         with self._lock:
@@ -563,6 +575,7 @@ async def _scale_up_within_maximum(adaptive: Adaptive, n: int) -> None:
 
 
 def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
+    """Stop the periodic calls of `restore_workers`, and schedule a last one."""
     upkeep.stop()
     # Dask closes a lost worker only after a timeout, so one more check is needed after the job.
     timeout = dask.config.get("distributed.deploy.lost-worker-timeout")
@@ -576,7 +589,7 @@ def restore_workers(cluster: Any) -> None:
     """
     for name, worker in list(cluster.workers.items()):
         if getattr(worker, "status", None) == Status.failed:
-            del cluster.workers[name]
+            del cluster.workers[name]  # It now counts as missing.
     missing = cluster.plan - cluster.requested
     if missing and cluster.status == Status.running:
         logger.info("restarting workers that the cluster has closed: %s", missing)

@@ -45,7 +45,10 @@ _settings: ContextVar[Settings | None] = ContextVar("settings", default=None)
 
 
 def resolve_path(location: str | Path) -> str | Path:
-    """Make a relative path refer to the client's working directory; see `Settings`."""
+    """Make a relative path refer to the client's working directory; see `Settings`.
+
+    Unless a client's settings have been applied, the location is returned as it is.
+    """
     settings = _settings.get()
     if settings is None or is_url(location):
         return location
@@ -59,8 +62,8 @@ def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
     error message. ``parse`` converts the value or raises ValueError, as `dask.utils.parse_bytes`
     does.
     """
-    settings = _settings.get()
-    client_config = None if settings is None else {"dml": settings.section}
+    client_settings = _settings.get()
+    client_config = None if client_settings is None else {"dml": client_settings.section}
     value = dask.config.get(name, default=None, config=client_config)
     try:
         return parse(default if value is None else value)
@@ -77,12 +80,12 @@ def shows_progress_bars() -> bool:
     The Dask setting ``dml.progress`` is True, False or "auto". With "auto", bars appear only in
     terminals and notebooks.
     """
-    if (settings := _settings.get()) is not None:
-        return settings.shows_progress
-    setting = dask.config.get("dml.progress", "auto")
-    if setting == "auto":
+    if (client_settings := _settings.get()) is not None:
+        return client_settings.shows_progress
+    choice = dask.config.get("dml.progress", "auto")
+    if choice == "auto":
         return sys.stderr.isatty() or is_in_notebook()
-    return bool(setting)
+    return bool(choice)
 
 
 def is_in_notebook() -> bool:

@@ -147,11 +147,12 @@ def init_accepts_dask_ml_arguments(cls: type[T]) -> type[T]:
 
 
 def _drop_arguments(function: Callable[P, T], namesake: str) -> Callable[P, T]:
-    arguments = _ARGUMENTS[namesake]
+    """Wrap a function to ignore or refuse the keywords that only dask-ml's ``namesake`` has."""
+    refusals = _ARGUMENTS[namesake]
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        for name, refusal in arguments.items():
+        for name, refusal in refusals.items():
             if name not in kwargs:
                 continue
             value = kwargs.pop(name)

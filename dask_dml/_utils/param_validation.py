@@ -74,9 +74,13 @@ def with_parameters(cls: type[T]) -> type[T]:
 def _complete_doc(cls: type) -> str:
     """Return a class's docstring, adding any entries that only its base classes document."""
     own_sections = _split_doc(cls)
-    paragraphs = [own_sections.pop("")]
-    merged = {"Parameters": _document_parameters(cls), "Attributes": _document_attributes(cls)}
-    sections = {title: text for title, text in merged.items() if text}
+    introduction = own_sections.pop("")
+    paragraphs = [introduction]
+    with_inherited = {
+        "Parameters": _document_parameters(cls),
+        "Attributes": _document_attributes(cls),
+    }
+    sections = {title: text for title, text in with_inherited.items() if text}
     for title, text in own_sections.items():
         sections.setdefault(title, text)
     for title, text in sections.items():
@@ -86,7 +90,10 @@ def _complete_doc(cls: type) -> str:
 
 
 def _document_parameters(cls: type) -> str:
-    """Return the section "Parameters". Base classes may document some that ``cls`` lacks."""
+    """Return the section "Parameters", from the docstrings of a class and its bases.
+
+    The first entry for a parameter wins. Entries for parameters that ``cls`` lacks are skipped.
+    """
     undocumented = {parameter.name for parameter in fields(cls)}
     entries = []
     for names, entry in _iter_entries(cls, "Parameters"):
@@ -166,6 +173,7 @@ def check_parameters(estimator: Any) -> None:
 
 
 def _check_parameter(estimator: object, name: str, annotation: str) -> None:
+    """Validate one parameter against the text of its annotation, such as "Positive | None"."""
     value = getattr(estimator, name)
     annotation, allows_sentinel, _ = annotation.partition(" | Literal['deprecated']")
     if allows_sentinel and is_unset(value):
@@ -200,10 +208,12 @@ def check_choice(estimator: object, name: str, *choices: object) -> None:
     value = getattr(estimator, name)
     if isinstance(value, str | bool | np.bool_ | None) and value in choices:
         return
-    argument = f"{type(estimator).__name__}({name}="
+    call_prefix = f"{type(estimator).__name__}({name}="
     *others, last = [repr(choice) for choice in choices if choice not in _SENTINEL_DEFAULTS]
     if not others:  # We support only one value, so the message suggests scikit-learn for the rest.
         raise IncompatibleError(
-            f"{argument}{value!r}) is not available here: use {name}={last}, or scikit-learn"
+            f"{call_prefix}{value!r}) is not available here: use {name}={last}, or scikit-learn"
         )
-    raise IncompatibleError(f"{argument}...) must be {', '.join(others)} or {last}, got {value!r}")
+    raise IncompatibleError(
+        f"{call_prefix}...) must be {', '.join(others)} or {last}, got {value!r}"
+    )

@@ -28,7 +28,8 @@ _QUERY = re.compile(r"(://[^\s?'\"]*\?|\S\?(?=[^\s?]*=)|\S#(?=[\w.-]+=))[^\s'\"<
 
 def without_secrets(location: object) -> str:
     """Return a path, URL, store or message as text, with passwords and signatures redacted."""
-    return _QUERY.sub(r"\1...", _USER.sub(r"\1...@", str(location)))
+    without_credentials = _USER.sub(r"\1...@", str(location))
+    return _QUERY.sub(r"\1...", without_credentials)
 
 
 def is_url(location: object) -> bool:
@@ -70,7 +71,7 @@ def retry_if_locked(rename: Callable[[Path], object], target: Path) -> None:
             time.sleep(pause_s)
         else:
             return
-    rename(target)
+    rename(target)  # the last try, whose error is raised
 
 
 def atomic_path(
@@ -98,6 +99,7 @@ def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator
             problem = without_secrets(f"{url} cannot be written ({error!r})")
         else:
             return
+    # This is raised outside the handler, so that the original error is not attached to it.
     raise StoreError(f"{problem}: check the URL, and the credentials in the environment")
 
 

@@ -56,16 +56,19 @@ def is_parallel_post_fit(model: object) -> bool:
 
 
 def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:
-    """Return a wrapper's fitted models, or else the one that it was given. Others have none."""
+    """Return a wrapper's fitted models, or else a list with the model that it was given.
+
+    The list is empty if ``model`` is not a wrapper.
+    """
     if not is_wrapper(model):
         return []
-    wrapper = WRAPPERS[type(model).__name__]
-    if wrapper.fitted is None or wrapper.fitted not in vars(model):
-        return [getattr(model, wrapper.parameter)]
-    fitted = getattr(model, wrapper.fitted)
-    if isinstance(fitted, list):  # a classifier and its calibrators for each fold
-        return [pair.estimator for pair in fitted]
-    return [fitted]
+    attribute_names = WRAPPERS[type(model).__name__]
+    if attribute_names.fitted is None or attribute_names.fitted not in vars(model):
+        return [getattr(model, attribute_names.parameter)]
+    inner = getattr(model, attribute_names.fitted)
+    if isinstance(inner, list):  # a classifier and its calibrators for each fold
+        return [pair.estimator for pair in inner]
+    return [inner]
 
 
 def check_can_predict(model: BaseEstimator) -> None:

@@ -122,6 +122,7 @@ class _ValueEncoder:
         )
 
     def _write_array(self, array: NDArray[np.generic], path: _KeyPath) -> object:
+        """Write a small or non-numeric array inline. Put any other in `arrays`, by name."""
         is_small_and_nested = array.size < self._inline_below and len(path) > 1
         if is_small_and_nested or array.dtype.kind not in _NUMERIC_KINDS:
             return {"inline": self.write(_flatten(array), path)}
@@ -130,6 +131,7 @@ class _ValueEncoder:
         return {"array": name}
 
     def _write_mapping(self, mapping: Mapping[Any, object], path: _KeyPath) -> object:
+        """Write a JSON object, or pairs if a key is not text or could be mistaken for a tag."""
         has_text_keys = all(isinstance(key, str) for key in mapping)
         if has_text_keys and not _looks_tagged(mapping):
             return self._write_entries(mapping, path)
@@ -139,8 +141,9 @@ class _ValueEncoder:
     def _write_entries(self, entries: Mapping[str, object], path: _KeyPath) -> dict[str, object]:
         written = {}
         for position, (key, item) in enumerate(entries.items()):
-            safe_key = key if _SAFE_KEY.fullmatch(key) else position
-            written[key] = self.write(item, (*path, safe_key))
+            # A path may become a file name, so an unsafe key is replaced there by its position.
+            path_element = key if _SAFE_KEY.fullmatch(key) else position
+            written[key] = self.write(item, (*path, path_element))
         return written
 
 
@@ -164,6 +167,7 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
 
 
 def _read(data: Any, arrays: dict[str, NDArray[Any]], get_class: Callable[[str], Any]) -> Any:
+    """Decode JSON data, and remove the arrays that it refers to from ``arrays``."""
     if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
         return [_read(item, arrays, get_class) for item in data]
     if not isinstance(data, dict):
@@ -179,7 +183,7 @@ def _read(data: Any, arrays: dict[str, NDArray[Any]], get_class: Callable[[str],
         arguments = {key: _read(item, arrays, get_class) for key, item in state.items()}
         return build(**arguments)
     parts = _read(content, arrays, get_class)
-    require(not isinstance(parts, np.ndarray), tag)
+    require(not isinstance(parts, np.ndarray), tag)  # `encode` never puts one under these tags.
     return _READERS[tag](parts)
 
 
@@ -234,7 +238,10 @@ def _flatten(array: NDArray[np.generic]) -> list[object]:
 
 
 def check_shape(shape: Sequence[int]) -> None:
-    """Raise ValueError for a vast number of empty rows, which are free to store but not to list."""
+    """Raise ValueError for the shape of an empty array with vastly many rows, like (10**12, 0).
+
+    Such an array takes no space in a forged file, but turning it into lists would fill the memory.
+    """
     is_empty = not all(shape)
     if is_empty:
         lengths_before_zero = takewhile(bool, shape)
@@ -242,7 +249,7 @@ def check_shape(shape: Sequence[int]) -> None:
 
 
 def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> NDArray[Any]:
-    """Build an array from a flat list, within memory in proportion to it, whatever the dtype.
+    """Build an array from a flat list, without letting a forged dtype exhaust the memory.
 
     Fixed-width text that would be nearly all padding becomes an array of objects.
     """
@@ -259,6 +266,7 @@ def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> ND
 
 
 def _is_mostly_padding(dtype: np.dtype[np.generic], texts: Sequence[str | bytes]) -> bool:
+    """Whether the dtype is far wider than the texts are on average; see `_MAX_TEXT_PADDING`."""
     lengths = [len(text) for text in texts]
     character_bytes = 4 if dtype.kind == "U" else 1
     width = dtype.itemsize // character_bytes
@@ -308,12 +316,20 @@ def pack(header: object, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
     Contiguous arrays are not copied.
     """
     specs = {}
-    pieces = []
+    array_buffers = []
     for name, array in arrays.items():
         specs[name] = array.shape, array.dtype.str
-        pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _padding(array.nbytes)]
-    head: bytes = msgpack.packb((header, specs))
-    return [LENGTH.pack(len(head)), head, _padding(LENGTH.size + len(head)), *pieces]
+        array_buffers += [
+            np.ascontiguousarray(array).reshape(-1).view(np.uint8),
+            _padding(array.nbytes),
+        ]
+    metadata: bytes = msgpack.packb((header, specs))
+    return [
+        LENGTH.pack(len(metadata)),
+        metadata,
+        _padding(LENGTH.size + len(metadata)),
+        *array_buffers,
+    ]
 
 
 def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArray[Any]]]:
@@ -321,18 +337,18 @@ def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArra
 
     The arrays are views into ``frame`` if it is writable, and copies otherwise.
     """
-    end = LENGTH.size + int.from_bytes(frame[: LENGTH.size], "little")
-    head = memoryview(frame)[LENGTH.size : end]
-    header, specs = msgpack.unpackb(head, use_list=False, strict_map_key=False)
+    offset = LENGTH.size + int.from_bytes(frame[: LENGTH.size], "little")
+    metadata = memoryview(frame)[LENGTH.size : offset]
+    header, specs = msgpack.unpackb(metadata, use_list=False, strict_map_key=False)
     arrays = {}
     for name, (shape, code) in specs.items():
         dtype = np.dtype(code)
         # An object array would interpret the received bytes as raw pointers, which is unsafe.
         if dtype.kind not in _NUMERIC_KINDS:
             raise ValueError(f"array {name!r} has {dtype}, expected numbers")
-        end += len(_padding(end))
-        array: NDArray[Any] = np.ndarray(shape, dtype, buffer=frame, offset=end)
-        end += array.nbytes
+        offset += len(_padding(offset))
+        array: NDArray[Any] = np.ndarray(shape, dtype, buffer=frame, offset=offset)
+        offset += array.nbytes
         arrays[name] = array if array.flags.writeable else array.copy()
     return header, arrays
 

@@ -14,18 +14,18 @@ from dask_dml._utils.resources import n_cores
 T = TypeVar("T")
 
 
-def map_row_batches(function: Callable[[Any], T], X: Any, n_rows: int) -> list[T]:
-    """Apply a function to consecutive batches of ``n_rows`` rows of X, at least once.
+def map_row_batches(function: Callable[[Any], T], X: Any, batch_rows: int) -> list[T]:
+    """Apply a function to consecutive batches of rows of X. An empty X counts as one batch.
 
     All cores are used only from the main thread. Any other thread, such as a Dask worker's, is
     assumed to belong to a thread pool that already keeps the cores busy.
     """
-    if X.shape[0] <= n_rows:
+    if X.shape[0] <= batch_rows:
         return [function(X)]
     is_main_thread = threading.current_thread() is threading.main_thread()
     with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
-        starts = range(0, X.shape[0], n_rows)
-        return list(pool.map(lambda first: function(X[first : first + n_rows]), starts))
+        starts = range(0, X.shape[0], batch_rows)
+        return list(pool.map(lambda first: function(X[first : first + batch_rows]), starts))
 
 
 def start_thread(function: Callable[[], None], name: str) -> threading.Thread:
