@@ -5,7 +5,7 @@ A federated model can also be saved as one *slice* per party; see `_data.parties
 Every estimator that can be saved has a *state*, a dict returned by `_state` and read back by
 `_restore`. `_utils.serialization` encodes this dict. A `Storable` estimator declares which fitted
 attributes go into its state; a transformer's state is all of its attributes. Nothing is pickled,
-and `load_model` only instantiates the classes that `_get_class` allows, whatever the store holds.
+and `load_model` only instantiates what `_get_constructor` allows, whatever the store holds.
 """
 
 from __future__ import annotations
@@ -352,15 +352,15 @@ def load_model(
         unused_functions.discard(fields["parameter"])
         return functions.get(fields["parameter"], SavedFunction(**fields))
 
-    def get_constructor(name: str) -> Callable[..., Any]:
-        return get_function if name == SavedFunction.__name__ else _get_class(name)
+    def resolve(name: str) -> Callable[..., Any]:
+        return get_function if name == SavedFunction.__name__ else _get_constructor(name)
 
     try:
         if isinstance(store, list | tuple):
-            model = _from_description(join_slices(named_contents, _get_class))
+            model = _from_description(join_slices(named_contents, _get_constructor))
         else:
             _, encoded = named_contents[0]
-            model = _decode_model(encoded, get_constructor)
+            model = _decode_model(encoded, resolve)
     except DaskDMLError:
         raise
     except MALFORMED_CONTENT_ERRORS as error:
@@ -462,7 +462,7 @@ def _build_estimator(cls: type[BaseEstimator], /, **state: Any) -> BaseEstimator
     return estimator
 
 
-def _get_class(name: str) -> Callable[..., Any]:
+def _get_constructor(name: str) -> Callable[..., Any]:
     """Return a function that builds an instance of the class ``name`` from its saved fields.
 
     An unknown name is taken for an estimator. If there is none, the returned function raises.

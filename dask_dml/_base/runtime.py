@@ -181,7 +181,7 @@ class Runtime:
 
     def _create_cache(self, source: Source) -> FitCache:
         """Return the disk cache for a fit on ``source``, which the caller has to close."""
-        return FitCache(_cluster(self._client()), is_shared=not source.columns.is_owned)
+        return FitCache(_unless_local(self._client()), is_shared=not source.columns.is_owned)
 
     def executor(
         self,
@@ -200,7 +200,7 @@ class Runtime:
         is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self._secede_if_waiting(source)
         if self.groups is not None:
-            cluster = _cluster(client)
+            cluster = _unless_local(client)
             if cluster is not None:
                 require_synchronous(cluster)
             check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
@@ -238,7 +238,7 @@ class Runtime:
 
         Returns None if no such audit is wanted or possible.
         """
-        client = _cluster(self._client())
+        client = _unless_local(self._client())
         if client is None or not self.faults.audit:
             return None
         if not isinstance(source, DaskSource) or source.is_on_cluster:  # There is nothing to read.
@@ -282,7 +282,7 @@ class Runtime:
         if request.arrange is Arrange.AS_STORED:
             why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
-        fleet = describe_fleet(_cluster(self._client()), self.faults.wait_for_workers_s)
+        fleet = describe_fleet(_unless_local(self._client()), self.faults.wait_for_workers_s)
         arrangement = arrange(source, fleet, request.requester if needs_whole_rows else "")
         if not arrangement.is_together:
             return source, arrangement.why
@@ -290,7 +290,7 @@ class Runtime:
 
     def _fetch_memory_bytes(self) -> float:
         """Return the smallest memory limit among this process and the workers."""
-        client = _cluster(self._client())
+        client = _unless_local(self._client())
         workers = {} if client is None else fetch_workers(client)
         limits_bytes = [worker["memory_limit"] for worker in workers.values()]
         return float(min([memory_bytes(), *filter(None, limits_bytes)]))
@@ -303,7 +303,7 @@ class Runtime:
         # Imported lazily: workers import this module, and the storage code is slow to import.
         from dask_dml._distributed.party_workers import pinned_site
 
-        reader = pinned_site(parties.names, _cluster(self._client()), self.faults)
+        reader = pinned_site(parties.names, _unless_local(self._client()), self.faults)
         return Placement(reader, parties.by_chunk)
 
     def _client(self) -> Client | Literal["local"] | None:
@@ -336,24 +336,24 @@ def get_runtime(estimator: object) -> Runtime | None:
     def rank(runtime: Runtime) -> tuple[bool, bool, bool]:
         return runtime.stays_in_client, runtime.driver == "worker", runtime.client is not None
 
-    return max(_list_runtimes(estimator), key=rank, default=None)
+    return max(_iter_runtimes(estimator), key=rank, default=None)
 
 
-def _list_runtimes(value: object) -> Iterator[Runtime]:
+def _iter_runtimes(value: object) -> Iterator[Runtime]:
     """Yield the runtimes in an estimator, a pipeline, a search or a dict of these."""
     if isinstance(value, Runtime):
         yield value
     elif isinstance(value, Mapping):
-        yield from _list_runtimes(list(value.values()))
+        yield from _iter_runtimes(list(value.values()))
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _list_runtimes(item)
+            yield from _iter_runtimes(item)
     elif hasattr(type(value), "get_params") and not isinstance(value, type):
         # Private and fitted attributes are skipped, which leaves the parameters.
         for name, attribute in list(vars(value).items()):
             if not (name.startswith("_") or name.endswith("_")):
-                yield from _list_runtimes(attribute)
+                yield from _iter_runtimes(attribute)
 
 
-def _cluster(client: Client | Literal["local"] | None) -> Client | None:
+def _unless_local(client: Client | Literal["local"] | None) -> Client | None:
     return client if isinstance(client, Client) else None

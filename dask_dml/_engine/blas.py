@@ -32,7 +32,7 @@ class BlasThreads:
         self._per_thread = [lib for lib in controllable if _has_per_thread_setting(lib)]
         self._shared = [lib for lib in controllable if lib not in self._per_thread]
         self._lock = threading.Lock()
-        self._n_users = 0
+        self._n_inside = 0
         self._shared_before: list[int] = []
 
     @contextmanager
@@ -40,16 +40,16 @@ class BlasThreads:
         """Run BLAS on one thread inside a ``with`` statement."""
         per_thread_before = _set_threads(self._per_thread, repeat(1))
         with self._lock:
-            if self._n_users == 0:
+            if self._n_inside == 0:
                 self._shared_before = _set_threads(self._shared, repeat(1))
-            self._n_users += 1
+            self._n_inside += 1
             self.n_uses += 1
         try:
             yield
         finally:
             with self._lock:
-                self._n_users -= 1
-                if self._n_users == 0:
+                self._n_inside -= 1
+                if self._n_inside == 0:
                     _set_threads(self._shared, self._shared_before)
             _set_threads(self._per_thread, per_thread_before)
 

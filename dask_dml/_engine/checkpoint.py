@@ -261,7 +261,7 @@ class StateKeeper:
         self._verified = record
         return record
 
-    def check_data(self, summary: DataSummary) -> None:
+    def identify_data(self, summary: DataSummary) -> None:
         """Add statistics of the data to the fit's identity, which a saved state has to match."""
         self._identity = self._identity | {
             "rows": summary.n_rows,
@@ -437,9 +437,9 @@ class Replicator(StateKeeper):
         self._key = ""
         self._due_s = clock() + _REPLICA_S
 
-    def check_data(self, summary: DataSummary) -> None:
+    def identify_data(self, summary: DataSummary) -> None:
         """Complete the fit's identity, and load any state that an earlier driver kept for it."""
-        super().check_data(summary)
+        super().identify_data(summary)
         token = _digest(list(self._identity.items())).removeprefix("digest ")
         self._key = self._store.make_state_key(token)
         if (content := self._store.get(self._key)) is not None:
@@ -508,17 +508,17 @@ class CheckpointManager(StateKeeper):
         self._loaded = self._read_newest()
         for name in self._list_checkpoints():
             self._check_removable(name)
-        # `_complete` has the names of the latest checkpoints that were written successfully.
+        # `_written_names` has the names of the latest checkpoints that were written successfully.
         # `_n_rounds_written` is the number of rounds that the newest of them covers.
-        self._complete: list[str] = []
+        self._written_names: list[str] = []
         self._n_rounds_written = 0
         if self._loaded is not None:
-            self._complete = [self._loaded["name"]]
+            self._written_names = [self._loaded["name"]]
             self._n_rounds_written = self._loaded["n_rounds"]
-            self._compare(identity)
+            self._check_same_fit(identity)
         # The round, time and duration of the last attempt to write a checkpoint.
         self._n_rounds_tried = self._n_rounds_written
-        self._tried_s = clock()
+        self._last_try_s = clock()
         self._cost_s = 0.0
 
     # -- resuming ---------------------------------------------------------------------------
@@ -580,10 +580,10 @@ class CheckpointManager(StateKeeper):
             ) from error
         return record
 
-    def check_data(self, summary: DataSummary) -> None:
+    def identify_data(self, summary: DataSummary) -> None:
         """Complete the fit's identity, and raise `IncompatibleError` if the checkpoint differs."""
-        super().check_data(summary)
-        self._compare(self._identity)
+        super().identify_data(summary)
+        self._check_same_fit(self._identity)
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         evidence = "" if self._loaded is None else self._loaded["evidence"]
@@ -596,7 +596,7 @@ class CheckpointManager(StateKeeper):
             cost_s=cost_s,
         )
 
-    def _compare(self, identity: Mapping[str, object]) -> None:
+    def _check_same_fit(self, identity: Mapping[str, object]) -> None:
         """Raise `IncompatibleError` if the loaded checkpoint describes another fit."""
         if self._loaded is None:
             return
@@ -636,7 +636,7 @@ class CheckpointManager(StateKeeper):
 
     def _is_due(self, n_rounds: int) -> bool:
         """Whether an interval has passed. Without any, writing gets a fraction of the time."""
-        since_s = self._clock() - self._tried_s
+        since_s = self._clock() - self._last_try_s
         if self._every_rounds is None and self._every_s is None:
             return self._cost_s <= _MAX_COST_FRACTION * since_s
         n_rounds_since = n_rounds - self._n_rounds_tried
@@ -651,7 +651,7 @@ class CheckpointManager(StateKeeper):
             self._write()
         except StoreError as failure:
             error.add_note(str(failure))
-        if self._complete:
+        if self._written_names:
             self._add_resume_hint(error)
 
     def _add_resume_hint(self, error: BaseException) -> None:
@@ -661,8 +661,8 @@ class CheckpointManager(StateKeeper):
             return
         hint = (
             f"Its state after {self._n_rounds_written} rounds is kept in "
-            f"{self._folder.at(self._complete[-1]).url}: the same call resumes from there, on any "
-            "cluster"
+            f"{self._folder.at(self._written_names[-1]).url}: the same call resumes from there, "
+            "on any cluster"
         )
         if is_resumable_error:
             error.args = (f"{str(error).rstrip('.')}. {hint}", *error.args[1:])
@@ -686,7 +686,7 @@ class CheckpointManager(StateKeeper):
                 f"run {self._run_id} cannot write the checkpoint {name} to {self._folder.url}: "
                 f"{type(error).__name__}: {error}"
             )
-            if not self._complete:
+            if not self._written_names:
                 self.progress = None  # prevents a second attempt in `__exit__`
                 raise StoreError(failure) from error
             warnings.warn(
@@ -696,8 +696,8 @@ class CheckpointManager(StateKeeper):
                 stacklevel=2,
             )
         self._n_rounds_tried = progress.n_rounds
-        self._tried_s = self._clock()
-        self._cost_s = self._tried_s - begun_s
+        self._last_try_s = self._clock()
+        self._cost_s = self._last_try_s - begun_s
 
     def _replace_saved_states(self, record: Record | None) -> None:
         """Make ``record`` the newest checkpoint. If it is None, remove all checkpoints."""
@@ -705,10 +705,12 @@ class CheckpointManager(StateKeeper):
         for name in reversed(self._list_checkpoints()):
             if int(name.removeprefix("round-")) > n_rounds:
                 self._remove(name)
-        self._complete = [name for name in self._list_checkpoints() if name in self._complete]
+        self._written_names = [
+            name for name in self._list_checkpoints() if name in self._written_names
+        ]
         self._n_rounds_written = n_rounds
         self._n_rounds_tried = n_rounds
-        if record is not None and _name_checkpoint(n_rounds) not in self._complete:
+        if record is not None and _name_checkpoint(n_rounds) not in self._written_names:
             self._save(record)
 
     def _save(self, record: Record) -> None:
@@ -721,11 +723,11 @@ class CheckpointManager(StateKeeper):
         if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
             self._remove(name)
         save_arrays(self._folder.at(name), content, attributes, overwrite=True)
-        self._complete = [*self._complete, name][-_N_KEPT:]
+        self._written_names = [*self._written_names, name][-_N_KEPT:]
         self._n_rounds_written = record["n_rounds"]
         if self._on_write is not None:
             self._on_write()
-        for old in set(earlier).difference(self._complete):
+        for old in set(earlier).difference(self._written_names):
             self._remove(old)
         remove_abandoned(self._folder)
 

@@ -480,9 +480,9 @@ class TargetSummaryPhase(Phase):
             row_chunks=(n_rows,),
         )
         if self.kind is TargetKind.CLASSES:
-            summary = _add_classes(summary, y, weight, block_number)
+            summary = _with_classes(summary, y, weight, block_number)
         else:
-            summary = _add_numbers(summary, y, weight, block_number)
+            summary = _with_numeric_target(summary, y, weight, block_number)
         return TargetResult(summary, weight)
 
 
@@ -496,7 +496,7 @@ def _check_weights(weight: Array, block: int) -> None:
         )
 
 
-def _add_numbers(
+def _with_numeric_target(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
     """Return the summary with the statistics of a regression target.
@@ -548,7 +548,7 @@ def _check_finite(y: NDArray[np.generic], block: int) -> None:
         )
 
 
-def _add_classes(
+def _with_classes(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
     """Return the summary with the classes of y, and their counts and weights."""

@@ -25,11 +25,11 @@ _KERNEL_SETTINGS = (
 
 def describe_environment() -> dict[str, str]:
     """Return the library versions, the platform and the BLAS kernels of this process."""
-    return dict(_gather())
+    return dict(_describe_once())
 
 
 @cache
-def _gather() -> dict[str, str]:
+def _describe_once() -> dict[str, str]:
     return {
         "dask_dml": __version__,
         "python": platform.python_version(),
@@ -52,7 +52,13 @@ def identify_kernels() -> int:
     ]
     # A user's function may run on all cores, and its sums then depend on their number.
     machine = _read_cpu_model(), platform.libc_ver(), n_cores()
-    parts = _gather(), _get_torch_version(), sorted(instruction_sets), sorted(settings), machine
+    parts = (
+        _describe_once(),
+        _get_torch_version(),
+        sorted(instruction_sets),
+        sorted(settings),
+        machine,
+    )
     return zlib.crc32(repr(parts).encode())
 
 

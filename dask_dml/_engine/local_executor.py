@@ -65,9 +65,9 @@ class LocalExecutor(Executor):
         self._resident = self._choose_resident(memory_bytes)
         self.is_resident = len(self._resident) == self._n_blocks
         self._cache = cache
-        self._readers = self._loaders  # for the blocks that are not in memory
+        self._streaming_loaders = self._loaders  # for the blocks that are not in memory
         if cache is not None and isinstance(source, DaskSource) and not self.is_resident:
-            self._readers = cache_loaders(self._loaders, cache.open())
+            self._streaming_loaders = cache_loaders(self._loaders, cache.open())
         self._states: dict[int, dict[int, object]] = {}  # see `BlockStream`
         # Blocks that are loaded by a single read must go to the same thread. Blocks that are
         # already in memory can be spread freely.
@@ -205,6 +205,8 @@ class LocalExecutor(Executor):
         """Return the given blocks. Those that are not in memory are read during the iteration."""
         if len(self._blocks) == self._n_blocks:
             return map(self._blocks.__getitem__, numbers)
-        sources = {number: self._blocks.get(number, self._readers[number]) for number in numbers}
+        sources = {
+            number: self._blocks.get(number, self._streaming_loaders[number]) for number in numbers
+        }
         steps = {number: [step.for_block(number) for step in self._steps] for number in numbers}
         return BlockStream(sources, steps, self._states)

@@ -21,7 +21,7 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
     ``root`` is the folder that contains ``proc`` and ``sys``.
     """
-    cgroup_limits = [limit for limit, _ in _memory_groups(root)]
+    cgroup_limits = [limit for limit, _ in _iter_cgroup_memory(root)]
     return min(_dask_limit_bytes(), _address_limit_bytes(), *cgroup_limits)
 
 
@@ -33,7 +33,7 @@ def free_memory_bytes(root: Path = Path("/")) -> int:
         _dask_limit_bytes() - int(usage.rss),
         _address_limit_bytes() - int(usage.vms),
     ]
-    headrooms_bytes += [limit - used for limit, used in _memory_groups(root)]
+    headrooms_bytes += [limit - used for limit, used in _iter_cgroup_memory(root)]
     return max(min(headrooms_bytes), 0)
 
 
@@ -52,7 +52,7 @@ def _address_limit_bytes() -> int:
     return sys.maxsize if limit_bytes == psutil.RLIM_INFINITY else int(limit_bytes)
 
 
-def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
+def _iter_cgroup_memory(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
     top = root / "sys/fs/cgroup"
     group_path = "/"

@@ -452,7 +452,7 @@ class Estimator(FitsNearWorkers, Storable):
             placement = self._runtime().place(rows.parties)
             assert isinstance(rows.dataset, JoinedRows)
             return rows.dataset.with_features(map_blocks(widen_integers(rows.dataset.X)), placement)
-        return self._apply(map_blocks, rows)
+        return self._apply_to_features(map_blocks, rows)
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0
@@ -472,7 +472,7 @@ class Estimator(FitsNearWorkers, Storable):
         self._feature_schema.check_width(len(X.columns))
         return mapped
 
-    def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
+    def _apply_to_features(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
         if rows.dataset is not None and rows.is_pinned:
             features = widen_integers(rows.dataset.X)

@@ -80,7 +80,7 @@ class Run:
         if summary.total.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         if self.checkpoints is not None:
-            self.checkpoints.check_data(summary.total)
+            self.checkpoints.identify_data(summary.total)
         return summary
 
     def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:

@@ -104,7 +104,7 @@ class FittedLinearModel(Estimator):
                 return predictor.map_chunks(features, dtype, output_shape)
             return map_row_blocks(predictor, features, dtype, width)
 
-        return self._apply(predict, rows)
+        return self._apply_to_features(predict, rows)
 
     def _sum_over_parties(
         self,

@@ -298,7 +298,7 @@ class Auditor:
             proven = [worker for worker, tally in faulty.items() if tally.is_proven]
             if proven:
                 accusation = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
-                accusation.doubted |= self._doubt({*unproven, *faulty}.difference(proven))
+                accusation.doubted |= self._select_doubted({*unproven, *faulty}.difference(proven))
                 raise accusation
             unproven |= dict.fromkeys(faulty, _Case(entry, verdict))
             n_voters = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
@@ -315,13 +315,15 @@ class Auditor:
         votes = self._collect_votes(entry.computation, mismatch.workers)
         verdict = reach_verdict(mismatch.receipts, votes, self._kernels)
         if verdict is NoVerdict.TIED:
-            raise _report_tie(mismatch, self._doubt(mismatch.workers, votes))
+            raise _report_tie(mismatch, self._select_doubted(mismatch.workers, votes))
         if verdict is NoVerdict.NOT_DETERMINISTIC:
             voters = ", ".join(vote.receipt.worker for vote in votes)
             raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
         return verdict
 
-    def _doubt(self, suspects: Iterable[str], votes: Sequence[Rerun] = ()) -> frozenset[str]:
+    def _select_doubted(
+        self, suspects: Iterable[str], votes: Sequence[Rerun] = ()
+    ) -> frozenset[str]:
         """Return the suspects that may have passed their earlier audits by luck.
 
         An audited worker is exempt if all answers are audited, or if its vote was the same each

@@ -58,12 +58,12 @@ class AuditSchedule:
         self._round = -1
         self._kinds_in_round: set[str] = set()
         # For each kind of query so far, the workers whose latest answers were not finite.
-        self._not_finite: dict[str, set[str]] = {}
+        self._not_finite_workers: dict[str, set[str]] = {}
         self._credit_blocks = 0.0  # how many of each worker's answers may be audited by now
         self._credit_s = 0.0
         self._credit_bytes = 0.0
-        self._audit_s = math.inf  # how long the next audit is expected to take
-        self._mean_blocks = 1.0
+        self._expected_audit_s = math.inf  # how long the next audit is expected to take
+        self._blocks_per_worker = 1.0
         self._has_audited = False
 
     def request_receipts(
@@ -77,8 +77,8 @@ class AuditSchedule:
         if starts_round:
             self._round = round
             self._kinds_in_round.clear()
-        self._mean_blocks = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
-        n_to_audit = self._count_audited_blocks(starts_round, blocks_of)
+        self._blocks_per_worker = sum(map(len, blocks_of.values())) / max(len(blocks_of), 1)
+        n_to_audit = self._spend_credit(starts_round, blocks_of)
         self.is_due = n_to_audit > 0
         # Even if no audit is due, the first query of its kind in a round gets a receipt.
         n_receipts = n_to_audit if kind in self._kinds_in_round else max(n_to_audit, 1)
@@ -86,13 +86,11 @@ class AuditSchedule:
         chosen: list[int] = []
         for worker, blocks in blocks_of.items():
             chosen.extend(self._choose(worker, blocks, n_receipts))
-        is_known_kind = kind in self._not_finite
-        was_finite = is_known_kind and not self._not_finite[kind]
+        is_known_kind = kind in self._not_finite_workers
+        was_finite = is_known_kind and not self._not_finite_workers[kind]
         return ReceiptRequest(tuple(chosen), expects_finite=was_finite)
 
-    def _count_audited_blocks(
-        self, starts_round: bool, blocks_of: Mapping[str, Sequence[int]]
-    ) -> float:
+    def _spend_credit(self, starts_round: bool, blocks_of: Mapping[str, Sequence[int]]) -> float:
         """Return how many of each worker's answers to the coming query to audit; inf means all.
 
         Each query earns credit for a fraction of its blocks, which is spent here in whole blocks.
@@ -100,7 +98,7 @@ class AuditSchedule:
         """
         if self._fraction == 1.0:
             return math.inf
-        self._credit_blocks += self._fraction * self._mean_blocks
+        self._credit_blocks += self._fraction * self._blocks_per_worker
         n_blocks = math.floor(self._credit_blocks)
         if n_blocks and self._fraction <= _SMALL_FRACTION:
             is_affordable = self._has_time(starts_round) and self._reserve_traffic(blocks_of)
@@ -111,7 +109,7 @@ class AuditSchedule:
     def _has_time(self, starts_round: bool) -> bool:
         """Whether enough time has been saved up for an audit, or the first one is overdue."""
         # An audit within a round verifies no state, so it is worth waiting for the next round.
-        needed_s = self._audit_s if starts_round else 2 * self._audit_s
+        needed_s = self._expected_audit_s if starts_round else 2 * self._expected_audit_s
         is_overdue = self._round >= _MAX_FIRST_ROUND and not self._has_audited
         return self._credit_s >= needed_s or is_overdue
 
@@ -167,18 +165,18 @@ class AuditSchedule:
         """Record the workers whose answers are not finite. In training, a new one is audited."""
         # The passes before training often return NaN or inf on purpose, as for missing values.
         is_training = self._round >= 0
-        newly_not_finite = workers - self._not_finite.get(kind, set())
+        newly_not_finite = workers - self._not_finite_workers.get(kind, set())
         if is_training and newly_not_finite:
             self.is_due = True
-        self._not_finite[kind] = workers
+        self._not_finite_workers[kind] = workers
 
     def _earn_credit(self, query_s: float, query_bytes: int) -> None:
         """Let audits spend their fraction of a query's time and traffic."""
         self._credit_s += self._fraction * query_s
         self._credit_bytes += self._fraction * query_bytes
-        if math.isinf(self._audit_s):
+        if math.isinf(self._expected_audit_s):
             # This is the first query. It has read the blocks, so it tells how long one read takes.
-            self._audit_s = _OVERHEAD_S + query_s / max(self._mean_blocks, 1.0)
+            self._expected_audit_s = _OVERHEAD_S + query_s / max(self._blocks_per_worker, 1.0)
 
     def note_departures(self, present: Collection[str]) -> set[str]:
         """Adjust the waiting answers to the loss of all workers that are not ``present``.
@@ -209,7 +207,7 @@ class AuditSchedule:
     def record_audit(self, audit_s: float) -> None:
         """Charge the seconds that an audit has taken."""
         self._credit_s -= audit_s
-        self._audit_s = audit_s
+        self._expected_audit_s = audit_s
         self._has_audited = True
 
 

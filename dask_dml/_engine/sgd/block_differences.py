@@ -75,7 +75,7 @@ class CompareBlocks(Query[BlockScatter]):
         block_target_means = self.target_means  # empty for classification
         if len(block_target_means):
             block_target_means = compute_moments(block.y.reshape(n_rows, -1), sample_weight).mean
-        discount = _trust(n_rows, self.mean_block_rows)
+        discount = _compute_discount(n_rows, self.mean_block_rows)
         return BlockScatter(
             features=discount * moments.weight * (moments.mean - self.feature_means) ** 2,
             targets=discount * moments.weight * (block_target_means - self.target_means) ** 2,
@@ -133,11 +133,13 @@ def _compute_chi_squared(summary: DataSummary) -> float:
     for block in summary.class_runs:
         n_rows = block.rows.sum()
         expected = n_rows * frequencies[np.searchsorted(summary.classes, block.classes)]
-        total += _trust(n_rows, mean_block_rows) * (np.sum(block.rows**2 / expected) - n_rows)
+        total += _compute_discount(n_rows, mean_block_rows) * (
+            np.sum(block.rows**2 / expected) - n_rows
+        )
     return total
 
 
-def _trust(n_rows: float, mean_block_rows: float) -> float:
+def _compute_discount(n_rows: float, mean_block_rows: float) -> float:
     """Return the factor, at most 1, by which a block's deviation counts.
 
     A short block, such as the last, counts less, since one rare value would make it look different.
