@@ -206,6 +206,7 @@ class Chaos:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
+        """Inject each fault at its time, and then wait for the end of the schedule."""
         for planned in self._plan:
             is_cancelled = self._wait_until(planned.at_s)
             if is_cancelled:
@@ -343,16 +344,16 @@ def compare(
     >>> [trial.is_same for trial in compare(job, client, seeds=[0], length_s=5.0)]  # doctest: +SKIP
     [True]
     """
-    expected = tokenize(job(client))
+    expected_token = tokenize(job(client))
     for seed in seeds:
         start_s = time.monotonic()
-        results: list[str] = []
+        tokens: list[str] = []
         with Chaos(client, seed, length_s, kinds, corrupt_rate=corrupt_rate) as chaos:
-            while not results or not chaos.is_over:
-                results.append(tokenize(job(client)))
+            while not tokens or not chaos.is_over:
+                tokens.append(tokenize(job(client)))
         seconds = time.monotonic() - start_s
-        is_same = set(results) == {expected}
-        yield Trial(seed, seconds, n_runs=len(results), is_same=is_same, faults=tuple(chaos.faults))
+        is_same = set(tokens) == {expected_token}
+        yield Trial(seed, seconds, n_runs=len(tokens), is_same=is_same, faults=tuple(chaos.faults))
 
 
 def __dir__() -> list[str]:

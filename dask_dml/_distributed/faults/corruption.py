@@ -74,25 +74,28 @@ class _FaultySums:
 
 
 def start_corruption(spoil: Spoiler, limit_s: float = math.inf, *, dask_worker: Worker) -> None:
-    """Pass a worker's answers through ``spoil``, for ``limit_s`` seconds or to `end_corruption`."""
+    """Pass a worker's answers through ``spoil``, by patching `compute_sums` in its process.
+
+    This lasts for ``limit_s`` seconds, or until `end_corruption`.
+    """
     current = receipts.compute_sums
-    faulty = current if isinstance(current, _FaultySums) else _FaultySums(current)
-    faulty.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
-    faulty.spoilers[dask_worker.address] = spoil
-    receipts.compute_sums = faulty
+    faulty_sums = current if isinstance(current, _FaultySums) else _FaultySums(current)
+    faulty_sums.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
+    faulty_sums.spoilers[dask_worker.address] = spoil
+    receipts.compute_sums = faulty_sums
 
 
 def extend_corruption(limit_s: float, dask_worker: Worker) -> None:
     """Let a worker's corruption last for ``limit_s`` more seconds."""
-    faulty = receipts.compute_sums
-    if isinstance(faulty, _FaultySums) and dask_worker.address in faulty.spoilers:
-        faulty.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
+    faulty_sums = receipts.compute_sums
+    if isinstance(faulty_sums, _FaultySums) and dask_worker.address in faulty_sums.spoilers:
+        faulty_sums.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
 
 
 def end_corruption(dask_worker: Worker) -> None:
-    """Undo `start_corruption`, if it has been called."""
-    faulty = receipts.compute_sums
-    if isinstance(faulty, _FaultySums):
-        faulty.spoilers.pop(dask_worker.address, None)
-        if not faulty.spoilers:
-            receipts.compute_sums = faulty.compute_sums
+    """End a worker's corruption, if any, and remove the patch once no worker needs it."""
+    faulty_sums = receipts.compute_sums
+    if isinstance(faulty_sums, _FaultySums):
+        faulty_sums.spoilers.pop(dask_worker.address, None)
+        if not faulty_sums.spoilers:
+            receipts.compute_sums = faulty_sums.compute_sums

@@ -122,19 +122,19 @@ class _WorkerHealth:
     address: str
     heartbeats: PhiAccrual
     last_sign_s: float  # time at which the worker last sent a heartbeat or answered a direct ping
-    late_s: float = math.inf  # time at which the next heartbeat becomes overdue
-    asked_s: float = -math.inf  # time of the last `Inquire` action for this worker
+    overdue_at_s: float = math.inf  # time at which the next heartbeat becomes overdue
+    inquired_at_s: float = -math.inf  # time of the last `Inquire` action for this worker
     # How many pings have failed since the worker was last heard from. The first field counts pings
     # sent by the scheduler, and the second counts pings relayed through other workers.
-    n_failed: int = 0
+    n_failed_direct: int = 0
     n_failed_indirect: int = 0
-    n_indirect: int = 0  # how many other workers the last `Inquire` asked to ping this worker
+    n_relays: int = 0  # how many other workers the last `Inquire` asked to ping this worker
     # The process state that the nanny last reported in reply to `Inquire`. It is empty if the nanny
     # has not replied since the worker's last sign of life.
     process: str = ""
     nanny_reply_s: float = -math.inf  # time of the nanny's last reply
     telemetry: tuple[float, ...] | None = None
-    n_predicted: int = 0  # number of consecutive predictions that the worker will be lost
+    n_alarms: int = 0  # number of consecutive predictions that the worker will be lost
     is_draining: bool = False
     is_suspect: bool = False
     suspected_s: float = math.inf
@@ -159,11 +159,11 @@ class FailureDetector:
         self._random = random.Random(seed)  # selects the workers for indirect probes
         self._clock = PauseAwareClock(TICK_S)
         self._workers: dict[str, _WorkerHealth] = {}
-        self._predicted_s = -math.inf
+        self._last_prediction_s = -math.inf
         # The last time at which all workers were silent at once, which suggests that the scheduler
         # had lost its own network connection. When deciding whether a worker has been unreachable
         # for too long, we only count its silence after this time.
-        self._cut_off_s = -math.inf
+        self._all_silent_at_s = -math.inf
         self.adapt(policy, interval_s)
 
     def adapt(self, policy: FaultPolicy, interval_s: float) -> None:
@@ -225,10 +225,10 @@ class FailureDetector:
         # A failed probe is ignored if the worker has responded since the probe was sent, or if the
         # scheduler was blocked in the meantime and may have left the reply unread.
         counts_as_failure = time_s >= max(health.last_sign_s, self._clock.resumed_s) + PROBE_S
-        if is_answered:
+        if is_answered:  # An answer through another worker is not enough to clear a suspect.
             health.n_failed_indirect = 0
         elif counts_as_failure and through is None:
-            health.n_failed += 1
+            health.n_failed_direct += 1
         elif counts_as_failure:
             health.n_failed_indirect += 1
         return self._check_silence(health, time_s)
@@ -268,25 +268,29 @@ class FailureDetector:
     def tick(self, now_s: float) -> list[Action]:
         """Reassess all workers. Call this every `TICK_S`, after recording new observations."""
         time_s = self._clock.tick(now_s)
-        heard_s = max((health.last_sign_s for health in self._workers.values()), default=-math.inf)
-        are_all_silent = heard_s < time_s - self._interval_s - self.policy.pause_s - PROBE_S
+        last_sign_s = max(
+            (health.last_sign_s for health in self._workers.values()), default=-math.inf
+        )
+        are_all_silent = last_sign_s < time_s - self._interval_s - self.policy.pause_s - PROBE_S
         if are_all_silent:
-            self._cut_off_s = time_s
+            self._all_silent_at_s = time_s
 
-        late = [health for health in self._workers.values() if health.late_s <= time_s]
-        late.sort(key=lambda health: health.asked_s)
+        late = [health for health in self._workers.values() if health.overdue_at_s <= time_s]
+        late.sort(key=lambda health: health.inquired_at_s)
         longest_waiting = late[:_INQUIRIES_PER_TICK]
-        due = [health for health in longest_waiting if time_s >= health.asked_s + _INQUIRY_S]
-        actions = [self._inquire(health, time_s) for health in due]
+        to_inquire = [
+            health for health in longest_waiting if time_s >= health.inquired_at_s + _INQUIRY_S
+        ]
+        actions = [self._inquire(health, time_s) for health in to_inquire]
         for health in late:
             if new_suspicion := self._check_silence(health, time_s):
                 actions += new_suspicion
             else:
                 actions += self._check_unreachable(health, time_s)
 
-        if time_s >= self._predicted_s + max(_PREDICT_S, self._interval_s):
+        if time_s >= self._last_prediction_s + max(_PREDICT_S, self._interval_s):
             actions += self._drain_predicted()
-            self._predicted_s = time_s
+            self._last_prediction_s = time_s
         return actions
 
     # -- verdicts -------------------------------------------------------------------------------
@@ -299,12 +303,12 @@ class FailureDetector:
         # The time until a heartbeat counts as overdue is capped. Otherwise a worker with a history
         # of irregular heartbeats could be silent for a long time before we check on it.
         limit_s = max(self.policy.confirm_s, 2 * self._interval_s)
-        health.late_s = time_s + min(heartbeats.mean_s + margin_s, limit_s)
+        health.overdue_at_s = time_s + min(heartbeats.mean_s + margin_s, limit_s)
 
     def _record_alive(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Record a sign of life from the worker, which clears any suspicion."""
         health.last_sign_s = time_s
-        health.n_failed = 0
+        health.n_failed_direct = 0
         health.n_failed_indirect = 0
         health.process = ""
         if not health.is_suspect:
@@ -326,12 +330,16 @@ class FailureDetector:
         if self._is_starting(health.address) and may_be_busy:
             return []
 
-        n_direct = health.n_failed
-        n_indirect = health.n_failed_indirect
-        have_all_routes_failed = n_direct >= 1 and n_indirect >= health.n_indirect
-        if n_direct >= 2 or have_all_routes_failed:
-            evidence = f"{n_direct} direct probes failed, and {n_indirect} through other workers"
-        elif silence_s >= health.heartbeats.silence_s(_DEVIATIONS):
+        tolerated_s = health.heartbeats.silence_s(_DEVIATIONS)
+        have_all_routes_failed = (
+            health.n_failed_direct >= 1 and health.n_failed_indirect >= health.n_relays
+        )
+        if health.n_failed_direct >= 2 or have_all_routes_failed:
+            evidence = (
+                f"{health.n_failed_direct} direct probes failed, and "
+                f"{health.n_failed_indirect} through other workers"
+            )
+        elif silence_s >= tolerated_s:
             evidence = f"phi {health.heartbeats.phi(silence_s):.1f}"
         else:
             return []
@@ -349,7 +357,7 @@ class FailureDetector:
 
     def _check_unreachable(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Evict a suspect if both it and its nanny have been unreachable for too long."""
-        unreached_s = time_s - max(health.last_sign_s, health.nanny_reply_s, self._cut_off_s)
+        unreached_s = time_s - max(health.last_sign_s, health.nanny_reply_s, self._all_silent_at_s)
         if not (health.is_suspect and unreached_s >= self.policy.unreachable_s):
             return []
         evidence = f"neither it nor a nanny could be reached for {unreached_s:.1f} s"
@@ -360,16 +368,17 @@ class FailureDetector:
         return [Evict(health.address, evidence)]
 
     def _inquire(self, health: _WorkerHealth, time_s: float) -> Action:
-        others = [
+        """Start an inquiry into a late worker, through a few others that are not suspect."""
+        relays = [
             other.address
             for other in self._workers.values()
             if other is not health and not other.is_suspect
         ]
-        if len(others) > _INDIRECT_PROBES:
-            others = self._random.sample(others, _INDIRECT_PROBES)
-        health.n_indirect = len(others)
-        health.asked_s = time_s
-        return Inquire(health.address, tuple(others))
+        if len(relays) > _INDIRECT_PROBES:
+            relays = self._random.sample(relays, _INDIRECT_PROBES)
+        health.n_relays = len(relays)
+        health.inquired_at_s = time_s
+        return Inquire(health.address, tuple(relays))
 
     # -- predictions ----------------------------------------------------------------------------
 
@@ -380,26 +389,33 @@ class FailureDetector:
         """
         workers = self._workers.values()
         healthy = [health for health in workers if not (health.is_suspect or health.is_draining)]
-        at_risk = self._predict_losses(healthy)
-        if not at_risk:
+        loss_probabilities = self._predict_losses(healthy)
+        if not loss_probabilities:
             return []
         max_draining = max(1, int(_DRAINED_FRACTION * len(workers)))
         n_allowed = min(max_draining - len(self.draining), len(healthy) - 1)
-        worst_first = sorted(at_risk, key=lambda health: at_risk[health], reverse=True)
+        worst_first = sorted(
+            loss_probabilities, key=lambda health: loss_probabilities[health], reverse=True
+        )
         actions: list[Action] = []
         for health in worst_first[: max(n_allowed, 0)]:
             health.is_draining = True
-            evidence = f"probability of loss within {HORIZON_S:.0f} s: {at_risk[health]:.3f}"
+            evidence = (
+                f"probability of loss within {HORIZON_S:.0f} s: {loss_probabilities[health]:.3f}"
+            )
             actions.append(Drain(health.address, evidence, HORIZON_S))
         return actions
 
     def _predict_losses(self, workers: Sequence[_WorkerHealth]) -> dict[_WorkerHealth, float]:
-        """Assess workers with a new heartbeat. Return the probabilities that are high again."""
+        """Return the probability of loss of each worker for which it is high twice in a row.
+
+        Only workers with a heartbeat since the last prediction are assessed.
+        """
         predictor = self.policy.predictor
         assessed = [
             health
             for health in workers
-            if health.telemetry is not None and health.heartbeats.last_s > self._predicted_s
+            if health.telemetry is not None and health.heartbeats.last_s > self._last_prediction_s
         ]
         if predictor is None or not assessed:
             return {}
@@ -407,8 +423,8 @@ class FailureDetector:
         at_risk = {}
         for health, probability in zip(assessed, probabilities.tolist(), strict=True):
             is_high = probability >= self.policy.loss_probability
-            health.n_predicted = health.n_predicted + 1 if is_high else 0
-            if health.n_predicted >= 2:
+            health.n_alarms = health.n_alarms + 1 if is_high else 0
+            if health.n_alarms >= 2:
                 at_risk[health] = probability
         return at_risk
 
@@ -440,14 +456,14 @@ class PhiAccrual:
 
     def record_heartbeat(self, now_s: float) -> None:
         """Update the estimates with a heartbeat."""
-        interval_s = now_s - self.last_s
+        observed_s = now_s - self.last_s
         self.last_s = max(now_s, self.last_s)
-        is_first = interval_s == math.inf
-        is_in_burst = interval_s < 0.1 * self.interval_s
+        is_first = observed_s == math.inf
+        is_in_burst = observed_s < 0.1 * self.interval_s
         if is_first or is_in_burst:
             return
         # These are Welford's updates, which become exponential averages once the count is capped.
-        deviation_s = min(interval_s - self._mean_s, self.interval_s + self.pause_s)
+        deviation_s = min(observed_s - self._mean_s, self.interval_s + self.pause_s)
         self._count = min(self._count + 1, _WINDOW)
         weight = 1.0 / self._count
         self._mean_s += weight * deviation_s
@@ -482,23 +498,26 @@ class PauseAwareClock:
     """
 
     def __init__(self, tick_s: float, slack_s: float = 0.5) -> None:
-        self._usual_s = tick_s + slack_s
-        self._paused_s = 0.0
-        self._late_s = math.inf
+        self._max_tick_gap_s = tick_s + slack_s
+        self._total_stall_s = 0.0
+        self._stalled_after_s = math.inf
         self.resumed_s = -math.inf  # this clock's reading when the scheduler's last stall ended
 
     def time_s(self, now_s: float) -> float:
-        """Return ``now_s`` minus the total time for which the scheduler has been stalled."""
-        if now_s > self._late_s:
-            self._paused_s += now_s - self._late_s
-            self._late_s = now_s
-            self.resumed_s = now_s - self._paused_s
-        return now_s - self._paused_s
+        """Return ``now_s`` minus the total time for which the scheduler has been stalled.
+
+        If a tick is overdue, the time since it became so is first added to that total.
+        """
+        if now_s > self._stalled_after_s:
+            self._total_stall_s += now_s - self._stalled_after_s
+            self._stalled_after_s = now_s
+            self.resumed_s = now_s - self._total_stall_s
+        return now_s - self._total_stall_s
 
     def tick(self, now_s: float) -> float:
         """Record that the scheduler is still running at ``now_s``, and return `time_s` for it."""
         time_s = self.time_s(now_s)
-        self._late_s = now_s + self._usual_s
+        self._stalled_after_s = now_s + self._max_tick_gap_s
         return time_s
 
 
@@ -532,7 +551,10 @@ class MemoryGauge:
 
 
 def time_left_s(X: Array) -> Array:
-    """Extrapolate the seconds until each worker is killed for its memory usage, capped at 120."""
+    """Extrapolate the seconds until each worker is killed for its memory usage, capped at 120.
+
+    Each row of X holds the `FEATURES` of one worker.
+    """
     fraction, slope = X.T
     headroom = np.maximum(KILLED_FRACTION - fraction, 0.0)
     # A fraction of 0 means that the worker has no memory limit.

@@ -93,7 +93,10 @@ class GraphKeeper:
             self._publish("work-duplicated", worker.address, evidence, action)
 
     def is_blocking_shuffle(self, worker: WorkerState, clients: Iterable[str]) -> bool:
-        """Whether a shuffle of these clients waits for a worker. Only its removal restarts that."""
+        """Whether a shuffle of these clients has tasks that only this worker may run.
+
+        Dask restarts such a shuffle only when the worker is removed.
+        """
         bound = {
             task
             for task in (*worker.processing, *self._scheduler.unrunnable)
@@ -112,8 +115,10 @@ class GraphKeeper:
             return None
         needed = list_unfinished(self._list_wanted([client]))
         needed_but_blocked = needed & blocked
-        is_moving = any(task.state in ("processing", "queued") for task in needed - blocked)
-        if is_moving or not needed_but_blocked:
+        can_others_progress = any(
+            task.state in ("processing", "queued") for task in needed - blocked
+        )
+        if can_others_progress or not needed_but_blocked:
             return None
         task = min(needed_but_blocked, key=lambda task: str(task.key))
         reason = f"{describe_task(task)} needs {_describe_needs(task)}, and none is running"
@@ -123,21 +128,22 @@ class GraphKeeper:
         """Return the tasks that no running worker may run, except those that we hold on purpose."""
         scheduler = self._scheduler
         # Dask keeps the monotonic time at which each task became unrunnable.
-        settled_s = monotonic() - _SETTLE_S
-        parked = [
+        cutoff_s = monotonic() - _SETTLE_S
+        waiting = [
             task
             for task, since_s in scheduler.unrunnable.items()
-            if since_s <= settled_s
+            if since_s <= cutoff_s
             and UNAVAILABLE_RESOURCE not in (task.resource_restrictions or ())
         ]
+        # Tasks also wait in the queue of a paused or retiring worker that executes nothing.
         for worker in scheduler.workers.values():
             if worker not in scheduler.running and not worker.executing:
-                parked += worker.processing
-        return {task for task in parked if not self._list_candidates(task)}
+                waiting += worker.processing
+        return {task for task in waiting if not self._list_candidates(task)}
 
     def _list_candidates(self, task: TaskState) -> set[WorkerState]:
         """Return the running workers that may run a task."""
-        valid = self._scheduler.valid_workers(task)
+        valid = self._scheduler.valid_workers(task)  # None if the task has no restrictions
         return self._scheduler.running if valid is None or task.loose_restrictions else valid
 
     def _list_wanted(self, clients: Iterable[str]) -> list[TaskState]:
@@ -156,20 +162,23 @@ class GraphKeeper:
         if not keys:
             return []
         wanted = self._list_wanted(clients)
-        attempts = [task for task in wanted if attempt_of(task.key) is not None]
-        plain = list_unfinished(wanted) - list_unfinished(attempts)
-        tasks = []
+        round_tasks = [task for task in wanted if attempt_of(task.key) is not None]
+        plain_tasks = list_unfinished(wanted) - list_unfinished(round_tasks)
+        taken_over = []
         for key in keys:
             task = self._scheduler.tasks.get(key)
-            if task is not None and task in plain:
+            if task is not None and task in plain_tasks:
                 task.suspicious = 0
-                tasks.append(task)
+                taken_over.append(task)
             else:
                 self.forget(key)
-        return tasks
+        return taken_over
 
     def record_death(self, worker: WorkerState, tasks: Collection[TaskState]) -> None:
-        """Count a death against tasks. Call this before Dask gives them to other workers."""
+        """Count a death against tasks, and hold back those that are now suspect.
+
+        Call this before Dask gives them to other workers.
+        """
         keys = {task.key for task in tasks}
         self.quarantine.record_death(worker.address, keys, monotonic())
         for key in keys.intersection(self.quarantine.suspects):
@@ -218,13 +227,17 @@ class GraphKeeper:
         return self._scheduler.tasks.get(key) in self._scheduler.unrunnable
 
     def _restore(self, key: Key) -> None:
+        """Stop holding a task back, by giving it its own restrictions again."""
         held = self._held.pop(key)
         if (task := self._scheduler.tasks.get(key)) is not None:
             task.resource_restrictions = held.resources
             task.loose_restrictions = held.is_loose
 
     def _start_trial(self, task: TaskState) -> None:
-        """Run a held task, if possible on the least busy worker that has no other trial."""
+        """Run a held task, if possible on the least busy worker that has no other trial.
+
+        The task stays held while every running worker has a trial.
+        """
         free = self._scheduler.running - self.trial_workers
         if not free:
             return
@@ -235,23 +248,24 @@ class GraphKeeper:
         free_candidates = [worker for worker in candidates if worker in free]
         worker = min(free_candidates or candidates, key=lambda worker: worker.occupancy)
         # The task is restricted to that worker just for as long as it takes to schedule it.
-        restrictions = task.worker_restrictions
+        own_restrictions = task.worker_restrictions
         task.worker_restrictions = {worker.address}
         self._scheduler.transitions({task.key: "processing"}, _STIMULUS)
-        task.worker_restrictions = restrictions
+        task.worker_restrictions = own_restrictions
         evidence = f"several workers died while they had {describe_task(task)}"
         self._publish("work-resubmitted", worker.address, evidence, "tried again on this worker")
 
     def _fail(self, task: TaskState) -> None:
+        """Fail a poison task and its dependents with a `PoisonTaskError`."""
         victims = self.quarantine.list_victims(task.key)
         message = _explain_poison(describe_task(task), victims, self.out_of_memory)
         self._publish("poison-block", victims[-1], message, "the computation was stopped")
         last_worker = self._held[task.key].last_worker
         error = PoisonTaskError(task.key, last_worker, len(victims) - 1, message)
-        dependents = self._scheduler.transition(
+        follow_up_transitions = self._scheduler.transition(
             task.key, "erred", exception=pickle.dumps(error), cause=task.key, stimulus_id=_STIMULUS
         )
-        self._scheduler.transitions(dependents, _STIMULUS)
+        self._scheduler.transitions(follow_up_transitions, _STIMULUS)
 
 
 def _describe_needs(task: TaskState) -> str:
@@ -264,16 +278,17 @@ def _describe_needs(task: TaskState) -> str:
     return needs
 
 
-def _explain_poison(what: str, victims: list[str], out_of_memory: Mapping[str, int]) -> str:
+def _explain_poison(task_name: str, victims: list[str], out_of_memory: Mapping[str, int]) -> str:
+    """Explain why a task is given up. ``out_of_memory`` has the limits at which workers died."""
     # The cause of the very last death may not have been reported yet.
     if any(worker in out_of_memory for worker in victims[-2:]):
         limits_bytes = [out_of_memory[worker] for worker in victims if worker in out_of_memory]
         return (
-            f"{what} cannot be computed, since {explain_small_workers(limits_bytes)}, or use "
+            f"{task_name} cannot be computed, since {explain_small_workers(limits_bytes)}, or use "
             "smaller partitions"
         )
     return (
-        f"{what} is poison: {len(victims)} workers died or froze while computing it "
+        f"{task_name} is poison: {len(victims)} workers died or froze while computing it "
         f"({', '.join(victims)}). Check its rows, the code that produces them, and how much memory "
         "they need. If the workers were lost for other reasons, raise "
         "FaultPolicy(poison_deaths=...)"
@@ -297,12 +312,12 @@ def describe_task(task: TaskState) -> str:
     pending = deque([task])
     seen = {task}
     while pending:
-        source = pending.popleft()
-        match source.key:
+        ancestor = pending.popleft()
+        match ancestor.key:
             case (_, "about", str(subject)):  # see `key_about`
                 return subject
             case (name, int(number), *_):
                 return f"partition {number} of {key_split(name)!r} (task {task.key!r})"
-        pending += sorted(source.dependencies - seen, key=lambda dependency: str(dependency.key))
-        seen |= source.dependencies
+        pending += sorted(ancestor.dependencies - seen, key=lambda dependency: str(dependency.key))
+        seen |= ancestor.dependencies
     return f"task {task.key!r}"

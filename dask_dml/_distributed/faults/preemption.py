@@ -128,7 +128,10 @@ class PreemptionWatch:
         self._pause_s = FIRST_PAUSE_S
 
     async def poll(self) -> PreemptionNotice | None:
-        """Query the metadata service. Returns None if it has no notice or does not respond."""
+        """Query the metadata service. Returns None if it has no notice or does not respond.
+
+        Once a provider has responded, no other is asked. Until then, the polls back off.
+        """
         now_s = self._clock()
         if now_s < self._next_poll_s:
             return None
@@ -172,25 +175,27 @@ Notices = list[PreemptionNotice] | None
 
 
 async def _read_aws(send: SendRequest, now_s: float, heed_rebalance: bool = False) -> Notices:
-    lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-    token = _read_token(await send("/latest/api/token", lifetime, "PUT"))
+    """Return EC2's notice, if it has one, or None if this is not an EC2 machine."""
+    lifetime_header = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
+    token = _read_token(await send("/latest/api/token", lifetime_header, "PUT"))
     if not token:
         return None
-    session = {"X-aws-ec2-metadata-token": token}
-    body = _json_object(await send("/latest/meta-data/spot/instance-action", session))
+    token_header = {"X-aws-ec2-metadata-token": token}
+    body = _json_object(await send("/latest/meta-data/spot/instance-action", token_header))
     if "action" in body:
         deadline_s = _epoch_s(body.get("time"), now_s + AWS_WARNING_S)
         detail = f"spot instance-action: {body['action']} at {body.get('time')}"
         return [PreemptionNotice("aws", deadline_s, detail)]
     if heed_rebalance:
         path = "/latest/meta-data/events/recommendations/rebalance"
-        if since := _json_object(await send(path, session)).get("noticeTime"):
+        if since := _json_object(await send(path, token_header)).get("noticeTime"):
             deadline_s = _epoch_s(since, now_s) + AWS_WARNING_S
             return [PreemptionNotice("aws", deadline_s, f"rebalance recommendation of {since}")]
     return []
 
 
 async def _read_google(send: SendRequest, now_s: float) -> Notices:
+    """Return Google's notice, if it has one, or None if this is not a Google machine."""
     path = "/computeMetadata/v1/instance/preempted"
     response = await send(path, {"Metadata-Flavor": "Google"})
     if response.headers.get("Metadata-Flavor") != "Google":
@@ -201,6 +206,7 @@ async def _read_google(send: SendRequest, now_s: float) -> Notices:
 
 
 async def _read_azure(send: SendRequest, now_s: float) -> Notices:
+    """Return Azure's notices for this machine, or None if it is not an Azure machine."""
     header = {"Metadata": "true"}
     path = "/metadata/instance/compute/name?api-version=2020-09-01&format=text"
     machine = _read_token(await send(path, header))

@@ -53,14 +53,17 @@ class Quarantine:
         return [key for key, record in self._records.items() if len(record.workers) >= min_deaths]
 
     def record_death(self, worker: str, keys: Collection[Key], now_s: float) -> None:
-        """Record that a worker died while the tasks ``keys`` were assigned to it."""
+        """Record that a worker died while the tasks ``keys`` were assigned to it.
+
+        The death counts for all of them, but is evidence only against a sole suspect among them.
+        """
         if self._is_calm(now_s, explained=()):
             self._wave.clear()
         self._wave.append((worker, now_s))
         on_trial = [key for key in self.suspects if key in keys]
         if len(on_trial) == 1:
-            is_in_wave = len(self._wave) > _LONG_WAVE
-            self._records[on_trial[0]].evidence += _EVIDENCE_IN_WAVE if is_in_wave else _EVIDENCE
+            is_long_wave = len(self._wave) > _LONG_WAVE
+            self._records[on_trial[0]].evidence += _EVIDENCE_IN_WAVE if is_long_wave else _EVIDENCE
         for key in keys:
             self._records.setdefault(key, _TaskDeaths()).workers.append(worker)
 
@@ -84,9 +87,12 @@ class Quarantine:
         return self._is_calm(now_s, explained=out_of_memory)
 
     def _is_calm(self, now_s: float, explained: Collection[str]) -> bool:
-        """Whether no worker has died lately, except those whose deaths are ``explained``."""
-        deaths_s = [at_s for worker, at_s in self._wave if worker not in explained]
-        return not deaths_s or now_s - max(*deaths_s, self._outage_s) >= CALM_S
+        """Whether no worker has died lately, except those whose deaths are ``explained``.
+
+        An outage after a death restarts the wait, since there was no worker that could die.
+        """
+        death_times_s = [at_s for worker, at_s in self._wave if worker not in explained]
+        return not death_times_s or now_s - max(*death_times_s, self._outage_s) >= CALM_S
 
     def order_trials(self, keys: Collection[Key]) -> list[Key]:
         """Put the most suspect tasks first, so that a verdict costs few workers."""

@@ -105,8 +105,8 @@ class _WatchedWorker:
     state: WorkerState
     # The last times, by the monotonic clock, at which the worker accepted tasks, and at which it
     # either accepted tasks or was executing one.
-    running_s: float = field(default_factory=time.monotonic)
-    active_s: float = field(default_factory=time.monotonic)
+    last_running_s: float = field(default_factory=time.monotonic)
+    last_active_s: float = field(default_factory=time.monotonic)
     is_condemned: bool = False  # whether the monitor is removing it because it is failing
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
@@ -117,7 +117,7 @@ class _WatchedWorker:
     has_notice: bool = False  # whether the cloud has announced that the machine will be preempted
     # Whether the monitor has paused the worker. This is False if the worker has paused itself
     # because its memory is full.
-    is_paused: bool = False
+    is_paused_by_us: bool = False
     is_closing: bool = False  # whether the worker has told the scheduler that it is closing
     # If the worker is removed deliberately, a `FaultEvent` is published with these two values as
     # its `kind` and `evidence`.
@@ -127,8 +127,8 @@ class _WatchedWorker:
     failures: list[dict[str, Any]] = field(default_factory=list)
 
     def mark_running(self, now_s: float) -> None:
-        self.running_s = now_s
-        self.active_s = now_s
+        self.last_running_s = now_s
+        self.last_active_s = now_s
 
 
 class FaultMonitor(SchedulerPlugin):
@@ -168,7 +168,7 @@ class FaultMonitor(SchedulerPlugin):
             name: getattr(self, name) for name in dir(self) if name.startswith("dml_")
         }
         scheduler.handlers.update(self._handlers)
-        self._watching = run_in_background(self._watch(), self._suspend_detection)
+        self._watch_loop = run_in_background(self._watch(), self._suspend_detection)
         self._linger()
 
     async def before_close(self) -> None:
@@ -185,7 +185,7 @@ class FaultMonitor(SchedulerPlugin):
     def _uninstall(self) -> None:
         """Remove the monitor, its handlers and its helper plugins from the cluster."""
         self._uninstall_timer.cancel()
-        self._watching.cancel()
+        self._watch_loop.cancel()
         scheduler = self._scheduler
         if scheduler.plugins.get(self.name) is self:
             scheduler.remove_plugin(self.name)
@@ -221,8 +221,8 @@ class FaultMonitor(SchedulerPlugin):
                 watched.mark_running(time.monotonic())
         self._runs[run] = _WatchedRun(client, *loads(demands))
         self._uninstall_timer.cancel()
-        if self._watching.done():
-            self._watching = run_in_background(self._watch(), self._suspend_detection)
+        if self._watch_loop.done():  # It has crashed.
+            self._watch_loop = run_in_background(self._watch(), self._suspend_detection)
         for worker in self._scheduler.workers:
             if worker not in self._workers:
                 self._watch_worker(worker)
@@ -239,13 +239,16 @@ class FaultMonitor(SchedulerPlugin):
         """Return the fields of the `Shortage` that holds up a run's tasks, or an empty tuple."""
         scheduler = self._scheduler
         client = self._get_run(run).client
-        # A suspect may be busy with a long task. Otherwise it will be evicted.
+        # There is no shortage yet: a suspect is either busy with a long task, or will be evicted.
         if self._detector.suspects:
             return ()
         if scheduler.running:
             shortage = self._graphs.detect_stall(client)
         else:
-            workers = {address: ws.identity() for address, ws in scheduler.workers.items()}
+            workers = {
+                address: worker_state.identity()
+                for address, worker_state in scheduler.workers.items()
+            }
             shortage = detect_shortage(workers, scheduler.address)
         return () if shortage is None else tuple(shortage)
 
@@ -320,20 +323,21 @@ class FaultMonitor(SchedulerPlugin):
     @property
     def _is_detecting(self) -> bool:
         """Whether a fit is running, and the monitoring loop has not crashed."""
-        return bool(self._runs) and not self._watching.done()
+        return bool(self._runs) and not self._watch_loop.done()
 
-    def _drop(self, runs: Collection[str]) -> None:
+    def _drop(self, run_ids: Collection[str]) -> None:
         """Stop watching the workers for the fits with the given run IDs."""
-        clients = set()
-        for name in runs:
-            run = self._runs.pop(name)
-            clients.add(run.client)
-            self._replicas.drop(name)
-        for client in clients - self._clients:
+        affected_clients = set()
+        for run_id in run_ids:
+            run = self._runs.pop(run_id)
+            affected_clients.add(run.client)
+            self._replicas.drop(run_id)
+        clients_without_runs = affected_clients - self._clients
+        for client in clients_without_runs:
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
             self._adapt()
-        elif runs:  # The last fit has just ended.
+        elif run_ids:  # The last fit has just ended.
             for worker in self._workers:
                 self._resume(worker)
             self._graphs.release_all()
@@ -365,12 +369,12 @@ class FaultMonitor(SchedulerPlugin):
 
     def _watch_worker(self, worker: str) -> None:
         """Start watching a worker if at least one running fit may use it."""
-        ws = self._scheduler.workers[worker]
-        if any(run.restriction.allows(ws) for run in self._runs.values()):
-            self._workers[worker] = _WatchedWorker(ws)
-            self._memory_limits_bytes[worker] = ws.memory_limit
+        worker_state = self._scheduler.workers[worker]
+        if any(run.restriction.allows(worker_state) for run in self._runs.values()):
+            self._workers[worker] = _WatchedWorker(worker_state)
+            self._memory_limits_bytes[worker] = worker_state.memory_limit
             self._detector.add_worker(worker, time.monotonic())
-            self._helpers.install(worker, ws.nanny)
+            self._helpers.install(worker, worker_state.nanny)
 
     def remove_worker(
         self, scheduler: Scheduler, worker: str, *, stimulus_id: str, **kwargs: Any
@@ -396,6 +400,11 @@ class FaultMonitor(SchedulerPlugin):
         *,
         is_expected: bool,
     ) -> None:
+        """Publish whether a worker was lost, closed by itself or was removed on purpose.
+
+        ``processing`` holds the keys of its tasks. ``is_expected`` says whether Dask was asked to
+        remove it.
+        """
         worker = watched.state.address
         is_lost = not (is_expected or watched.is_closing)
         if is_lost:
@@ -429,7 +438,10 @@ class FaultMonitor(SchedulerPlugin):
         return task.priority
 
     def _report_out_of_memory(self, worker: str, observation: str) -> None:
-        """Publish once that a watched worker has died at its memory limit."""
+        """Publish once that a watched worker has died at its memory limit.
+
+        ``observation`` begins the evidence, as in "its nanny killed it at".
+        """
         if limit_bytes := self._memory_limits_bytes.pop(worker, 0):
             self._graphs.out_of_memory[worker] = limit_bytes
             self.publish(
@@ -463,12 +475,16 @@ class FaultMonitor(SchedulerPlugin):
             self._workers[kwargs["worker"]].known_kinds.add(task_kind_of(key))
 
     def _limit_retries(self, key: Key) -> None:
-        """If a task evaluates blocks, raise the number of deaths that Dask counts against it."""
+        """Let Dask retry the task of a shard's first attempt once, and later attempts never.
+
+        Dask has no limit for a single task, so we raise the number of deaths that it has counted
+        against the task.
+        """
         attempt = attempt_of(key)
         if attempt is None:
             return
-        _, number = attempt
-        n_retries = 1 if number == 0 else 0
+        _, attempt_number = attempt
+        n_retries = 1 if attempt_number == 0 else 0
         task = self._scheduler.tasks[key]
         task.suspicious = max(task.suspicious, int(self._scheduler.allowed_failures) - n_retries)
 
@@ -496,7 +512,7 @@ class FaultMonitor(SchedulerPlugin):
             self.publish(event.kind, event.worker, event.evidence, event.action)
 
     def _blame_tasks(self, worker: str, keys: Collection[Key], is_expected: bool) -> None:
-        """Count a worker's removal against its plain tasks, unless it was planned."""
+        """Count a worker's removal against its tasks outside of rounds, unless it was planned."""
         watched = self._workers.get(worker)
         if watched is None or not self._is_detecting:
             return
@@ -530,12 +546,16 @@ class FaultMonitor(SchedulerPlugin):
         # nothing would notice their recovery, and they would stay paused forever.
         suspects = self._detector.suspects
         for worker in suspects:
-            self._detector.add_worker(worker, time.monotonic())
+            self._clear_verdicts(worker)
         effect = "a hung or unreachable worker now stalls the fit until Dask's worker-ttl expires"
         self.publish("monitor-failed", worker="", evidence=evidence, action=effect)
         for worker in suspects:
             self._resume(worker)
         self._graphs.release_all()
+
+    def _clear_verdicts(self, worker: str) -> None:
+        """Make the detector treat a worker as new, and so as neither suspect nor draining."""
+        self._detector.add_worker(worker, time.monotonic())
 
     def _report_task_failure(self, evidence: str) -> None:
         effect = "a worker may not have been probed, drained, evicted or restarted"
@@ -546,37 +566,50 @@ class FaultMonitor(SchedulerPlugin):
         # Dask timestamps heartbeats with the wall clock, but the detector uses a monotonic clock.
         offset_s = time.monotonic() - time.time()
         for worker, watched in self._workers.items():
-            ws = self._scheduler.workers.get(worker)
-            if ws is None or ws.last_seen == watched.heard_s or not ws.metrics:
+            worker_state = self._scheduler.workers.get(worker)
+            if (
+                worker_state is None
+                or worker_state.last_seen == watched.heard_s
+                or not worker_state.metrics
+            ):
                 continue
-            watched.heard_s = ws.last_seen
-            heard_s = ws.last_seen + offset_s
-            telemetry = watched.gauge.read(heard_s, ws.metrics["memory"], ws.memory_limit)
+            watched.heard_s = worker_state.last_seen
+            monotonic_s = worker_state.last_seen + offset_s
+            telemetry = watched.gauge.read(
+                monotonic_s, worker_state.metrics["memory"], worker_state.memory_limit
+            )
             watched.memory_fraction, _ = telemetry
-            self._execute(self._detector.record_heartbeat(worker, heard_s, telemetry))
+            self._execute(self._detector.record_heartbeat(worker, monotonic_s, telemetry))
 
     def _relieve_paused(self) -> None:
-        """Take work away from workers that respond, but have not started any task for a while."""
+        """Move the queued tasks of workers that have been paused or retiring for a while.
+
+        A paused worker that holds up a shuffle for too long is evicted.
+        """
         now_s = time.monotonic()
         for worker, watched in self._workers.items():
-            ws = self._scheduler.workers.get(worker)
-            # Nobody knows which tasks a silent worker has started.
-            if ws is None or ws.status not in _HALTED or worker in self._detector.suspects:
+            worker_state = self._scheduler.workers.get(worker)
+            # A suspect is left alone too, since nobody knows which tasks it has started.
+            if (
+                worker_state is None
+                or worker_state.status not in _HALTED
+                or worker in self._detector.suspects
+            ):
                 watched.mark_running(now_s)
                 continue
-            if ws.executing:
-                watched.active_s = now_s
+            if worker_state.executing:
+                watched.last_active_s = now_s
 
-            halted_s = now_s - watched.running_s
-            evidence = f"it has been {_HALTED[ws.status]} for {halted_s:.1f} s"
+            halted_s = now_s - watched.last_running_s
+            evidence = f"it has been {_HALTED[worker_state.status]} for {halted_s:.1f} s"
             if halted_s >= self._policy.confirm_s:
-                self._graphs.move_queued(ws, evidence)
+                self._graphs.move_queued(worker_state, evidence)
 
-            idle_s = now_s - watched.active_s
-            is_stuck = ws.status == Status.paused and idle_s >= self._policy.unreachable_s
+            idle_s = now_s - watched.last_active_s
+            is_stuck = worker_state.status == Status.paused and idle_s >= self._policy.unreachable_s
             # If all workers are paused, they are too small, and new ones would be paused too.
             may_evict = is_stuck and bool(self._scheduler.running)
-            if may_evict and self._graphs.is_blocking_shuffle(ws, self._clients):
+            if may_evict and self._graphs.is_blocking_shuffle(worker_state, self._clients):
                 self._execute([Evict(worker, f"{evidence}, and a shuffle is waiting for it")])
 
     def _is_starting(self, worker: str) -> bool:
@@ -624,10 +657,10 @@ class FaultMonitor(SchedulerPlugin):
 
     async def _inspect(self, worker: str) -> None:
         """Ask a worker's nanny for the state of the process."""
-        ws = self._scheduler.workers.get(worker)
-        if ws is not None and ws.nanny in self._helpers.equipped:
+        worker_state = self._scheduler.workers.get(worker)
+        if worker_state is not None and worker_state.nanny in self._helpers.equipped:
             reply = await self._helpers.call(
-                ws.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
+                worker_state.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
             )
             state = reply if isinstance(reply, str) else "unknown"
             self._tell_detector(self._detector.record_process, worker, state)
@@ -666,22 +699,29 @@ class FaultMonitor(SchedulerPlugin):
 
     def _pause(self, worker: str) -> None:
         """Stop Dask from assigning tasks to a worker. The worker itself is not notified."""
-        ws = self._scheduler.workers.get(worker)
-        if ws is not None and ws.status == Status.running:
-            self._workers[worker].is_paused = True
-            self._set_status(ws, "paused")
+        worker_state = self._scheduler.workers.get(worker)
+        if worker_state is not None and worker_state.status == Status.running:
+            self._workers[worker].is_paused_by_us = True
+            self._set_status(worker_state, "paused")
 
     def _resume(self, worker: str, status: str = "running") -> None:
         """Undo `_pause`. ``status`` is the worker's actual status, "running" or "paused"."""
-        ws = self._scheduler.workers.get(worker)
-        if self._workers[worker].is_paused and ws is not None and ws.status == Status.paused:
-            self._set_status(ws, status)
-        self._workers[worker].is_paused = False
+        worker_state = self._scheduler.workers.get(worker)
+        if (
+            self._workers[worker].is_paused_by_us
+            and worker_state is not None
+            and worker_state.status == Status.paused
+        ):
+            self._set_status(worker_state, status)
+        self._workers[worker].is_paused_by_us = False
 
-    def _set_status(self, ws: WorkerState, status: str) -> None:
-        self._scheduler.handle_worker_status_change(status, ws, f"dml-{status}-{time.time()}")
+    def _set_status(self, worker_state: WorkerState, status: str) -> None:
+        self._scheduler.handle_worker_status_change(
+            status, worker_state, f"dml-{status}-{time.time()}"
+        )
 
     async def _recover(self, worker: str) -> None:
+        """Resume a former suspect, unless it has left or become suspect again meanwhile."""
         status = "running"
         if worker in self._helpers.equipped:
             # The worker may have paused itself in the meantime because its memory is full.
@@ -692,9 +732,9 @@ class FaultMonitor(SchedulerPlugin):
     async def _evict(self, worker: str, evidence: str) -> None:
         """Remove a dead worker from the cluster, and have its nanny start a new one."""
         scheduler = self._scheduler
-        ws = scheduler.workers.get(worker)
+        worker_state = scheduler.workers.get(worker)
         watched = self._workers.get(worker)
-        if ws is None or watched is None:
+        if worker_state is None or watched is None:
             return
         watched.reason = ("worker-evicted", evidence)
         watched.is_condemned = True
@@ -709,7 +749,7 @@ class FaultMonitor(SchedulerPlugin):
             # Close the old worker's connection now. Dask removes a worker by address when its
             # connection closes, and a new worker may have taken over that address later on.
             stream.abort()
-        await self._restart(worker, ws.nanny)
+        await self._restart(worker, worker_state.nanny)
 
     async def _drain(self, worker: str, evidence: str, left_s: float) -> None:
         """Copy a worker's data to other workers and retire it.
@@ -717,13 +757,13 @@ class FaultMonitor(SchedulerPlugin):
         Unless the machine is being preempted, the nanny then starts a new worker on it.
         """
         scheduler = self._scheduler
-        ws = scheduler.workers.get(worker)
+        worker_state = scheduler.workers.get(worker)
         watched = self._workers.get(worker)
-        if ws is None or watched is None:
+        if worker_state is None or watched is None:
             return
-        if ws in self._graphs.trial_workers and not watched.has_notice:
-            # The trial must show whether the task really exceeds the memory limit.
-            self._detector.add_worker(worker, time.monotonic())
+        if worker_state in self._graphs.trial_workers and not watched.has_notice:
+            # The worker stays, since its trial must show whether a task exceeds the memory limit.
+            self._clear_verdicts(worker)
             return
 
         watched.is_condemned = True
@@ -742,13 +782,13 @@ class FaultMonitor(SchedulerPlugin):
         if worker in retired and not has_notice:
             # The restart must come before we abort the connection, because a worker that loses its
             # connection also shuts down its nanny.
-            await self._restart(worker, ws.nanny)
+            await self._restart(worker, worker_state.nanny)
             if stream is not None:
                 stream.abort()
         elif worker not in retired and worker in self._workers:
             watched.reason = previous_reason
             watched.is_condemned = False
-            self._detector.add_worker(worker, time.monotonic())
+            self._clear_verdicts(worker)
             evidence = "it could not be drained: no other worker can take its data"
             self.publish("worker-recovered", worker, evidence, "kept")
 
@@ -759,7 +799,7 @@ class FaultMonitor(SchedulerPlugin):
         started_s = time.monotonic()
         for _ in range(_RESTART_TIMES):
             reply = await self._helpers.call(nanny, "dml_restart", _RESTART_S, worker=worker)
-            if isinstance(reply, str):
+            if isinstance(reply, str):  # the new worker's address, rather than an error
                 self.publish(
                     "worker-restarted",
                     worker,
@@ -829,7 +869,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         is_allowed: Callable[[WorkerState], bool],
     ) -> None:
         """Maintain ``n_replicas`` copies of each key on permitted workers, until `drop`."""
-        if not self._requests:
+        if not self._requests:  # With the first request, this policy replaces `ReduceReplicas`.
             manager = self._scheduler.extensions["amm"]
             self._reducers = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
             manager.policies.difference_update(self._reducers)
@@ -841,7 +881,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         if run not in self._requests:
             return
         del self._requests[run]
-        if not self._requests:
+        if not self._requests:  # `ReduceReplicas` takes over again.
             self.manager.policies.discard(self)
             self.manager.policies.update(self._reducers)
 
@@ -850,13 +890,16 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         kept: set[Key] = set()
         for keys, n_replicas, is_allowed in self._requests.values():
             kept.update(keys)
-            allowed = {ws for ws in self._scheduler.running if is_allowed(ws)}
+            allowed = {
+                worker_state for worker_state in self._scheduler.running if is_allowed(worker_state)
+            }
             for key in keys:
                 task = self._scheduler.tasks.get(key)
                 if task is None or not task.who_has:
                     continue  # There is nothing to copy.
                 for _ in range(n_replicas - len(task.who_has)):
                     yield Suggestion("replicate", task, allowed)
+        # Dask's own policies may still drop the replicas of all other keys.
         for policy in self._reducers:
             for suggestion in policy.run():
                 if suggestion.ts.key not in kept:

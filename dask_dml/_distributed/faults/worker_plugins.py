@@ -85,9 +85,9 @@ class Helpers:
         self._on_failure = on_failure
         # The plugin names get a random suffix, so that they cannot clash with those of a previous
         # fault monitor that is still removing its own plugins.
-        name = secrets.token_hex(4)
-        self._worker_helper = WorkerHelper(f"dml-worker-{name}")
-        self._nanny_helper = NannyHelper(f"dml-nanny-{name}")
+        suffix = secrets.token_hex(4)
+        self._worker_helper = WorkerHelper(f"dml-worker-{suffix}")
+        self._nanny_helper = NannyHelper(f"dml-nanny-{suffix}")
         self._install_slots = asyncio.Semaphore(_MAX_CONCURRENT_INSTALLS)
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_leaving = False
@@ -155,15 +155,16 @@ class Helpers:
         )
 
     async def _remove(self, server: str) -> None:
+        """Remove our plugin from a worker or a nanny, which spell the handler differently."""
         if server in self._scheduler.workers:
             op = "plugin-remove"
-            plugin = self._worker_helper.name
+            plugin_name = self._worker_helper.name
         else:
             op = "plugin_remove"
-            plugin = self._nanny_helper.name
-        reply = await self.call(server, op, _INSTALL_S, name=plugin)
+            plugin_name = self._nanny_helper.name
+        reply = await self.call(server, op, _INSTALL_S, name=plugin_name)
         if isinstance(reply, BaseException):
-            logger.info("%s could not remove plugin %s: %r", server, plugin, reply)
+            logger.info("%s could not remove plugin %s: %r", server, plugin_name, reply)
 
 
 class NannyHelper(NannyPlugin):
@@ -197,8 +198,8 @@ class NannyHelper(NannyPlugin):
 
         If the process has used CPU time since the last check, the duration is reset to zero.
         """
-        last_activity = None
-        since_s = 0.0
+        last_reading = None
+        last_active_s = 0.0
         # The nanny sets up its plugins again for each new worker process. If that replaces this
         # instance with another one, the loop ends.
         while self._nanny.plugins.get(self.name) is self:
@@ -206,13 +207,13 @@ class NannyHelper(NannyPlugin):
             pid = self._nanny.pid
             now_s = time.monotonic()
             state, cpu_s = inspect_process(pid)
-            if state != "stopped" or (pid, cpu_s) != last_activity:
-                last_activity = (pid, cpu_s)
-                since_s = now_s
+            if state != "stopped" or (pid, cpu_s) != last_reading:
+                last_reading = (pid, cpu_s)
+                last_active_s = now_s
                 continue
             try:
                 await self._nanny.scheduler.dml_stopped(
-                    worker=self._nanny.worker_address, stopped_s=now_s - since_s
+                    worker=self._nanny.worker_address, stopped_s=now_s - last_active_s
                 )
             except OSError as error:
                 logger.info("a stopped worker could not be reported to the scheduler: %r", error)
@@ -222,7 +223,7 @@ class NannyHelper(NannyPlugin):
         if self._is_starting:
             # The nanny still holds the previous worker's address until the new worker is up.
             return "unknown"
-        if self._nanny.worker_address != worker:
+        if self._nanny.worker_address != worker:  # The worker has been replaced.
             return "gone"
         state, _ = inspect_process(self._nanny.pid)
         return state
@@ -239,6 +240,7 @@ class NannyHelper(NannyPlugin):
         return str(self._nanny.worker_address)
 
     async def _kill_worker(self) -> None:
+        """Kill the worker's process, but keep its nanny running."""
         nanny = self._nanny
         if nanny.status == Status.closing_gracefully:
             nanny.status = Status.running
@@ -315,7 +317,10 @@ class WorkerHelper(WorkerPlugin):
         _remove_handlers(worker, self._handlers)
 
     def _forward_to_client(self, record: logging.LogRecord) -> bool:
-        """Redirect a log record to the client, since every worker would log the same message."""
+        """Redirect a log record to the client, since every worker would log the same message.
+
+        As a logging filter, it returns False to keep the record out of the local log.
+        """
         self._worker.log_event(COMPILING, record.getMessage())
         return False
 
@@ -334,14 +339,14 @@ class WorkerHelper(WorkerPlugin):
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
         """Report each new preemption notice, repeating it until the scheduler acknowledges it."""
-        acknowledged = ""
+        acknowledged_detail = ""
         while True:
             notice = await watch.poll()
-            if notice is not None and notice.detail != acknowledged:
+            if notice is not None and notice.detail != acknowledged_detail:
                 report = {"worker": self._worker.address, **asdict(notice)}
                 try:
                     if await self._worker.scheduler.dml_notice(**report):
-                        acknowledged = notice.detail
+                        acknowledged_detail = notice.detail
                 except OSError as error:
                     logger.info(
                         "the notice %s could not be reported to the scheduler: %r", notice, error
@@ -369,8 +374,8 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
     Returns a coroutine function that needs no arguments and returns the package version.
     """
     ignore_interrupts = make_interrupt_guard()
-    names = FIRST_IMPORTED
-    version = __version__
+    module_names = FIRST_IMPORTED
+    driver_version = __version__
 
     async def import_package(dask_worker: Any = None) -> str:
         import asyncio
@@ -387,12 +392,12 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
             # partially initialized module. The event loop enters this one to unpickle tasks.
             with suppress(ImportError):
                 importlib.import_module("dask.array")
-            for name in names:
+            for name in module_names:
                 await loop.run_in_executor(thread, importlib.import_module, name)
         finally:
             thread.shutdown(wait=False)
         installed_version = str(importlib.import_module("dask_dml").__version__)
-        if run_id and installed_version == version:
+        if run_id and installed_version == driver_version:
             importlib.import_module("dask_dml._distributed.rpc").serve_rpcs(dask_worker, run_id)
         return installed_version
 
