@@ -84,6 +84,7 @@ class _OpenRequest:
         task.release()
 
     def close(self) -> None:
+        """Release all tasks, and make sure that no further worker is asked."""
         self.untried.clear()
         self.failed_readers.clear()
         while self.tasks:
@@ -109,6 +110,7 @@ class AuditTasks:
         self._usual_workers = {party: len(context.workers.workers_of(party)) for party in parties}
 
     def list_workers(self, block: int) -> Sequence[str]:
+        """Return the workers that may see a block, and were responsive at the last `refresh`."""
         party = self._blocks.source.columns.party(block)
         if party not in self._workers_of:
             allowed = self._context.workers.workers_of(party)
@@ -116,7 +118,10 @@ class AuditTasks:
         return self._workers_of[party]
 
     def await_workers(self, block: int, n_workers: int) -> None:
-        """Wait for ``n_workers`` that may hold a block, or for as many as there usually are."""
+        """Wait for ``n_workers`` that may hold a block, or for as many as there usually are.
+
+        If the wait times out, or finds more workers than usual, their number becomes the usual one.
+        """
         party = self._blocks.source.columns.party(block)
         watch = Stopwatch()
         n_expected = min(n_workers, self._usual_workers[party])
@@ -133,8 +138,8 @@ class AuditTasks:
         """Return the size of a block that auditors cannot read themselves, and otherwise 0."""
         if block not in self._has_loader:
             self._has_loader[block] = self._blocks.get_source_loader(block) is not None
-        is_read = self._has_loader[block] and block not in self.unreadable
-        return 0.0 if is_read else self._block_nbytes[block]
+        is_readable = self._has_loader[block] and block not in self.unreadable
+        return 0.0 if is_readable else self._block_nbytes[block]
 
     def refresh(self) -> set[str]:
         """Look up and return the workers of all parties that can take a task now."""
@@ -148,27 +153,28 @@ class AuditTasks:
     def run(
         self, function: RerunFunction, requests: Sequence[RerunRequest]
     ) -> Sequence[Sequence[Rerun]]:
-        opened = [_OpenRequest.open(request) for request in requests]
+        """Return the reruns of each request, which are empty if no worker could do them."""
+        open_requests = [_OpenRequest.open(request) for request in requests]
         durations_s: list[float] = []
-        limit_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
+        late_after_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
         try:
             while True:
                 responsive = self.refresh()
-                for request in opened:
+                for request in open_requests:
                     duration_s = self._collect(request, responsive)
                     if duration_s is not None:
                         durations_s.append(duration_s)
                 if durations_s:
-                    limit_s = _LATE_S + _LATE_FACTOR * max(durations_s)
-                for request in opened:
+                    late_after_s = _LATE_S + _LATE_FACTOR * max(durations_s)
+                for request in open_requests:
                     self._fall_back_to_copies(request)
-                    self._ask_next(function, request, responsive, limit_s)
-                fetches = [task.fetch for request in opened for task in request.tasks]
+                    self._ask_next(function, request, responsive, late_after_s)
+                fetches = [task.fetch for request in open_requests for task in request.tasks]
                 if not fetches:
-                    return [request.reruns for request in opened]
+                    return [request.reruns for request in open_requests]
                 wait(fetches, _TASKS_S, "FIRST_COMPLETED")
         finally:
-            for request in opened:
+            for request in open_requests:
                 request.close()
 
     def _collect(self, request: _OpenRequest, responsive: set[str]) -> float | None:
@@ -183,12 +189,13 @@ class AuditTasks:
                     request.drop(task)
                 continue
             outcome = _get_outcome(task.fetch)
-            if isinstance(outcome, list):
+            if isinstance(outcome, list):  # The task has succeeded.
                 request.reruns = outcome[0]
                 request.close()
                 return task.watch.seconds
             logger.info("%s could not do an audit: %r", task.worker, outcome)
-            if not task.copy_holders:
+            was_reading_source = not task.copy_holders
+            if was_reading_source:
                 request.failed_readers.append(task.worker)
             request.drop(task)
         return None
@@ -202,22 +209,31 @@ class AuditTasks:
             request.may_fall_back_to_copies = False
 
     def _ask_next(
-        self, function: RerunFunction, request: _OpenRequest, responsive: set[str], limit_s: float
+        self,
+        function: RerunFunction,
+        request: _OpenRequest,
+        responsive: set[str],
+        late_after_s: float,
     ) -> None:
         """Turn to the next worker if all that were asked are late or lost, or else give up."""
-        while request.untried and self._are_all_late(request, limit_s):
+        while request.untried and self._are_all_late(request, late_after_s):
             worker = request.untried.pop(0)
             if worker == DRIVER:
                 request.reruns = self._run_here(function, request.computations)
-            elif responsive >= {worker, *request.input_holders}:
+            elif responsive.issuperset({worker, *request.input_holders}):
                 request.tasks.append(self._submit(function, request.computations, worker))
-        if self._are_all_late(request, limit_s, extra_s=_PATIENCE_S):
+        if self._are_all_late(request, late_after_s, extra_s=_PATIENCE_S):
             request.close()
 
-    def _are_all_late(self, request: _OpenRequest, limit_s: float, extra_s: float = 0.0) -> bool:
-        """Whether no task of a request is still within its time limit, plus ``extra_s``."""
+    def _are_all_late(
+        self, request: _OpenRequest, late_after_s: float, extra_s: float = 0.0
+    ) -> bool:
+        """Whether all tasks of a request are more than ``extra_s`` late, or there are none.
+
+        A worker that has lagged behind in the rounds is late after just `_LATE_S`.
+        """
         for task in request.tasks:
-            allowed_s = _LATE_S if task.worker in self._blocks.placement.lagging else limit_s
+            allowed_s = _LATE_S if task.worker in self._blocks.placement.lagging else late_after_s
             if task.watch.seconds <= extra_s + allowed_s:
                 return False
         return True
@@ -234,6 +250,7 @@ class AuditTasks:
     def _submit(
         self, function: RerunFunction, computations: Sequence[Computation], worker: str
     ) -> _RerunTask:
+        """Start the computations on a worker, and start fetching their results."""
         context = self._context
         sources = self._locate(computations)
         copies = _select_copies(sources)
@@ -255,7 +272,10 @@ class AuditTasks:
         )
 
     def _fetch_copies(self, sources: dict[int, Any]) -> dict[int, Any]:
-        """Replace the futures of `_locate` by their blocks. Their holders may be lost meanwhile."""
+        """Return ``sources`` with each future replaced by its block, and release the futures.
+
+        The wait has a timeout, since the workers with the blocks may be lost meanwhile.
+        """
         copies = _select_copies(sources)
         if not copies:
             return sources
@@ -273,7 +293,11 @@ class AuditTasks:
     def _run_here(
         self, function: RerunFunction, computations: Sequence[Computation]
     ) -> Sequence[Rerun]:
-        """Rerun in the driver, unless it shares a worker's process or may not see the data."""
+        """Rerun the computations in the driver.
+
+        Returns no reruns if one fails, or if the driver shares a worker's process or may not see
+        the data.
+        """
         context = self._context
         is_on_worker = context.host in {*context.workers.threads, *context.workers.faulty}
         if is_on_worker or self._blocks.source.columns.is_owned:
@@ -299,6 +323,7 @@ def _narrow_steps(computation: Computation) -> Computation:
 
 
 def _get_outcome(fetch: ThreadFuture[Outcome]) -> Outcome | None:
+    """Return the results or the error of a fetch that has ended, or None if it was cancelled."""
     if fetch.cancelled():
         return None
     error = fetch.exception()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from dask_dml._distributed.audit_tasks import AuditTasks
@@ -36,41 +36,47 @@ class ClusterAudits:
             has_excluded_workers=bool(context.workers.faulty),
         )
         self._skips_empty_blocks = fraction < 1.0
-        self._shards: Sequence[Shard] = ()  # the latest ones, from which `_blocks_of` was made
-        self._blocks_of: dict[str, list[int]] = {}
+        self._shards: Sequence[Shard] = ()  # the latest ones, from which `_candidates` was made
+        self._candidates: dict[str, list[int]] = {}
         self._n_answers = 0
         # Why there are no audits, in the words of `describe`. It is empty while there are.
-        self._why_off = "" if fraction else "none, since FaultPolicy(audit=0)"
+        self._why_disabled = "" if fraction else "none, since FaultPolicy(audit=0)"
         self._is_asynchronous = False
         self._failure: AuditError | None = None
 
     def request_receipts(
         self, query: Query[Any], round: int, shards: Sequence[Shard]
     ) -> ReceiptRequest | None:
-        """Return what to ask of the workers along with a query, if it can be audited."""
+        """Return the receipts to ask for along with a query, or None if it is not audited.
+
+        This also counts the round's answers, for `describe`.
+        """
         self._repeat_failure()
         self._is_asynchronous |= query.is_collective
-        if self._why_off or query.is_collective:
+        if self._why_disabled or query.is_collective:
             return None
         if shards is not self._shards:
             self._shards = shards
-            self._blocks_of = self._list_candidates(shards)
-        n_column_blocks = sum(map(len, self._blocks_of.values()))
+            self._candidates = self._list_candidates(shards)
+        n_column_blocks = sum(map(len, self._candidates.values()))
         self._n_answers += self._blocks.count_answers(query, n_column_blocks)
-        return self._schedule.request_receipts(_get_kind(query), round, self._blocks_of)
+        return self._schedule.request_receipts(_get_kind(query), round, self._candidates)
 
     def _list_candidates(self, shards: Sequence[Shard]) -> dict[str, list[int]]:
-        """Return each worker's column blocks. A sample is not wasted on empty ones."""
+        """Return each worker's column blocks, from which audits draw their sample.
+
+        Empty blocks are left out, unless every answer is audited.
+        """
         columns = self._blocks.source.columns
         placed = self._blocks.placed
-        blocks_of: dict[str, list[int]] = {}
-        blocks = [block for _, shard_blocks in shards for block in shard_blocks]
+        candidates: dict[str, list[int]] = {}
+        row_blocks = [block for _, shard_blocks in shards for block in shard_blocks]
         if self._skips_empty_blocks:
-            blocks = [block for block in blocks if self._row_chunks[block] > 0]
-        for block in blocks:
+            row_blocks = [block for block in row_blocks if self._row_chunks[block] > 0]
+        for block in row_blocks:
             for column_block in columns.in_block(block):
-                blocks_of.setdefault(placed[column_block], []).append(column_block)
-        return blocks_of
+                candidates.setdefault(placed[column_block], []).append(column_block)
+        return candidates
 
     def add(
         self,
@@ -90,23 +96,23 @@ class ClusterAudits:
 
     def audit_if_due(self) -> bool:
         """Run `audit` if it is due, and return whether the latest answers are now verified."""
-        self._auditor.unaudited |= self._schedule.note_departures(self._context.workers.threads)
+        self._note_departures(present=self._context.workers.threads)
         if not self._schedule.is_due:
             return False
         self.audit()
-        return not self._why_off
+        return not self._why_disabled  # The audit may just have disabled all audits.
 
     def audit(self) -> None:
         """Audit the latest answers of all workers, and raise `AuditError` if one is wrong."""
         self._repeat_failure()
-        if self._why_off:
+        if self._why_disabled:
             return
         watch = Stopwatch()
-        self._auditor.unaudited |= self._schedule.note_departures(self._tasks.refresh())
+        self._note_departures(present=self._tasks.refresh())
         try:
             self._auditor.audit(self._schedule.take_entries())
         except NotDeterministicError as error:
-            self._why_off = "stopped, since the data or a function is not deterministic"
+            self._why_disabled = "stopped, since the data or a function is not deterministic"
             self._context.log.report(
                 NOT_DETERMINISTIC,
                 worker="",
@@ -121,6 +127,10 @@ class ClusterAudits:
             raise
         self._schedule.record_audit(watch.seconds)
 
+    def _note_departures(self, present: Collection[str]) -> None:
+        """Record whose answers can no longer be audited, with only these workers left."""
+        self._auditor.unaudited |= self._schedule.note_departures(present)
+
     def _repeat_failure(self) -> None:
         """Raise a failed audit's error again, in case the model has caught it and carried on."""
         if self._failure is not None:
@@ -132,17 +142,17 @@ class ClusterAudits:
         party = self._blocks.source.columns.party(error.blocks[0])
         sound_workers = set(workers.workers_of(party)).difference(error.faulty)
         if error.faulty and not sound_workers:
-            faulty = ", ".join(sorted({*workers.faulty, *error.faulty}))
+            addresses = ", ".join(sorted({*workers.faulty, *error.faulty}))
             of_party = f" of {party!r}" if party else ""
             error.make_fatal(
-                f"All workers{of_party} have been found faulty ({faulty}): replace them"
+                f"All workers{of_party} have been found faulty ({addresses}): replace them"
             )
 
     def describe(self) -> str:
         """Say how much has been audited, for ``history_``."""
         auditor = self._auditor
-        if self._why_off:
-            return self._why_off
+        if self._why_disabled:
+            return self._why_disabled
         if self._is_asynchronous:
             return "none of the updates, since the fit is asynchronous"
         if not auditor.n_audited and len(self._context.workers.threads) == 1:

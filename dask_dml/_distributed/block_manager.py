@@ -107,6 +107,7 @@ class _BlockData(NamedTuple):
 
     @property
     def keys(self) -> tuple[Hashable | None, ...]:
+        """The Dask keys of X, y, the weights and ``kept``, with None where there is no future."""
         parts = (self.X, self.y, self.sample_weight, self.kept)
         return tuple(part.key if isinstance(part, Future) else None for part in parts)
 
@@ -193,19 +194,19 @@ class BlockManager:
     def _chunk_of(self, column_block: int) -> int:
         return self._slices[column_block].chunk
 
-    def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
-        """Choose a worker for the column block ``number``, preferring ``worker``.
+    def choose_worker(self, column_block: int, worker: str, avoided: Collection[str]) -> str:
+        """Choose a worker for a column block, preferring ``worker``.
 
         If the block belongs to a party and ``worker`` is not one of that party's workers, return
         the party's worker with the fewest blocks instead. A party's workers that are in ``avoided``
         are only used if it has no others.
         """
-        party = self._columns.party(number)
+        party = self._columns.party(column_block)
         if not party:
             return worker
         party_workers = self._workers_of(party)
-        preferred = [other for other in party_workers if other not in avoided]
-        candidates = preferred or party_workers
+        unavoided = [other for other in party_workers if other not in avoided]
+        candidates = unavoided or party_workers
         if worker in candidates or not candidates:
             return worker
         n_blocks = Counter(self.placed.values())
@@ -220,6 +221,7 @@ class BlockManager:
         return any(map(self._is_stranded, self._list_column_blocks(blocks)))
 
     def _is_stranded(self, column_block: int) -> bool:
+        """Whether a column block is bound to certain workers, and its own is not among them."""
         party = self._columns.party(column_block)
         is_bound = bool(party) or self._tasks.is_restricted
         return is_bound and self.placed[column_block] not in self._workers_of(party)
@@ -235,12 +237,13 @@ class BlockManager:
         ]
 
     def _load_chunks(self, source: DaskSource) -> None:
+        """Place the column blocks of Dask data, and load those that fit in the workers' memory."""
         self._chunks = source.chunks()
         self._register_inputs(source)
         self._replicate_scattered_inputs()
         self._update_placement(self._get_holders(self._find_origins()))
         self._streamed_chunks = set(map(self._chunk_of, self._choose_streamed(source)))
-        self._data = [_BlockData(X=None)] * len(self._slices)
+        self._data = [_BlockData(X=None)] * len(self._slices)  # placeholders for `_set_data`
         if self._columns.is_owned:
             self._load_sealed(self.placed)
             return
@@ -250,13 +253,16 @@ class BlockManager:
         chunk_workers = self._choose_chunk_workers(self.placed)
         futures = self._inputs | self._persist_chunks(chunk_workers)
         self._set_data(column_blocks, futures)
-        loaded_at = {number: (chunk_workers[self._chunk_of(number)],) for number in column_blocks}
+        initial_holders = {
+            number: (chunk_workers[self._chunk_of(number)],) for number in column_blocks
+        }
+        # Chunks that were on the cluster before the fit may be on any worker.
         persisted_by_user = {
             number: data.X
             for number, data in enumerate(self._data)
             if isinstance(data.X, Future) and data.X.key in self._inputs
         }
-        self._move(loaded_at | self._get_holders(persisted_by_user))
+        self._move(initial_holders | self._get_holders(persisted_by_user))
 
     def _find_origins(self) -> dict[int, Future[Any]]:
         """Map column blocks to the data on the cluster from which their X is computed, if any."""
@@ -271,7 +277,7 @@ class BlockManager:
         return origins
 
     def _persist_chunks(self, chunk_workers: Mapping[int, str]) -> dict[Key, Future[Any]]:
-        """Load chunks on their workers, and return the futures of their parts by key."""
+        """Load chunks on their workers. Return the futures of their X, y and weights by key."""
         parts_by_worker: dict[str, list[Delayed]] = {}
         for chunk, worker in chunk_workers.items():
             for part in self._list_parts_to_load(chunk):
@@ -319,15 +325,18 @@ class BlockManager:
 
     def _list_parts_to_load(self, chunk: int) -> list[Delayed]:
         """Return those of a chunk's X, y and weights that belong in memory and are not there."""
-        wanted = self._chunks[chunk]
+        parts = self._chunks[chunk]
         if chunk in self._streamed_chunks:
             # With vertical partitioning, only X is read again in every round. The target and the
             # weights stay in memory.
-            wanted = wanted[1:] if self.has_column_parts else ()
-        return [part for part in wanted if part.key not in self._inputs]
+            parts = parts[1:] if self.has_column_parts else ()
+        return [part for part in parts if part.key not in self._inputs]
 
     def _set_data(self, column_blocks: Iterable[int], futures: Mapping[Key, Future[Any]]) -> None:
-        """Record where the data of column blocks is, given the futures of their chunks by key."""
+        """Record where the data of column blocks is, given the futures of their chunks by key.
+
+        If there is no future for a column block's X, it is streamed, and gets a reader instead.
+        """
         for column_block in column_blocks:
             chunk, rows = self._slices[column_block]
             parts: Sequence[Any] = make_raw_block(
@@ -339,24 +348,29 @@ class BlockManager:
         self._keys = []
 
     def _update_placement(self, holders: Holders) -> None:
+        """Reassign the column blocks, keeping those that are read together on one worker."""
         self.placement.reassign(holders)
         for block in sorted(self.read_with_previous):
             self.placed[block] = self.placed[block - 1]
 
     def _choose_streamed(self, source: DaskSource) -> set[int]:
-        """Return the column blocks that do not fit in memory, and must be read in every round."""
+        """Return the column blocks that do not fit in memory, and must be read in every round.
+
+        This also decides how many blocks are prefetched.
+        """
         if not self._readers:
             return set()
         nbytes = source.column_block_nbytes
         together = self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
-        largest_nbytes = max(sum(nbytes[block] for block in read) for read in reads)
-        memory_bytes = self.placement.memory.compute_streaming_room(
-            max(largest_nbytes, source.read_nbytes)
+        largest_read_nbytes = max(sum(nbytes[block] for block in read) for read in reads)
+        streaming_room_bytes = self.placement.memory.compute_streaming_room(
+            max(largest_read_nbytes, source.read_nbytes)
         )
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
-        self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
-        room_bytes = dict(memory_bytes)
+        self._n_ahead = READ_AHEAD if min(streaming_room_bytes.values(), default=0.0) > 0.0 else 0
+        # The state that the model keeps for each row takes its room first.
+        room_bytes = dict(streaming_room_bytes)
         for block, n_rows in enumerate(source.row_chunks):
             worker = self.placed[self.layout.get_target_column_block(block)]
             if worker in room_bytes:
@@ -374,7 +388,7 @@ class BlockManager:
         return {chunk: statistics.mode(workers) for chunk, workers in workers_by_chunk.items()}
 
     def _register_inputs(self, source: DaskSource) -> None:
-        """Record the futures of input data that is already on the cluster."""
+        """Record the futures of persisted input data, which must be on this cluster."""
         self._inputs = {future.key: future for future in futures_of(source.arrays)}
         here = address_of(self._client)
         elsewhere = {address_of(future.client) for future in self._inputs.values()} - {here}
@@ -396,7 +410,7 @@ class BlockManager:
             # The fault monitor must be told to keep the replicas before they are created. Otherwise
             # Dask's active memory manager would drop them as redundant.
             monitor.keep(scattered, n_replicas)
-            workers = list(self._workers_of(party=""))
+            workers = list(self._workers_of(party=""))  # all of them
             self._client.replicate(list(scattered.values()), n=n_replicas, workers=workers)
 
     def _send(self, block: int, raw: RawBlock) -> _BlockData:
@@ -413,7 +427,10 @@ class BlockManager:
         column_block: int,
         worker: str = "",
     ) -> Future[Any]:
-        """Compute and persist a part of a block, by default on the column block's worker."""
+        """Submit a task whose result stays on ``worker``, by default that of the column block.
+
+        ``name`` goes into the task's key. The result of a task on federated data is sealed.
+        """
         submit = self._tasks.submit_sealed if self._columns.is_owned else self._tasks.submit
         future: Future[Any] = submit(
             function,
@@ -422,7 +439,7 @@ class BlockManager:
             worker=worker or self.placed[column_block],
         )
         self._run_futures.add(future)
-        self._keys = []  # The new value is about to replace a part of a block.
+        self._keys = []  # The cache of `keys` goes stale when the result joins a block.
         return future
 
     def derive(self, step: Step) -> None:
@@ -453,7 +470,10 @@ class BlockManager:
             self._data[column_block] = self._data[column_block]._replace(kept=kept)
 
     def _repeat_steps(self, column_block: int) -> None:
-        """Restore the values that were cached with a column block before it was reloaded."""
+        """Restore the values that were cached with a column block before it was reloaded.
+
+        Only the column block with the target has any.
+        """
         block = self._columns.block(column_block)
         if column_block == self.layout.get_target_column_block(block):
             self._apply_steps(block, self._steps)
@@ -475,18 +495,25 @@ class BlockManager:
     # -- moving and recomputing -------------------------------------------------------------
 
     def rebalance(self, avoided: Collection[str]) -> int:
-        """Reassign column blocks to workers, and return how many were moved or recomputed."""
+        """Reassign column blocks to workers, and return how many were moved or recomputed.
+
+        No data is fetched from the ``avoided`` workers if it can be recomputed instead.
+        """
         if self._streams_rows:
             previous = dict(self.placed)
             # Streamed blocks prefer their workers too, which have them on disk.
             self._update_placement(self.placement.assigned_holders)
             reassigned = [block for block in previous if self.placed[block] != previous[block]]
-            return len(self._stream_from_now_on(reassigned))
+            dropped_from_memory = self._stream_from_now_on(reassigned)
+            return len(dropped_from_memory)
+
         missing, holders = self._list_missing(self.placed, avoided)
         self.placement.reassign(holders)
         recomputed = self._recompute_column_blocks(missing)
-        intact = {number: holders[number] for number in holders if number not in recomputed}
-        n_moved = self._move(intact)
+        holders_of_intact = {
+            number: holders[number] for number in holders if number not in recomputed
+        }
+        n_moved = self._move(holders_of_intact)
         return len(recomputed) + n_moved
 
     def recompute(
@@ -497,17 +524,19 @@ class BlockManager:
         Returns the recomputed column blocks, or None if a block cannot be recomputed without the
         avoided workers.
         """
-        column_blocks = self._list_column_blocks(blocks)
-        parties = {self._columns.party(number) for number in column_blocks} - {""}
+        requested = self._list_column_blocks(blocks)
+        parties = {self._columns.party(number) for number in requested} - {""}
         for party in parties:
             if all(party_worker in avoided for party_worker in self._workers_of(party)):
                 return None
 
         # Also recompute any other lost blocks from the same chunks, so each chunk is loaded once.
-        chunks = set(map(self._chunk_of, column_blocks))
-        related = [number for number, (chunk, _) in enumerate(self._slices) if chunk in chunks]
-        missing, _ = self._list_missing(related, avoided)
-        lost_chunks = {self._chunk_of(number) for number in missing if number in column_blocks}
+        chunks = set(map(self._chunk_of, requested))
+        in_same_chunks = [
+            number for number, (chunk, _) in enumerate(self._slices) if chunk in chunks
+        ]
+        missing, _ = self._list_missing(in_same_chunks, avoided)
+        lost_chunks = {self._chunk_of(number) for number in missing if number in requested}
         # Parties can always read their stores again.
         can_reload = bool(parties) or self._get_loaders(lost_chunks).keys() == lost_chunks
         if not can_reload:
@@ -537,13 +566,13 @@ class BlockManager:
         it, or if it has lost its worker and Dask may not relocate it (see `is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
-        others = [number for number in column_blocks if number not in stranded]
+        unstranded = [number for number in column_blocks if number not in stranded]
         holders: Holders
         if self._columns.is_owned:
-            # Copies elsewhere are mere recipes, and Dask may recompute the block only here.
-            holders = {number: (self.placed[number],) for number in others}
+            # Sealed data cannot be copied, so only its assigned worker can hold it.
+            holders = {number: (self.placed[number],) for number in unstranded}
         else:
-            X_by_block = {number: self._data[number].X for number in others}
+            X_by_block = {number: self._data[number].X for number in unstranded}
             resident = {number: X for number, X in X_by_block.items() if isinstance(X, Future)}
             holders = self._get_holders(resident, avoided)
 
@@ -558,7 +587,10 @@ class BlockManager:
         return list(filter(is_missing, column_blocks)), holders
 
     def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
-        """Recompute column blocks where possible, and return the ones that were recomputed."""
+        """Recompute column blocks where possible, and return the ones that were recomputed.
+
+        If memory is short, blocks of whole rows are streamed instead, which counts as recomputed.
+        """
         if self._streams_rows:
             return self._stream_from_now_on(column_blocks)
         if self._columns.is_owned:
@@ -578,7 +610,10 @@ class BlockManager:
         return dropped
 
     def _reload_chunks(self, column_blocks: Sequence[int]) -> set[int]:
-        """Load the chunks of column blocks again, once each, and return the restored blocks."""
+        """Load the chunks of column blocks again, once each, and return the restored blocks.
+
+        A block is skipped if its chunk cannot be recomputed, or if it has no permitted worker.
+        """
         chunk_workers = self._choose_chunk_workers(column_blocks)
         loaders = self._get_loaders(chunk_workers)
         reloaded_chunks: dict[int, _BlockData] = {}
@@ -605,7 +640,11 @@ class BlockManager:
         return {chunk: self._loaders[chunk] for chunk in chunks if chunk in self._loaders}
 
     def _make_loaders(self, chunks: Iterable[int]) -> dict[int, BlockLoader]:
-        """Make loaders for the chunks that can be recomputed, and for all if that is as cheap."""
+        """Return loaders by chunk, omitting the chunks that cannot be recomputed.
+
+        For data that was not on the cluster, this returns the loaders of all chunks, which cost no
+        more than those of ``chunks``.
+        """
         source = self.source
         if not isinstance(source, DaskSource):
             return dict(enumerate(source.loaders()))
@@ -614,46 +653,53 @@ class BlockManager:
         if source.mixes_all_chunks:
             return {}  # Only Dask can rebuild such chunks in a single pass.
 
-        parts = source.chunks()
+        parts_by_chunk = source.chunks()
         recipes = self._context.monitor.recipe(self._inputs)
-        graph = merge_graphs(parts)
+        graph = merge_graphs(parts_by_chunk)
         loaders: dict[int, BlockLoader] = {}
         for chunk in chunks:
-            keys = tuple(part.key for part in parts[chunk])
+            keys = tuple(part.key for part in parts_by_chunk[chunk])
             subgraph = join_graphs(graph, keys, recipes)
             if subgraph is not None:
                 loaders[chunk] = GraphLoader(subgraph, keys)
         return loaders
 
     def _reload(self, loader: BlockLoader, column_block: int, worker: str) -> _BlockData:
-        """Reload the chunk that contains a column block."""
+        """Reload the whole chunk that contains a column block, without its cached values.
+
+        Local data is uploaded again, and a streamed block is returned unchanged.
+        """
         if not isinstance(self.source, DaskSource):
             return self._send(column_block, loader())
-        data = self._data[column_block]
-        if not data.is_in_memory:
-            return data
+        old_data = self._data[column_block]
+        if not old_data.is_in_memory:
+            return old_data
         persist = partial(self._persist, column_block=column_block, worker=worker)
         raw_block = persist(loader, name="load")
         # Each part that was in memory is taken out of the `RawBlock` by a task of its own.
         reloaded: dict[str, Any] = {}
         for index, field in enumerate(RawBlock._fields):
-            if isinstance(getattr(data, field), Future):
+            if isinstance(getattr(old_data, field), Future):
                 reloaded[field] = persist(itemgetter(index), raw_block, name="made")
-        return _BlockData(data.X)._replace(**reloaded)
+        return _BlockData(old_data.X)._replace(**reloaded)  # A streamed X keeps its reader.
 
     def _get_holders(
-        self, column_blocks: Mapping[int, Future[Any]], avoided: Collection[str] = ()
+        self, future_by_block: Mapping[int, Future[Any]], avoided: Collection[str] = ()
     ) -> dict[int, Sequence[str]]:
-        """Ask the scheduler which workers hold each column block."""
-        if not column_blocks:
+        """Ask the scheduler which workers hold the future of each column block.
+
+        ``avoided`` does not filter the result. If there are such workers, we merely do not wait for
+        unfinished futures, which may be stuck on them.
+        """
+        if not future_by_block:
             return {}
-        futures = list(column_blocks.values())
+        futures = list(future_by_block.values())
         if not avoided:
             # We wait briefly for blocks that are still being computed. If they are permanently
             # lost, the next round fails with an error that names them.
             wait_for_futures(self._client, futures, RECOMPUTE_S)
         who_has = self._client.who_has(futures)
-        return {number: who_has.get(future.key, ()) for number, future in column_blocks.items()}
+        return {number: who_has.get(future.key, ()) for number, future in future_by_block.items()}
 
     def _move(self, holders: Holders) -> int:
         """Copy column blocks to their assigned workers if needed, and return how many moved."""
@@ -662,21 +708,24 @@ class BlockManager:
             for number, workers in holders.items()
             if workers and self.placed[number] not in workers
         ]
-        if self._columns.is_owned:
+        if self._columns.is_owned:  # Sealed data cannot be copied, so it is read again.
             return len(self._recompute_column_blocks(misplaced))
         for column_block in misplaced:
             self._copy(column_block, holders[column_block][0])
         return len(misplaced)
 
-    def _copy(self, column_block: int, worker: str) -> None:
-        """Copy a column block from ``worker``, which holds its chunk, to its assigned worker."""
+    def _copy(self, column_block: int, holder: str) -> None:
+        """Copy a column block from the ``holder`` of its chunk to its assigned worker.
+
+        Only X and the cached values are moved. A streamed block needs no copy.
+        """
         data = self._data[column_block]
         if not isinstance(data.X, Future):
             return
         persist = partial(self._persist, column_block=column_block)
         if data.rows != WHOLE:
             # The rows are cut out at the source, so that the rest of the chunk is not sent.
-            data = data.cut_out(partial(persist, slice_rows, name="cut", worker=worker))
+            data = data.cut_out(partial(persist, slice_rows, name="cut", worker=holder))
         X = persist(keep_value, data.X, name="move")
         kept = None if data.kept is None else persist(keep_value, data.kept, name="move")
         self._data[column_block] = data._replace(X=X, kept=kept)
@@ -740,21 +789,21 @@ class BlockManager:
         ``payload`` is the query itself, or a future of it if many tasks share it.
         """
         inputs: dict[int, Any] = {}
-        steps: dict[int, list[Step]] = {}
+        steps_after_read: dict[int, list[Step]] = {}
         for number in numbers:
             if self._data[number].is_in_memory:
                 inputs[number] = self._select_parts(number, query.reads)
             else:
                 inputs[number] = self._choose_reader(number, may_miss=not query.is_collective)
-                steps[number] = [step.for_block(number) for step in self._steps]
-        context = self._describe_stream(self.placed[numbers[0]])
+                steps_after_read[number] = [step.for_block(number) for step in self._steps]
+        stream_context = self._describe_stream(self.placed[numbers[0]])
         future = submit(
             _evaluate_shard,
             payload,
             self._n_blocks,
             inputs,
-            steps,
-            context,
+            steps_after_read,
+            stream_context,
             receipt_request,
             is_owned=self.has_owned_rows,
         )
@@ -775,6 +824,7 @@ class BlockManager:
         return self._stream.get_complete(column_block, persist)
 
     def _describe_stream(self, worker: str) -> StreamContext:
+        """Tell a task for a worker's blocks how to stream them, and whose states to keep."""
         stateful_blocks = []
         if self._streams_rows and any(step.is_stateful for step in self._steps):
             stateful_blocks = [block for block, holder in self.placed.items() if holder == worker]
@@ -855,6 +905,7 @@ def _get_raw_block(X: Any, y: Any, weight: Any, rows: RowRange) -> RawBlock:
 
 
 def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
+    """Return a block's cached values after one more step. ``parts`` are for `cut_block`."""
     return cut_block(number, *parts).after([step]).kept
 
 
@@ -872,12 +923,12 @@ def _evaluate_shard(
     ``inputs[b]`` is a function that reads the block, and ``steps[b]`` is applied after reading it.
     Returns None if the task has to be repeated in full; see `StaleBlockError`.
     """
-    sources = {
-        number: source if callable(source) else cut_block(number, *source)
-        for number, source in inputs.items()
+    blocks_or_readers = {
+        number: block_input if callable(block_input) else cut_block(number, *block_input)
+        for number, block_input in inputs.items()
     }
     blocks = BlockStream(
-        sources, steps, context.open_states(), context.n_ahead, context.request_room
+        blocks_or_readers, steps, context.open_states(), context.n_ahead, context.request_room
     )
     try:
         result = evaluate_with_receipts(
@@ -888,7 +939,7 @@ def _evaluate_shard(
     may_have_read_files = context.get_store is not None or any(map(callable, inputs.values()))
     if may_have_read_files:
         release_arrow_memory()
-    if query.is_kept_on_worker:
+    if query.is_kept_on_worker:  # The driver will not fetch this result.
         return result
     return replace(result, cache_problem=get_problem(context.get_store))
 
@@ -896,7 +947,10 @@ def _evaluate_shard(
 def find_persisted_ancestor(
     graph: Mapping[Key, Any], key: Key, futures: Mapping[Key, Future[Any]]
 ) -> Future[Any] | None:
-    """Search a task and its ancestors for data already on the cluster, and return its future."""
+    """Search a task and its ancestors for data already on the cluster, and return its future.
+
+    Returns None if there is none among the first `_MAX_ANCESTORS` tasks.
+    """
     pending = [key]
     for _ in range(_MAX_ANCESTORS):
         if not pending:

@@ -33,14 +33,14 @@ class DeathLog:
         self._joined_s: dict[str, float] = {}
 
     def record_workers(self, workers: Iterable[str], now_s: float) -> None:
-        """Record which workers the cluster has now."""
+        """Record the join time of those current workers that have not been seen before."""
         for worker in workers:
             if worker not in self._joined_s:
                 self._joined_s[worker] = now_s
                 self.calm_since_s = now_s
 
     def record_death(self, worker: str, blocks: frozenset[int], now_s: float) -> None:
-        """Record a death. The monitor and each failed task may report the same one."""
+        """Record a death. If it was reported before, merge the blocks and keep the later time."""
         if (reported := self._deaths.pop(worker, None)) is not None:
             blocks |= reported.blocks
         self._deaths[worker] = Death(worker, now_s, blocks)
@@ -61,6 +61,7 @@ class DeathLog:
 
     def count_successive(self, block: int) -> int:
         """Count the deaths that a block may have caused. Simultaneous ones count once."""
+        # The first death always counts, since an infinite gap precedes it.
         times_s = [-math.inf, *(death.time_s for death in self.list_on(block))]
         gaps_s = [later - earlier for earlier, later in pairwise(times_s)]
         return sum(1 for gap_s in gaps_s if gap_s > _SIMULTANEOUS_S)

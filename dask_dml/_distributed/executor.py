@@ -126,7 +126,7 @@ class ClusterExecutor(Executor):
         return self._evaluate(query, round, poll=lambda: None)
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
-        return self._evaluate(query, round=-1, poll=poll)
+        return self._evaluate(query, round_number=-1, poll=poll)
 
     def derive(self, step: Step) -> None:
         self.blocks.derive(step)
@@ -139,19 +139,19 @@ class ClusterExecutor(Executor):
         computed, so that Dask only has to repeat a few blocks if a worker is lost.
         """
         current_state: Any = state  # a future, from the second round on
-        latest_states: dict[str, Future[S]] = {}
+        state_by_worker: dict[str, Future[S]] = {}
         try:
             for number, (worker, blocks) in enumerate(self._cut_chain()):
                 watch = Stopwatch()
                 with self._open_round(ChainQuery(function, current_state), number) as round_:
                     round_.run([(worker, blocks)])
                     current_state = round_.remote_result
-                    latest_states[worker] = current_state
+                    state_by_worker[worker] = current_state
                     self._rebalancer.adapt(round_, watch.seconds, self._timings["chain"])
             final_state: S = current_state.result()
             return final_state
         finally:
-            for future in latest_states.values():
+            for future in state_by_worker.values():
                 future.release()
 
     def open_network(self, transport: str) -> AbstractContextManager[NetworkHandle]:
@@ -161,6 +161,7 @@ class ClusterExecutor(Executor):
         self.context.monitor.publish(event)
 
     def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
+        """Run a last audit. Return a summary of all audits, and the remaining fault events."""
         self._audits.audit()
         self.context.log.read_monitor()
         faults = self.context.log.take_events(extra_s=0.0, newcomers=self.context.workers.newcomers)
@@ -170,47 +171,53 @@ class ClusterExecutor(Executor):
         """Release this run's resources on the cluster. Data referenced elsewhere is unaffected."""
         self._opened.close()
 
-    def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
+    def _evaluate(
+        self, query: Query[A], round_number: int, poll: Callable[[], None]
+    ) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
         watch = Stopwatch()
         timings = self._timings[query.label]
         placed_before = dict(self.placement.placed)
         shards = self._choose_shards(query)
-        is_large = self._should_sum_on_workers(query, len(shards))
-        receipt_request = self._audits.request_receipts(query, round, shards)
+        sums_on_workers = self._should_sum_on_workers(query, len(shards))
+        receipt_request = self._audits.request_receipts(query, round_number, shards)
         rpc = self._prepare_rpc(query, shards, receipt_request)
 
-        with self._open_round(query, round, is_large, receipt_request) as round_:
+        with self._open_round(
+            query, round_number, sums_on_workers, receipt_request
+        ) as cluster_round:
             try:
-                round_.run(shards, rpc, is_repeated=bool(timings.busy_s), poll=poll)
+                cluster_round.run(shards, rpc, is_repeated=bool(timings.busy_s), poll=poll)
             finally:  # A failed round is audited too.
                 self._audits.add(
                     query,
-                    round,
+                    round_number,
                     request=receipt_request,
-                    receipts=round_.receipts,
+                    receipts=cluster_round.receipts,
                     query_s=watch.seconds,
-                    query_bytes=round_.nbytes,
+                    query_bytes=cluster_round.nbytes,
                 )
-            busy_s = self.placement.update_speeds(round_.records, round_.overtaken)
-            timings.busy_s.append(max(busy_s.values(), default=0.0))
-            self._rebalancer.compare_blas(round_.records)
+            busy_s_by_worker = self.placement.update_speeds(
+                cluster_round.records, cluster_round.overtaken
+            )
+            timings.busy_s.append(max(busy_s_by_worker.values(), default=0.0))
+            self._rebalancer.compare_blas(cluster_round.records)
             seconds = watch.seconds
-            faults = self._rebalancer.adapt(round_, seconds, timings)
+            faults = self._rebalancer.adapt(cluster_round, seconds, timings)
 
-        self._scope.record_round(faults, round)
-        self.blocks.warn_of_cache_problems(round_.records)
+        self._scope.record_round(faults, round_number)
+        self.blocks.warn_of_cache_problems(cluster_round.records)
         if self.placement.placed != placed_before:
             self.placement.note_move()
         is_verified = self._audits.audit_if_due()
 
-        total = round_.total.value
+        total = cluster_round.total.value
         timings.result_nbytes = count_bytes(total)
         return RoundResult(
             total=query.finish(total),
             seconds=seconds,
-            busy_s=busy_s,
-            nbytes=round_.nbytes,
+            busy_s=busy_s_by_worker,
+            nbytes=cluster_round.nbytes,
             faults=faults,
             passes=query.share,
             placement=self.placement.placed,
@@ -222,7 +229,7 @@ class ClusterExecutor(Executor):
         self,
         query: Query[A],
         number: int,
-        is_large: bool = False,
+        sums_on_workers: bool = False,
         receipt_request: ReceiptRequest | None = None,
     ) -> Iterator[ClusterRound[A]]:
         """Open a round, and wrap unexpected exceptions in a `FitError` that identifies it."""
@@ -233,7 +240,7 @@ class ClusterExecutor(Executor):
             query,
             serial=self._n_rounds_so_far,
             number=number,
-            is_large=is_large,
+            sums_on_workers=sums_on_workers,
             receipt_request=receipt_request,
         )
         self._n_rounds_so_far += 1
@@ -249,14 +256,15 @@ class ClusterExecutor(Executor):
 
     def _choose_shards(self, query: Query[A]) -> list[Shard]:
         """Return the shards of a round, without the blocks that its query does not need."""
-        # Dask lets idle workers steal queued tasks, as it cannot see who has cached their blocks.
+        # Tasks on cached blocks must not queue. Dask would let idle workers steal them, as it
+        # cannot see who has cached the blocks.
         is_cached = self.blocks.cache is not None and not self.is_resident
         is_one_per_thread = query.is_collective or query.is_bulky or is_cached
         max_per_thread = 1 if is_one_per_thread else MAX_SHARDS
         shards = self.placement.get_shards(max_per_thread, self.blocks.read_with_previous)
 
         needed = list_needed_blocks(query, self._n_blocks)
-        if needed is None:
+        if needed is None:  # The query needs all blocks.
             return shards
         needed_shards = []
         for worker, blocks in shards:
@@ -265,7 +273,7 @@ class ClusterExecutor(Executor):
         return needed_shards
 
     def _cut_chain(self) -> Iterator[Shard]:
-        """Yield runs of consecutive blocks on one worker. Blocks may move between two of them."""
+        """Yield shards of consecutive blocks, each cut from the placement as it is by then."""
         max_length = max(self._n_blocks // _CHAIN_ROUNDS, 1)
         start = 0
         while start < self._n_blocks:
@@ -294,19 +302,26 @@ class ClusterExecutor(Executor):
         suitable for them.
         """
         timings = self._timings[query.label]
-        if query.is_collective or not timings.undisturbed_s:
+        can_choose_timeout = bool(timings.undisturbed_s)
+        if query.is_collective or not can_choose_timeout:
             return None
         are_rows_in_memory = self.is_resident and not self.blocks.has_column_parts
         are_workers_reachable = self.context.link.is_near and not self.context.monitor.unavailable
         if not (are_rows_in_memory and are_workers_reachable):
             return None
-        delta = query.delta
-        if not self._rpc.is_suitable(delta.nbytes, timings.estimate_busy_s()):
+        delta_query = query.delta
+        if not self._rpc.is_suitable(delta_query.nbytes, timings.estimate_busy_s()):
             return None
 
         is_bulky = query.is_bulky or self._estimate_result_nbytes(query) > _BULKY_BYTES
         usual_s = timings.estimate_duration_s(is_bulky)
         limit_s = straggler_limit_s(usual_s, self.policy.speculation_factor)
         return partial(
-            self._rpc.call, delta, is_bulky, limit_s, shards, self.blocks.keys(), receipt_request
+            self._rpc.call,
+            delta_query,
+            is_bulky,
+            limit_s,
+            shards,
+            self.blocks.keys(),
+            receipt_request,
         )

@@ -59,6 +59,7 @@ async def _wait_for_error(client: Client, futures: Sequence[Future[Any]]) -> Bas
 
 
 async def _get_error(futures: Sequence[Future[Any]]) -> BaseException | None:
+    """Return the error of the first task that has failed, if any."""
     for future in futures:
         if future.status == "error":
             error: BaseException = await future.exception()

@@ -93,7 +93,10 @@ def _time_round_trip(client: Client, workers: Sequence[str]) -> float:
 
 
 def _time_connection(worker: str) -> float:
-    """Time the TCP handshake, which the operating system completes even if the worker is busy."""
+    """Time the TCP handshake, which the operating system completes even if the worker is busy.
+
+    Returns the best of a few tries, or infinity if the worker cannot be reached.
+    """
     if worker.startswith("inproc://"):
         return 0.0
     times_s = []
@@ -110,7 +113,10 @@ def _time_connection(worker: str) -> float:
 
 
 async def _identify(client: Client, workers: Sequence[str]) -> bool:
-    """Whether an address leads to one of the cluster's workers, and not to some other program."""
+    """Whether any of the addresses leads to the cluster's worker, and not to another program.
+
+    It does if we get the same identity from it directly as through the scheduler.
+    """
 
     async def is_cluster_worker(worker: str) -> bool:
         direct = await call_handler(connection_pool(client), worker, "identity", _IDENTIFY_S)

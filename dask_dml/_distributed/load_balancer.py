@@ -77,11 +77,11 @@ def assign_blocks(
         raise ValueError(
             f"assign_blocks(capacity=...) needs workers of positive speed, got {capacity}"
         )
-    assignment = _BlockAssigner(block_nbytes, capacity)
-    assignment.keep_held_blocks(holders)
-    held = {block: holders[block] for block in assignment.placed}
-    assignment.spread_other_blocks()
-    return assignment.balance(held, worth)
+    assigner = _BlockAssigner(block_nbytes, capacity)
+    assigner.keep_held_blocks(holders)
+    holders_of_kept = {block: holders[block] for block in assigner.placed}
+    assigner.spread_other_blocks()
+    return assigner.balance(holders_of_kept, worth)
 
 
 class _BlockAssigner:
@@ -125,6 +125,8 @@ class _BlockAssigner:
 
         A single move may save nothing, for example if two workers are equally busy. We therefore
         simulate a sequence of moves, and keep the step that saves most, net of its transfers.
+
+        See `assign_blocks` for ``holders`` and ``worth``.
         """
         busiest = max(self._capacity, key=self._time)
         initial_time = self._time(busiest)
@@ -195,20 +197,20 @@ def limit_capacity(
     Blocks that Dask spills to disk are read back in every round, which costs more than waiting for
     a slow worker. If total memory is insufficient, blocks are assigned in proportion to memory.
     """
-    overfill = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
+    overfill_factor = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
     # Workers fill up in this order. What a full worker cannot take is shared among the rest.
     unfilled = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
-    full_bytes: dict[str, float] = {}
+    bytes_of_full: dict[str, float] = {}
     while True:
-        left_bytes = total_bytes - sum(full_bytes.values())
+        left_bytes = total_bytes - sum(bytes_of_full.values())
         bytes_per_capacity = left_bytes / sum(capacity[worker] for worker in unfilled)
         tightest = unfilled.pop(0)
-        max_bytes = overfill * room_bytes[tightest]
+        max_bytes = overfill_factor * room_bytes[tightest]
         fits = bytes_per_capacity * capacity[tightest] <= max_bytes
         if fits or not unfilled:
             break
-        full_bytes[tightest] = max_bytes
-    lowered = {worker: nbytes / bytes_per_capacity for worker, nbytes in full_bytes.items()}
+        bytes_of_full[tightest] = max_bytes
+    lowered = {worker: nbytes / bytes_per_capacity for worker, nbytes in bytes_of_full.items()}
     return {**capacity, **lowered}
 
 
@@ -220,13 +222,13 @@ def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> 
     """
     workers = list(quota)
     boundaries = list(accumulate(quota.values()))
-    scale = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
+    quota_per_byte = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
     placed = {}
     done_bytes = 0.0
     for block, size in nbytes.items():
         # Picture the blocks laid end to end, and that line divided into one interval per worker.
         # Each block goes to the worker whose interval contains the block's midpoint.
-        middle = scale * (done_bytes + size / 2)
+        middle = quota_per_byte * (done_bytes + size / 2)
         placed[block] = workers[min(bisect_left(boundaries, middle), len(workers) - 1)]
         done_bytes += size
     return placed
@@ -252,21 +254,21 @@ def cut_shards(
         by_worker.setdefault(placed[block], []).append(block)
     shards = []
     for worker, blocks in by_worker.items():
-        shard_bytes = sum(block_nbytes[block] for block in blocks) / per_worker[worker]
+        target_bytes = sum(block_nbytes[block] for block in blocks) / per_worker[worker]
         shard: list[int] = []
         done_bytes = 0.0
         n_cut = 0
         for group in group_reads(blocks, read_with_previous):
-            nbytes = sum(block_nbytes[block] for block in group)
+            group_bytes = sum(block_nbytes[block] for block in group)
             # A group belongs to the shard in which its midpoint lies.
-            midpoint = done_bytes + nbytes / 2
-            shard_end = shard_bytes * (n_cut + 1)
+            midpoint = done_bytes + group_bytes / 2
+            shard_end = target_bytes * (n_cut + 1)
             if shard and midpoint > shard_end:
                 shards.append((worker, tuple(shard)))
                 shard = []
                 n_cut += 1
             shard.extend(group)
-            done_bytes += nbytes
+            done_bytes += group_bytes
         shards.append((worker, tuple(shard)))
     return shards
 
@@ -304,22 +306,22 @@ class WorkerSpeeds:
           first, each with an upper bound on its speed.
         - ``workers``: all current workers.
         """
-        typical = self._median_speed(workers, default=0.0)
+        median_speed = self._median_speed(workers, default=0.0)
         late = {worker for worker, _ in overtaken}
         # An idle worker's estimate creeps up to the median, so that it gets another chance.
         idle = self._speed.keys() - measured.keys() - late
         for worker in idle:
             speed = self._speed[worker]
-            self._speed[worker] = max(speed, min(speed * _IDLE_SPEED_GROWTH, typical))
+            self._speed[worker] = max(speed, min(speed * _IDLE_SPEED_GROWTH, median_speed))
         # A worker's first task includes imports and data loading, so its first measured speed is
         # raised to at least the median.
-        untried = (measured.keys() | late) - self._tried
+        first_timers = (measured.keys() | late) - self._tried
         for worker, speed in measured.items():
-            self._speed[worker] = max(speed, typical) if worker in untried else speed
+            self._speed[worker] = max(speed, median_speed) if worker in first_timers else speed
         for worker, speed in overtaken:
-            if worker not in untried:
+            if worker not in first_timers:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
-        self._tried |= untried
+        self._tried |= first_timers
         self._has_mean_speeds = False
         is_review_pending = self._review_in_s < math.inf
         if is_review_pending and busy_s < UNEVEN_S:
@@ -347,12 +349,12 @@ class WorkerSpeeds:
 
     def capacity(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> dict[str, float]:
         """Estimate the relative speed of each eligible worker, for `assign_blocks`."""
-        typical = self._median_speed(threads, default=1.0)
-        is_short = self._busiest_s(threads, placed) < UNEVEN_S and not self._has_mean_speeds
-        max_ratio = _MAX_RATIO_SHORT if is_short else _MAX_RATIO
+        median_speed = self._median_speed(threads, default=1.0)
+        are_speeds_noisy = self._busiest_s(threads, placed) < UNEVEN_S and not self._has_mean_speeds
+        max_ratio = _MAX_RATIO_SHORT if are_speeds_noisy else _MAX_RATIO
         capacity = {}
         for worker, n_threads in threads.items():
-            ratio = self._speed.get(worker, typical) / typical
+            ratio = self._speed.get(worker, median_speed) / median_speed
             clipped_ratio = min(max(ratio, 1.0 / max_ratio), max_ratio)
             capacity[worker] = n_threads * clipped_ratio
         return capacity
@@ -363,8 +365,8 @@ class WorkerSpeeds:
         A block is transferred once, at ``bandwidth`` bytes per second, but the time saved by moving
         it recurs in every remaining round. The result is the ``worth`` argument of `assign_blocks`.
         """
-        typical = self._median_speed(self._speed, _INITIAL_SPEED)
-        return max(n_rounds_so_far, self._expected_rounds) * bandwidth / typical
+        median_speed = self._median_speed(self._speed, _INITIAL_SPEED)
+        return max(n_rounds_so_far, self._expected_rounds) * bandwidth / median_speed
 
     def shards(
         self,
@@ -380,13 +382,15 @@ class WorkerSpeeds:
         failed shard can be retried on another worker, which must also hold its own blocks.
         """
         counts = {}
-        for worker, load in count_loads(placed, self._block_nbytes).items():
+        for worker, load_bytes in count_loads(placed, self._block_nbytes).items():
             n_threads = threads.get(worker, 1)
             speed = self._speed.get(worker, math.inf)
-            thread_s = load / (speed * n_threads)
+            thread_s = load_bytes / (speed * n_threads)
             n_per_thread = min(max(round(thread_s / _SHARD_S), 1), max_per_thread)
             limit_bytes = memory_bytes.get(worker) if memory_bytes else None
-            n_for_memory = math.ceil(load / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
+            n_for_memory = (
+                math.ceil(load_bytes / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
+            )
             counts[worker] = max(n_threads * n_per_thread, n_for_memory)
         return counts
 
@@ -402,12 +406,13 @@ class WorkerSpeeds:
         if not (can_move_blocks and are_speeds_reliable):
             return False
         total_speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
+        # The workers could evaluate this much in the same time, if none of them had to wait.
         achievable_bytes = busiest_s * total_speed
         threshold = _UNEVEN_REVIEWED if self._has_mean_speeds else _UNEVEN
         return achievable_bytes > threshold * sum(self._block_nbytes)
 
     def _is_any_underused(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
-        """Whether a worker that is not known to be slow has no block, although there are enough."""
+        """Whether there are blocks for all workers, yet one that is not known as slow has none."""
         if len(threads) > len(self._block_nbytes):
             return False
         min_speed = self._median_speed(self._speed, default=1.0) / _MAX_RATIO_SHORT

@@ -103,7 +103,7 @@ def load_into_this_process(source: Source) -> Source | None:
     if _has_chosen_workers(source):
         return None
     if not isinstance(source, DaskSource):
-        return source
+        return source  # It is in this process already.
     with using_cluster(client):
         return _fetch_source(source, client)
 
@@ -118,6 +118,7 @@ def _has_chosen_workers(source: Source) -> bool:
 
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:
+    """Compute and fetch all blocks, or return None if that fails or takes too long."""
     chunks = source.chunks()
     futures = client.compute(packed_tasks([part for chunk in chunks for part in chunk]))
     try:
@@ -196,15 +197,16 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
         why = f"{grid} is read row by row, which moves nothing"
         return Arrangement(is_together=True, is_recut=False, why=why)
 
-    # Both ways are open, so the one with less traffic wins.
+    # Both ways are open, so the one with less traffic wins: moving the columns once, or leaving
+    # them and exchanging scores in every round.
     joining_bytes = nbytes * (1.0 - 1.0 / fleet.n_workers)
     n_workers_per_row = min(source.columns.n_parts, fleet.n_workers)
-    scores_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (n_workers_per_row - 1)
-    is_together = joining_bytes <= scores_bytes
+    staying_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (n_workers_per_row - 1)
+    is_together = joining_bytes <= staying_bytes
     decision = "rows are brought together" if is_together else "columns stay where they are"
     why = (
         f"{grid}: moving it sends {joining_bytes / 1e9:.2g} GB and {_ROUNDS} rounds of scores "
-        f"{scores_bytes / 1e9:.2g} GB, so {decision}"
+        f"{staying_bytes / 1e9:.2g} GB, so {decision}"
     )
     return Arrangement(is_together=is_together, is_recut=has_few_chunks, why=why)
 

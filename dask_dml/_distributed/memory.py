@@ -87,6 +87,10 @@ class MemoryBudget:
         return room_bytes
 
     def _fits_in_memory(self) -> bool:
+        """Whether each party's blocks fit on its workers.
+
+        Raises an error if they do not, and cannot be streamed either.
+        """
         if self._is_on_cluster:
             return True
         room_bytes = self.compute_resident_room()
@@ -101,6 +105,7 @@ class MemoryBudget:
         return True
 
     def _check_can_stream(self, nbytes: float, available_bytes: float) -> None:
+        """Raise an error if the data is a local array, or if even the model's state cannot fit."""
         if isinstance(self._source, ArraySource):
             raise ClusterError(
                 f"X has {nbytes / 1e9:.3g} GB in this process, but only "

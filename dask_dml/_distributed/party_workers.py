@@ -88,20 +88,20 @@ class PartyWorkers(PartyReader):
             self._registry = WorkerRegistry(client, policy.wait_for_workers_s, names)
 
     def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
-        """Open a party's store on each of the party's workers, and return it locked."""
+        """Check that all of a party's workers see the same dataset, and return it locked."""
         if not isinstance(store, str) and is_process_local(resolve_location(store).store):
             raise StoreError(
                 f"the store of party {party!r} is in the memory of this process, {store}, where "
                 f"its workers cannot read it: pass a path or URL that they can reach"
             )
         opened = {}
-        shown = without_secrets(store)
+        store_name = without_secrets(store)
         results = self._run_on(party, open_single_dataset, store, storage_options)
         for address, result in results.items():
             if not isinstance(result, Dataset):
                 raise StoreError(
-                    f"worker {address} of party {party!r} cannot read {shown}: {result!r}. Pass "
-                    "a path or URL at which all of the party's workers can reach the store"
+                    f"worker {address} of party {party!r} cannot read {store_name}: {result!r}. "
+                    "Pass a path or URL at which all of the party's workers can reach the store"
                 ) from result
             opened[address] = result
         (address, first), *others = opened.items()
@@ -109,7 +109,7 @@ class PartyWorkers(PartyReader):
             if dataset.uid != first.uid:
                 raise StoreError(
                     f"workers {address} and {other} of party {party!r} find different datasets at "
-                    f"{shown}: pass a path or URL that refers to the same location on both"
+                    f"{store_name}: pass a path or URL that refers to the same location on both"
                 )
         return lock_dataset(first, party)
 
@@ -137,7 +137,7 @@ class PartyWorkers(PartyReader):
         chunks = array.to_delayed().ravel()
         graph = PartyGraph(chunks)
         if not graph.list_needed(chunk.key for chunk in chunks):
-            return array
+            return array  # All chunks are on the cluster already.
         client = self._client
         try:
             client.register_plugin(PartyTasksPlugin(), name=PartyTasksPlugin.name)
@@ -148,13 +148,13 @@ class PartyWorkers(PartyReader):
 
         name = f"{array.name}-pinned"
         # For each party, this maps the keys of its chunks to their keys in the pinned array.
-        outputs: dict[str, dict[Key, Key]] = {}
+        output_keys_by_party: dict[str, dict[Key, Key]] = {}
         for chunk, party in zip(chunks, chunk_parties, strict=True):
-            outputs.setdefault(party, {})[chunk.key] = (name, *chunk.key[1:])
+            output_keys_by_party.setdefault(party, {})[chunk.key] = (name, *chunk.key[1:])
         futures = []
-        for party, output_keys in outputs.items():
-            renamed = {key: _rename_for(party, key) for key in graph.list_needed(output_keys)}
-            tasks = graph.seal(renamed | output_keys, revealed=output_keys.keys())
+        for party, output_keys in output_keys_by_party.items():
+            sealed_keys = {key: _rename_for(party, key) for key in graph.list_needed(output_keys)}
+            tasks = graph.seal(sealed_keys | output_keys, revealed=output_keys.keys())
             workers = self._registry.workers_of(party)
             with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):
                 futures += client.get(tasks, list(output_keys.values()), sync=False)
@@ -178,13 +178,14 @@ class PartyWorkers(PartyReader):
             for _ in range(1 + self._policy.retries):
                 wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
                 workers = self._registry.workers_of(party)[:max_workers]
-                run = partial(client.run, workers=workers, on_error="return")
+                run_on_workers = partial(client.run, workers=workers, on_error="return")
                 # A new worker may still be importing this package in another thread. Importing Zarr
                 # at the same time could see a partially initialized module, so we wait for that.
-                ready = _drop_lost(run(asyncio.to_thread, pickle.loads, packed_function(int)))
+                import_trigger = packed_function(int)  # Unpickling this imports the package.
+                ready = _drop_lost(run_on_workers(asyncio.to_thread, pickle.loads, import_trigger))
                 if not ready:
                     continue
-                replies = _drop_lost(run(_call_with_access, call, workers=list(ready)))
+                replies = _drop_lost(run_on_workers(_call_with_access, call, workers=list(ready)))
                 if replies:
                     return replies
         raise ClusterError(

@@ -44,11 +44,11 @@ class TargetQuery(Query[TargetResult]):
 
     def __call__(self, block: Block) -> TargetResult:
         row_block_number = block.number // self.n_parts
-        rows = block._replace(number=row_block_number, X=None).after(self.steps)
-        scores: TreeSum[Array] = TreeSum(self.n_parts)
-        for partial_scores in self.scored:
-            scores.update(partial_scores.nodes.get(rows.number, ()))
-        return self.phase(rows, scores.value if scores.nodes else None)
+        row_block = block._replace(number=row_block_number, X=None).after(self.steps)
+        total_scores: TreeSum[Array] = TreeSum(self.n_parts)
+        for worker_scores in self.scored:
+            total_scores.update(worker_scores.nodes.get(row_block.number, ()))
+        return self.phase(row_block, total_scores.value if total_scores.nodes else None)
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class PhaseRunner:
         self._worker: str = get_worker().address
 
     def run(self, query: Query[Any], block: Block) -> Any:
-        """Return the answer for a column block."""
+        """Return the answer for a column block, and write a receipt if one is wanted."""
         answer = compute_answer(query, self._n_column_blocks, block, self._worker)
         earlier = [receipt for _, receipt in self.receipts]
         if self._request is not None and self._request.wants(block, answer, earlier):

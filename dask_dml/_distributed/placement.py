@@ -85,7 +85,7 @@ class BlockPlacement:
     def is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
         if self.memory.has_streamed_state:
-            return True
+            return True  # Such blocks are placed by memory, not by speed.
         if not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
             return True
         return self.choose_workers(self.assigned_holders) == self.placed
@@ -118,7 +118,11 @@ class BlockPlacement:
         return capacity, self._speeds.worth(self._n_rounds_so_far, self._workers.bandwidth)
 
     def _select_party(self, capacity: dict[str, float], party: str) -> dict[str, float]:
-        """Return the capacities of a party's usable workers, or else equal ones for all it has."""
+        """Return the part of ``capacity`` that concerns a party's workers.
+
+        If it lists none of them, as when all are paused, they all get a capacity of 1. Data without
+        a party may use every worker.
+        """
         if not party:
             return capacity
         workers = self._workers.workers_of(party)
@@ -134,6 +138,7 @@ class BlockPlacement:
         holders_by_index = {i: holders[block] for i, block in enumerate(blocks) if block in holders}
         assignment = assign_blocks(nbytes, capacity, holders_by_index, worth)
 
+        # If that overfills a worker, we assign again within the memory, whatever the moves cost.
         room_bytes = self.memory.compute_resident_room() if self.memory.is_resident else {}
         is_room_known = all(worker in room_bytes for worker in capacity)
         loads = count_loads(assignment, nbytes)
@@ -150,8 +155,8 @@ class BlockPlacement:
         With vertical partitioning, a block of rows is spread over several workers. It then counts
         as belonging to the worker that holds its target values.
         """
-        counts = self._count_shards(max_per_thread)
-        if (self.placed, counts) == self._cut_from:
+        shard_counts = self._count_shards(max_per_thread)
+        if (self.placed, shard_counts) == self._cut_from:
             return self._shards
 
         layout = self.layout
@@ -164,10 +169,14 @@ class BlockPlacement:
             groups = layout.blocks_by_party.values()
         shards: list[Shard] = []
         for blocks in groups:
-            placed = {block: self.placed[layout.get_target_column_block(block)] for block in blocks}
-            shards += cut_shards(placed, layout.block_nbytes, counts, read_with_previous)
+            target_workers = {
+                block: self.placed[layout.get_target_column_block(block)] for block in blocks
+            }
+            shards += cut_shards(
+                target_workers, layout.block_nbytes, shard_counts, read_with_previous
+            )
         self._shards = shards
-        self._cut_from = (dict(self.placed), counts)
+        self._cut_from = (dict(self.placed), shard_counts)
         return shards
 
     def _count_shards(self, max_per_thread: int) -> dict[str, int]:
@@ -193,7 +202,10 @@ class BlockPlacement:
     def update_speeds(
         self, records: Sequence[TaskRecord], overtaken: Sequence[tuple[str, float]]
     ) -> dict[str, float]:
-        """Learn from a round's tasks, and return each worker's compute seconds per thread."""
+        """Learn from a round's tasks, and return each worker's compute seconds per thread.
+
+        ``overtaken`` lists the workers whose tasks lost to a copy; see `WorkerSpeeds.learn`.
+        """
         busy_s = defaultdict[str, float](float)
         for record in records:
             busy_s[record.worker] += record.busy_s

@@ -36,51 +36,58 @@ class Rebalancer:
 
         If nothing has disturbed the round, its duration is added to ``timings``.
         """
-        workers = self._context.workers
+        registry = self._context.workers
         log = self._context.log
         # Read the set of unavailable workers before reading the fault events. In this order, every
         # unavailable worker is sure to have an event that explains why.
         unavailable = self._context.monitor.unavailable
         log.read_monitor()
-        current = self._refresh_workers(round_.records)
-        previous = workers.threads
-        unusable = (unavailable | workers.paused).intersection(current)
-        has_same_workers = current == previous and unusable == self._placement.unusable
+        current_threads = self._refresh_workers(round_.records)
+        previous_threads = registry.threads
+        unusable = (unavailable | registry.paused).intersection(current_threads)
+        has_same_workers = (
+            current_threads == previous_threads and unusable == self._placement.unusable
+        )
         needs_moves = not (has_same_workers and self._placement.is_balanced())
         is_undisturbed = log.is_empty and not needs_moves
-        if is_undisturbed or not current:
+        if is_undisturbed or not current_threads:
             timings.undisturbed_s.append(seconds)
-            return log.take_events(extra_s=0.0, newcomers=workers.newcomers)
+            return log.take_events(extra_s=0.0, newcomers=registry.newcomers)
 
-        incompatible = workers.admit(current)
-        arrived = (workers.threads.keys() | incompatible.keys()) - previous.keys()
-        gone = [worker for worker in previous if worker not in current]
+        incompatible = registry.admit(current_threads)
+        arrived = (registry.threads.keys() | incompatible.keys()) - previous_threads.keys()
+        gone = [worker for worker in previous_threads if worker not in current_threads]
         self._placement.unusable = unusable
         # Departures are reported before rebalancing, while we still know each worker's blocks.
         for worker in gone:
             self._report_departure(worker, round_)
 
         # A worker that is merely paused can still send its blocks to others.
-        avoided = unavailable.intersection(current)
+        avoided = unavailable.intersection(current_threads)
         n_moved = self._blocks.rebalance(avoided) if needs_moves else 0
         if n_moved and not gone and not arrived:
             self._report_moves(n_moved, unusable)
         for worker in sorted(arrived):
             self._report_arrival(worker, n_moved, incompatible)
 
+        # The events are charged with the time by which the round exceeded a usual one.
         if timings.undisturbed_s:
             extra_s = max(seconds - statistics.median(timings.undisturbed_s), 0.0)
         else:  # Without earlier timings, the delay is estimated from the fraction of workers lost.
-            extra_s = seconds * len(gone) / max(len(previous), 1)
-        return log.take_events(extra_s, workers.newcomers)
+            extra_s = seconds * len(gone) / max(len(previous_threads), 1)
+        return log.take_events(extra_s, registry.newcomers)
 
     def compare_blas(self, records: Iterable[TaskRecord]) -> None:
         """Report once if workers use different BLAS libraries, which breaks determinism."""
-        is_reported = len(self._blas_users) > 1
-        users = {record.blas: record.worker for record in records if record.blas} | self._blas_users
-        self._blas_users = users
-        if len(users) > 1 and not is_reported:
-            evidence = "; ".join(f"{blas} on {worker}" for blas, worker in sorted(users.items()))
+        was_reported = len(self._blas_users) > 1
+        worker_by_blas = {
+            record.blas: record.worker for record in records if record.blas
+        } | self._blas_users
+        self._blas_users = worker_by_blas
+        if len(worker_by_blas) > 1 and not was_reported:
+            evidence = "; ".join(
+                f"{blas} on {worker}" for blas, worker in sorted(worker_by_blas.items())
+            )
             action = (
                 "none: the last digits of this fit depend on which worker sums which block; start "
                 "all workers with the same OPENBLAS_CORETYPE in their environment"
@@ -130,7 +137,7 @@ class Rebalancer:
             n_lost = 0
         elif self._blocks.is_resident:
             n_lost = len(self._blocks.get_blocks_by_keys(removal.lost))
-        else:
+        else:  # Of streamed data, we count the blocks that the worker had tasks for.
             n_lost = len(round_.get_blocks_by_keys(removal.processing))
 
         n_blocks = self._placement.count_blocks(worker)

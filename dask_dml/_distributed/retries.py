@@ -162,9 +162,9 @@ class RoundRecovery:
         self._block_nbytes = [max(nbytes, 1.0) for nbytes in block_nbytes]
         self._n_blocks = len(block_nbytes)
         # Shards that have no result yet. Each block belongs to at most one of them.
-        self._open: dict[int, _Shard] = {}
-        self._numbers = count()
-        self._finished: dict[str, list[Attempt]] = {}
+        self._open_shards: dict[int, _Shard] = {}
+        self._shard_numbers = count()
+        self._finished_by_worker: dict[str, list[Attempt]] = {}
         self._deaths = DeathLog()
         self._frozen_replacements: list[str] = []  # since the last result
         self._original_workers: set[str] = set()
@@ -180,33 +180,37 @@ class RoundRecovery:
     @property
     def is_complete(self) -> bool:
         """Whether every block has a result."""
-        return not self._open
+        return not self._open_shards
 
     @property
     def missing(self) -> tuple[int, ...]:
         """Blocks without a result."""
-        return tuple(sorted(block for shard in self._open.values() for block in shard.blocks))
+        return tuple(
+            sorted(block for shard in self._open_shards.values() for block in shard.blocks)
+        )
 
     @property
     def has_isolated(self) -> bool:
         """Whether any block is suspected of killing workers, and so needs an idle worker."""
-        return any(shard.is_isolated for shard in self._open.values())
+        return any(shard.is_isolated for shard in self._open_shards.values())
 
     @property
     def live(self) -> dict[AttemptKey, Attempt]:
         """Attempts that are running or queued."""
         return {
-            attempt.key: attempt for shard in self._open.values() for attempt in shard.live.values()
+            attempt.key: attempt
+            for shard in self._open_shards.values()
+            for attempt in shard.live.values()
         }
 
     def start(self, shards: Iterable[tuple[str, tuple[int, ...]]], now_s: float) -> list[Attempt]:
         """Create the first attempt for each shard, given as a worker and its blocks."""
         attempts = []
         for worker, blocks in shards:
-            number = next(self._numbers)
-            self._open[number] = _Shard(blocks)
+            shard_number = next(self._shard_numbers)
+            self._open_shards[shard_number] = _Shard(blocks)
             self._original_workers.add(worker)
-            attempts.append(self._add_attempt(number, worker, now_s))
+            attempts.append(self._add_attempt(shard_number, worker, now_s))
         return attempts
 
     def record_result(self, key: AttemptKey, now_s: float) -> tuple[bool, list[AttemptKey]]:
@@ -216,14 +220,14 @@ class RoundRecovery:
         each shard, and the keys of the shard's other attempts, which can now be cancelled.
         """
         shard_number, attempt_number = key
-        shard = self._open.get(shard_number)
+        shard = self._open_shards.get(shard_number)
         if shard is None or attempt_number not in shard.live:
             return False, []
         attempt = shard.live.pop(attempt_number)
         attempt.ended_s = now_s
         self._frozen_replacements.clear()
-        self._finished.setdefault(attempt.worker, []).append(attempt)
-        del self._open[shard_number]
+        self._finished_by_worker.setdefault(attempt.worker, []).append(attempt)
+        del self._open_shards[shard_number]
         return True, [other.key for other in shard.live.values()]
 
     def record_death(self, worker: str, keys: Collection[AttemptKey], now_s: float) -> None:
@@ -232,17 +236,21 @@ class RoundRecovery:
         This should be called even if the worker was running no attempts. Such a death shows that
         something other than a block is killing workers.
         """
-        missing = set(self.missing)
+        missing_blocks = set(self.missing)
         attempts = [self.attempts[key] for key in keys if key in self.attempts]
-        suspects = [attempt for attempt in attempts if missing.issuperset(attempt.blocks)]
-        blocks = frozenset(block for attempt in suspects for block in attempt.blocks)
-        self._deaths.record_death(worker, blocks, now_s)
+        suspect_attempts = [
+            attempt for attempt in attempts if missing_blocks.issuperset(attempt.blocks)
+        ]
+        suspect_blocks = frozenset(
+            block for attempt in suspect_attempts for block in attempt.blocks
+        )
+        self._deaths.record_death(worker, suspect_blocks, now_s)
 
         # An isolated block is blamed only if the worker had no other shard.
         assigned = [attempt for attempt in self.live.values() if attempt.worker == worker]
-        shards_on_worker = {attempt.shard for attempt in suspects + assigned}
-        for attempt in suspects:
-            shard = self._open.get(attempt.shard)
+        shards_on_worker = {attempt.shard for attempt in suspect_attempts + assigned}
+        for attempt in suspect_attempts:
+            shard = self._open_shards.get(attempt.shard)
             if shard is None or not shard.is_isolated:
                 continue
             if len(shards_on_worker) == 1:
@@ -251,7 +259,10 @@ class RoundRecovery:
                 shard.is_in_doubt = True
 
     def record_eviction(self, worker: str) -> None:
-        """Record that a frozen worker was removed. Dask then repeats its tasks, however often."""
+        """Count the removal of a frozen worker, unless it had a shard when the round began.
+
+        We need a limit of our own, since Dask repeats the tasks of evicted workers without one.
+        """
         # Any number of the original workers may freeze at once, as when a rack loses its network.
         if worker not in self._original_workers:
             self._frozen_replacements.append(worker)
@@ -262,7 +273,7 @@ class RoundRecovery:
 
     def withdraw(self, attempt: Attempt) -> None:
         """Forget an attempt that could not be submitted, without counting it as a retry."""
-        shard = self._open[attempt.shard]
+        shard = self._open_shards[attempt.shard]
         del shard.live[attempt.number]
         del self.attempts[attempt.key]
         shard.n_attempts -= 1
@@ -272,12 +283,13 @@ class RoundRecovery:
     ) -> None:
         """Record that an attempt failed for a possibly transient reason, so it can be retried."""
         shard_number, attempt_number = key
-        shard = self._open.get(shard_number)
+        shard = self._open_shards.get(shard_number)
         if shard is None or attempt_number not in shard.live:
             return
         del shard.live[attempt_number]
         # Duplicates fail together if the task that loads their block does. That is one failure.
-        if now_s >= shard.not_before_s:
+        is_new_failure = now_s >= shard.not_before_s
+        if is_new_failure:
             shard.n_failed += 1
         shard.failure = reason
         shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
@@ -302,7 +314,7 @@ class RoundRecovery:
         self._deaths.record_workers(threads, now_s)
         if not threads:
             self._held_since_s = now_s
-        self._needs_calm = any(map(self._is_close_to_verdict, self._open.values()))
+        self._needs_calm = any(map(self._is_close_to_verdict, self._open_shards.values()))
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
         if self._are_workers_too_small(healthy):
             return [self._blame_workers()]
@@ -312,10 +324,11 @@ class RoundRecovery:
         loads = self._count_loads(healthy or threads)
         s_per_byte = self._median_s_per_byte(threads)
         has_quorum = self._count_bytes(self.missing) <= (1.0 - _QUORUM) * sum(self._block_nbytes)
+        # A shard without a live attempt is retried. One that is stuck or late gets a duplicate.
         actions: list[Action] = []
-        for number, shard in list(self._open.items()):
+        for shard_number, shard in list(self._open_shards.items()):
             if not shard.live:
-                actions += self._retry(number, now_s, loads)
+                actions += self._retry(shard_number, now_s, loads)
                 continue
             if all(worker in unavailable for worker in shard.workers):
                 names = ", ".join(sorted(shard.workers))
@@ -326,13 +339,13 @@ class RoundRecovery:
                 if not should_speculate:
                     continue
             if healthy:
-                actions += self._duplicate(number, now_s, loads, reason)
+                actions += self._duplicate(shard_number, now_s, loads, reason)
         return actions
 
     def _count_loads(self, threads: Mapping[str, int]) -> _WorkerLoads:
         loads = _WorkerLoads(threads)
         for attempt in self.live.values():
-            is_isolated = self._open[attempt.shard].is_isolated
+            is_isolated = self._open_shards[attempt.shard].is_isolated
             loads.add(attempt.worker, self._count_bytes(attempt.blocks), is_isolated)
         return loads
 
@@ -348,7 +361,7 @@ class RoundRecovery:
 
         # Time spent queued behind the worker's previous attempt is not counted.
         started_s = attempt.started_s
-        if finished := self._finished.get(attempt.worker):
+        if finished := self._finished_by_worker.get(attempt.worker):
             started_s = max(started_s, finished[-1].ended_s)
         taken_s = now_s - started_s
 
@@ -360,26 +373,28 @@ class RoundRecovery:
         return f"{taken_s:.2f} s instead of the usual {usual_s:.2f} s" if taken_s > limit_s else ""
 
     def _duplicate(
-        self, number: int, now_s: float, loads: _WorkerLoads, reason: str
+        self, shard_number: int, now_s: float, loads: _WorkerLoads, reason: str
     ) -> list[Action]:
         """Start a copy of a running shard, if there is a worker that does not have it yet."""
-        shard = self._open[number]
+        shard = self._open_shards[shard_number]
         worker = loads.select_least_busy(excluded=shard.workers)
         if not worker:
             return []
         loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
-        return [self._add_attempt(number, worker, now_s, kind="work-duplicated", reason=reason)]
+        return [
+            self._add_attempt(shard_number, worker, now_s, kind="work-duplicated", reason=reason)
+        ]
 
-    def _retry(self, number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
+    def _retry(self, shard_number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
         """Resubmit a shard that has no running attempt, unless it has to wait.
 
         Returns a `Stop` if the shard keeps killing workers or is out of retries. If several workers
         have died on the shard, it is split into single blocks to find the one responsible.
         """
-        shard = self._open[number]
-        is_overdue = now_s >= self._held_since_s + MAX_HOLD_S
-        is_resting = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
-        if now_s < shard.not_before_s or (is_resting and not is_overdue):
+        shard = self._open_shards[shard_number]
+        is_held_too_long = now_s >= self._held_since_s + MAX_HOLD_S
+        is_too_soon_after_death = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
+        if now_s < shard.not_before_s or (is_too_soon_after_death and not is_held_too_long):
             return []
 
         self._weigh_last_death(shard)
@@ -388,13 +403,13 @@ class RoundRecovery:
             shard.not_before_s = math.inf
             return [stop]
         if self._should_split(shard):
-            self._split(number, now_s)
+            self._split(shard_number, now_s)
             return []
 
         if shard.is_isolated:
             # A death is conclusive only on an idle worker of a calm cluster.
             is_calm = now_s >= self._deaths.calm_since_s + CALM_S
-            is_held = self._needs_calm and not (is_calm or is_overdue)
+            is_held = self._needs_calm and not (is_calm or is_held_too_long)
             if is_held or not loads.has_idle or self._must_take_turns(shard):
                 return []
             shard.calm_start_s = now_s if is_calm else None
@@ -404,39 +419,48 @@ class RoundRecovery:
             return []
         loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
         reason = f"attempt {shard.n_attempts + 1}: {shard.failure}"
-        return [self._add_attempt(number, worker, now_s, kind="work-resubmitted", reason=reason)]
+        return [
+            self._add_attempt(shard_number, worker, now_s, kind="work-resubmitted", reason=reason)
+        ]
 
     def _should_split(self, shard: _Shard) -> bool:
+        """Whether so many workers have died on a shard that its blocks should be tried singly."""
         if shard.is_isolated or self._is_collective:
             return False
         min_deaths = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
         return any(len(self._deaths.list_on(block)) >= min_deaths for block in shard.blocks)
 
-    def _split(self, number: int, now_s: float) -> None:
+    def _split(self, shard_number: int, now_s: float) -> None:
         """Replace a shard with an isolated shard for each of its blocks."""
-        shard = self._open.pop(number)
+        shard = self._open_shards.pop(shard_number)
         self._held_since_s = now_s
         # The new shards inherit `n_attempts`, so that their attempts are not numbered from 0.
         # Dask automatically retries attempt 0, and these retries must stay under our control.
         for block in shard.blocks:
-            self._open[next(self._numbers)] = replace(
+            self._open_shards[next(self._shard_numbers)] = replace(
                 shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
             )
 
     def _must_take_turns(self, shard: _Shard) -> bool:
         """Whether another suspected block is running, and it is unclear which one kills workers."""
-        running = [other for other in self._open.values() if other.is_isolated and other.live]
+        running = [
+            other for other in self._open_shards.values() if other.is_isolated and other.live
+        ]
         return bool(running) and any(suspect.is_in_doubt for suspect in (shard, *running))
 
     def _is_close_to_verdict(self, shard: _Shard) -> bool:
-        """Whether a shard lacks only the conclusive deaths to be declared poison."""
+        """Whether an isolated block could be declared poison if its next deaths are conclusive."""
         if not shard.is_isolated:
             return False
         n_deaths = self._deaths.count_successive(shard.blocks[0])
         return n_deaths + self._min_conclusive_deaths >= self._min_deaths
 
     def _weigh_last_death(self, shard: _Shard) -> None:
-        """Decide whether the death that ended an isolated attempt was conclusive."""
+        """Count the death that ended an isolated attempt, if any, as conclusive or as doubtful.
+
+        It is conclusive if the attempt began on a calm cluster, and every worker that has died
+        since had the block.
+        """
         if shard.has_killed and shard.calm_start_s is not None:
             if self._deaths.is_only_suspect(shard.blocks[0], since_s=shard.calm_start_s):
                 shard.n_conclusive_deaths += 1
@@ -446,7 +470,10 @@ class RoundRecovery:
         shard.calm_start_s = None
 
     def _check_poison(self, shard: _Shard) -> Stop | None:
-        """Return a `Stop` if there is enough evidence that the shard's block kills workers."""
+        """Return a `Stop` if there is enough evidence that the shard's block kills workers.
+
+        The workers are blamed instead if the last ran out of memory and no block has a result.
+        """
         block = shard.blocks[0]
         if shard.n_conclusive_deaths < self._min_conclusive_deaths:
             return None
@@ -460,7 +487,7 @@ class RoundRecovery:
             "that produces them, and how much memory they need"
         )
         if limit_bytes := self._out_of_memory.get(workers[-1]):
-            if not self._finished:  # No other block has fared better.
+            if not self._finished_by_worker:  # No other block has fared better.
                 return self._blame_workers()
             reason += f": the last worker died at its memory limit of {limit_bytes / 1e6:.0f} MB"
         return Stop("poison-block", shard.blocks, workers, reason)
@@ -469,17 +496,23 @@ class RoundRecovery:
         """Whether workers and their replacements die at their memory limit whatever the block."""
         deaths = self._deaths.list_of(self._out_of_memory)
         # The original workers alone prove nothing, since earlier work may have filled them up.
-        replacements = [death for death in deaths if death.worker not in self._original_workers]
-        if not replacements or len(deaths) < self._policy.poison_deaths:
+        replacement_deaths = [
+            death for death in deaths if death.worker not in self._original_workers
+        ]
+        if not replacement_deaths or len(deaths) < self._policy.poison_deaths:
             return False
         if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
             return False  # That worker may be large enough to finish the round.
-        if all(self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacements):
+        if all(
+            self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacement_deaths
+        ):
             return True
         # Larger workers are blamed if they die on different blocks, without finishing any.
-        futile = [death for death in replacements if death.worker not in self._finished]
-        suspects = [death.blocks for death in futile if death.blocks]
-        blocks_differ = any(one.isdisjoint(other) for one, other in combinations(suspects, 2))
+        futile_deaths = [
+            death for death in replacement_deaths if death.worker not in self._finished_by_worker
+        ]
+        block_sets = [death.blocks for death in futile_deaths if death.blocks]
+        blocks_differ = any(one.isdisjoint(other) for one, other in combinations(block_sets, 2))
         most_are_missing = 2 * len(self.missing) > self._n_blocks
         return blocks_differ and most_are_missing
 
@@ -512,11 +545,11 @@ class RoundRecovery:
         return Stop("retries-exhausted", blocks, workers=(), reason=reason)
 
     def _add_attempt(
-        self, number: int, worker: str, now_s: float, kind: str = "", reason: str = ""
+        self, shard_number: int, worker: str, now_s: float, kind: str = "", reason: str = ""
     ) -> Attempt:
-        shard = self._open[number]
+        shard = self._open_shards[shard_number]
         attempt = Attempt(
-            shard=number,
+            shard=shard_number,
             number=shard.n_attempts,
             blocks=shard.blocks,
             worker=worker,
@@ -534,16 +567,16 @@ class RoundRecovery:
 
     def _median_s_per_byte(self, threads: Mapping[str, int]) -> float:
         """Return the median seconds per byte per thread, or inf until a shard has finished."""
-        times = []
-        for worker, attempts in self._finished.items():
+        s_per_byte = []
+        for worker, attempts in self._finished_by_worker.items():
             n_threads = threads.get(worker, 1)
-            for number, attempt in enumerate(attempts):
+            for index, attempt in enumerate(attempts):
                 # If all threads were busy, count only the time after a thread became free.
-                is_queued = number >= n_threads
-                free_s = attempts[number - n_threads].ended_s if is_queued else -math.inf
-                taken_s = attempt.ended_s - max(attempt.started_s, free_s)
-                times.append(taken_s / self._count_bytes(attempt.blocks))
-        return statistics.median(times) if times else math.inf
+                is_queued = index >= n_threads
+                thread_free_s = attempts[index - n_threads].ended_s if is_queued else -math.inf
+                taken_s = attempt.ended_s - max(attempt.started_s, thread_free_s)
+                s_per_byte.append(taken_s / self._count_bytes(attempt.blocks))
+        return statistics.median(s_per_byte) if s_per_byte else math.inf
 
 
 @dataclass(order=True, slots=True)

@@ -81,8 +81,8 @@ class ClusterRound(Generic[A]):
       including repeated rounds and the initial pass that summarizes the data.
     - ``number``: the round's number in the training history, used in error messages. It is -1 for
       the initial pass over the data and for any passes after training.
-    - ``is_large``: whether the results are so large that they should be summed on the workers, so
-      that only the total is sent to the driver.
+    - ``sums_on_workers``: whether the results are so large that they should be summed on the
+      workers, so that only the total is sent to the driver.
     - ``receipt_request``: the receipts that the workers should return, if the fit is audited.
     """
 
@@ -93,7 +93,7 @@ class ClusterRound(Generic[A]):
         query: Query[A],
         serial: int,
         number: int,
-        is_large: bool = False,
+        sums_on_workers: bool = False,
         receipt_request: ReceiptRequest | None = None,
     ) -> None:
         self.total: TreeSum[A] = TreeSum(blocks.layout.n_blocks)  # sum of the results
@@ -106,18 +106,18 @@ class ClusterRound(Generic[A]):
         # an upper bound on its speed.
         self.overtaken: list[tuple[str, float]] = []
         self._context = context
-        self._blocks = blocks
+        self._block_manager = blocks
         self._query = query
         self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._payload: Query[A] | Future[Query[A]] = query
         self._payload_nbytes = 0
         self._serial = serial
-        self._number = number
-        self._is_large = is_large
+        self._round_number = number
+        self._sums_on_workers = sums_on_workers
         # Common prefix of the task keys of all attempts.
-        self._key = context.tasks.key(query.label, serial)
-        self._tasks: dict[AttemptKey, AttemptTasks] = {}
+        self._key_prefix = context.tasks.key(query.label, serial)
+        self._attempt_tasks: dict[AttemptKey, AttemptTasks] = {}
         # While an attempt's tasks are being submitted, this holds the futures created so far, so
         # that `close` can release them if the submission is interrupted.
         self._submitting: dict[AttemptKey, list[Future[Any]]] = {}
@@ -135,13 +135,13 @@ class ClusterRound(Generic[A]):
     @cached_property
     def _recovery(self) -> RoundRecovery:
         """The record of attempts. A round that an RPC completes never needs one."""
-        blocks = self._blocks
+        manager = self._block_manager
         # Another worker would have to get a block first, unless it is read from the source anyway.
-        is_held = blocks.is_resident or blocks.cache is not None
-        bandwidth = blocks.placement.takeover_bandwidth if is_held else math.inf
+        needs_transfer = manager.is_resident or manager.cache is not None
+        bandwidth = manager.placement.takeover_bandwidth if needs_transfer else math.inf
         return RoundRecovery(
             self._context.policy,
-            blocks.layout.block_nbytes,
+            manager.layout.block_nbytes,
             bandwidth,
             is_collective=self._query.is_collective,
             is_computed_before=self._serial > 0,
@@ -166,26 +166,28 @@ class ClusterRound(Generic[A]):
         """
         started_s = time.monotonic()
         require_connection(self._context.client)
-        done = set() if rpc is None else self._run_by_rpc(rpc, shards)
-        if len(done) == len(shards):
+        done_by_rpc = set() if rpc is None else self._run_by_rpc(rpc, shards)
+        if len(done_by_rpc) == len(shards):
             return
 
-        attempts = []
+        remaining = []
         for attempt in self._recovery.start(shards, started_s):
-            if attempt.shard in done:
+            if attempt.shard in done_by_rpc:
                 self._recovery.record_result(attempt.key, time.monotonic())
             else:
-                attempts.append(attempt)
+                remaining.append(attempt)
+        # If one of these workers has died, its shard may have killed it during the RPC.
         if rpc is not None:
-            self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
+            self._rpc_workers = {attempt.key: attempt.worker for attempt in remaining}
 
-        if not self._blocks.has_column_parts:  # Column parts are sent their `Phases` instead.
+        # Column parts are sent their `Phases` instead.
+        if not self._block_manager.has_column_parts:
             # If the RPC missed a shard, the delta may have been the reason. It may also just have
             # been slow, so a second try is better than sending a large query for nothing.
             is_delta_worth_trying = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
             query = self._query.delta if is_repeated and is_delta_worth_trying else self._query
-            self._set_payload(query, attempts[0].worker)
-        self._execute(attempts)
+            self._set_payload(query, remaining[0].worker)
+        self._execute(remaining)
         self._wait_for_tasks(poll)
 
     def _set_payload(self, query: Query[A], worker: str) -> None:
@@ -204,10 +206,12 @@ class ClusterRound(Generic[A]):
             require_connection(context.client)
             self._check_workers()
             unavailable = context.monitor.unavailable | context.workers.paused
-            computed = {key for key, tasks in self._tasks.items() if tasks.statuses == {"finished"}}
+            computed = {
+                key for key, tasks in self._attempt_tasks.items() if tasks.statuses == {"finished"}
+            }
             now_s = time.monotonic()
             self._execute(self._recovery.plan_attempts(now_s, self._threads, unavailable, computed))
-            if self._is_large and self._recovery.has_isolated:
+            if self._sums_on_workers and self._recovery.has_isolated:
                 # A worker does not count as idle until its results have been fetched.
                 self._fetch_separately()
             self._collect_results()
@@ -219,14 +223,16 @@ class ClusterRound(Generic[A]):
         if not has_used_tasks:
             return
         client = self._context.client
-        live = self._recovery.live
-        self._release(list(self._tasks))
+        live_attempts = self._recovery.live
+        self._release(list(self._attempt_tasks))
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
         # by key.
-        if live and is_connected(client):
-            cancel_keys(client, [(*self._key, *key) for key in live])
+        if live_attempts and is_connected(client):
+            cancel_keys(
+                client, [(*self._key_prefix, *attempt_key) for attempt_key in live_attempts]
+            )
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks that the given tasks of this round were meant to evaluate."""
@@ -236,20 +242,20 @@ class ClusterRound(Generic[A]):
     # -- results ----------------------------------------------------------------------------
 
     def _run_by_rpc(self, rpc: Callable[[], RPCResult], shards: Sequence[Shard]) -> set[int]:
-        """Call the workers directly, and return the numbers of the shards that they evaluated."""
+        """Add an RPC's result to the total, and return the numbers of the shards that it covers."""
         result = rpc()
-        done = set()
-        for worker, number, busy_s, blas in result.done:
-            _, blocks = shards[number]
+        covered_shards = set()
+        for worker, shard_number, busy_s, blas in result.done:
+            _, blocks = shards[shard_number]
             self.records.append(TaskRecord(worker, blocks, busy_s, blas))
-            done.add(number)
+            covered_shards.add(shard_number)
         self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
         n_workers = len({record.worker for record in self.records})
         self.nbytes += n_workers * (self._query.delta.nbytes + sum_nbytes)
-        return done
+        return covered_shards
 
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
@@ -258,14 +264,16 @@ class ClusterRound(Generic[A]):
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
-        pending = {
-            tasks.fetch: key for key, tasks in self._tasks.items() if key not in self._ever_stored
+        key_by_fetch = {
+            tasks.fetch: key
+            for key, tasks in self._attempt_tasks.items()
+            if key not in self._ever_stored
         }
-        if not pending:
+        if not key_by_fetch:
             time.sleep(_TASKS_S)  # nothing is running, since all shards are waiting for workers
-        for fetch in wait(pending, _TASKS_S, "FIRST_COMPLETED").done:
-            key = pending[fetch]
-            tasks = self._tasks.get(key)
+        for fetch in wait(key_by_fetch, _TASKS_S, "FIRST_COMPLETED").done:
+            key = key_by_fetch[fetch]
+            tasks = self._attempt_tasks.get(key)
             if tasks is None or tasks.fetch is not fetch:
                 continue  # another attempt at this shard finished first
             outcome = fetch.result()
@@ -273,9 +281,10 @@ class ClusterRound(Generic[A]):
                 self._handle_failure(key, outcome)
             elif key == _SUM:
                 (shard_results,) = outcome  # see `add_shards`
-                for stored_key, result in zip(self._stop_adding(), shard_results, strict=True):
+                summed_keys = self._stop_adding()
+                for stored_key, result in zip(summed_keys, shard_results, strict=True):
                     self._record_result(stored_key, [result])
-            elif self._is_large:
+            elif self._sums_on_workers:
                 self._add_on_workers(key)
             else:
                 self._record_result(key, outcome)
@@ -283,7 +292,8 @@ class ClusterRound(Generic[A]):
     def _record_result(self, key: AttemptKey, results: Sequence[Any]) -> None:
         """Add an attempt's result to the total, and cancel other attempts at the same blocks.
 
-        The result is discarded if another attempt at these blocks has already finished.
+        The result is discarded if another attempt at these blocks has already finished. If the
+        blocks could not answer the query's delta, the attempt is submitted again in full.
         """
         needs_full_query = results[0] is None  # see `StaleBlockError`
         if needs_full_query:
@@ -298,18 +308,23 @@ class ClusterRound(Generic[A]):
         for redundant_key in redundant:
             attempt = self._recovery.attempts[redundant_key]
             if attempt.number == 0:  # A copy has overtaken the original.
-                nbytes = sum(self._blocks.layout.block_nbytes[block] for block in attempt.blocks)
+                nbytes = sum(
+                    self._block_manager.layout.block_nbytes[block] for block in attempt.blocks
+                )
                 max_speed = nbytes / (now_s - attempt.started_s)
                 self.overtaken.append((attempt.worker, max_speed))
         self._release([key, *redundant])
 
     def _accept(self, blocks: Sequence[int], results: Sequence[Any]) -> None:
-        """Make the results of some blocks a part of the round's result."""
+        """Make the results of some blocks a part of the round's result.
+
+        If the query keeps its result on a worker, ``results`` holds a future instead of a value.
+        """
         if self._query.is_kept_on_worker:
             # A new future keeps the result alive, since the task's own future will be released.
             self.remote_result = Future(results[0].key, self._context.client)
             return
-        nodes, records, nbytes = self._blocks.read_results(blocks, self._query, results)
+        nodes, records, nbytes = self._block_manager.read_results(blocks, self._query, results)
         for record in records:
             self.receipts.extend(record.receipts)
         self.total.update(nodes)
@@ -317,7 +332,7 @@ class ClusterRound(Generic[A]):
         self.nbytes += nbytes
 
     def _add_on_workers(self, key: AttemptKey) -> None:
-        """Once every block has a result, sum the results on the workers and fetch the total."""
+        """Leave a result on its worker, and start the sum once every block has one."""
         # If two attempts at the same blocks have finished, we keep the later result. It comes from
         # a speculative copy, which means that the original worker may be unresponsive. The blocks
         # of two attempts never overlap partially.
@@ -330,43 +345,51 @@ class ClusterRound(Generic[A]):
     def _submit_sum(self) -> None:
         """Sum the stored results along a tree of workers, and start fetching the total."""
         # The driver's own worker, if any, is the root of the tree, since it needs the total.
-        by_worker: dict[str, list[Attempt]] = {self._context.host: []}
+        attempts_by_worker: dict[str, list[Attempt]] = {self._context.host: []}
         for blocks in sorted(self._stored):
             attempt = self._recovery.attempts[self._stored[blocks]]
-            by_worker.setdefault(attempt.worker, []).append(attempt)
+            attempts_by_worker.setdefault(attempt.worker, []).append(attempt)
 
         # `_stored` is rebuilt in the order in which the sum will list the shards.
         self._stored = {}
-        results = []
-        for worker, attempts in by_worker.items():
+        futures_by_worker = []
+        for worker, attempts in attempts_by_worker.items():
             self._stored |= {attempt.blocks: attempt.key for attempt in attempts}
-            futures = [self._tasks[attempt.key].futures[0] for attempt in attempts]
+            futures = [self._attempt_tasks[attempt.key].futures[0] for attempt in attempts]
             if futures:
-                results.append((worker, futures))
-        add = partial(add_shards, self._blocks.layout.n_blocks)
+                futures_by_worker.append((worker, futures))
+        add = partial(add_shards, self._block_manager.layout.n_blocks)
         self._release([_SUM])
-        self._tasks[_SUM] = self._start_fetch([self._context.tasks.add_up(add, results)])
+        self._attempt_tasks[_SUM] = self._start_fetch(
+            [self._context.tasks.add_up(add, futures_by_worker)]
+        )
 
     def _stop_adding(self) -> list[AttemptKey]:
-        """Fetch all further results one by one, and return the attempts that were being summed."""
+        """Stop summing on the workers, and return the attempts whose results were stored there.
+
+        The results of all other attempts are fetched one by one from now on.
+        """
         stored = list(self._stored.values())
         self._stored = {}
-        self._is_large = False
+        self._sums_on_workers = False
         self._ever_stored.clear()
         self._release([_SUM])
-        for key, tasks in self._tasks.items():
+        for key, tasks in self._attempt_tasks.items():
             if key not in stored:
                 tasks.fetch.cancel()
-                self._tasks[key] = self._start_fetch(tasks.futures)
+                self._attempt_tasks[key] = self._start_fetch(tasks.futures)
         return stored
 
     def _fetch_separately(self) -> None:
         """Give up summing on the workers, and fetch the results that are waiting there."""
-        for stored in self._stop_adding():
-            self._tasks[stored] = self._start_fetch(self._tasks[stored].futures)
+        for key in self._stop_adding():
+            self._attempt_tasks[key] = self._start_fetch(self._attempt_tasks[key].futures)
 
     def _handle_failure(self, key: AttemptKey, error: BaseException) -> None:
-        """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise."""
+        """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise.
+
+        If the task was the sum of the stored results, these are fetched one by one instead.
+        """
         if not isinstance(error, KilledWorker | MemoryError):
             self.receipts += get_receipts(error)
             raise error
@@ -393,15 +416,21 @@ class ClusterRound(Generic[A]):
                 self._recovery.record_eviction(report.event.worker)
             if report.blamed:
                 worker = report.event.worker
-                # Tasks that only restore finished blocks must not hide the one that was running.
-                needed = [key for key in report.processing if self._get_attempts_by_keys([key])]
-                running = self._get_attempts_by_keys(needed[: report.threads])
-                called = [key for key, callee in self._rpc_workers.items() if callee == worker]
-                self._recovery.record_death(worker, [*running, *called], time.monotonic())
+                # Each thread was running one of the worker's first tasks. We skip tasks that serve
+                # no attempt, such as those that restore finished blocks.
+                attempt_task_keys = [
+                    key for key in report.processing if self._get_attempts_by_keys([key])
+                ]
+                run_as_tasks = self._get_attempts_by_keys(attempt_task_keys[: report.threads])
+                run_by_rpc = [key for key, callee in self._rpc_workers.items() if callee == worker]
+                self._recovery.record_death(worker, [*run_as_tasks, *run_by_rpc], time.monotonic())
         self._recovery.record_out_of_memory(self._context.monitor.out_of_memory)
 
     def _check_workers(self) -> None:
-        """Periodically refresh the list of workers and the location of each running attempt."""
+        """Periodically refresh the list of workers and the location of each running attempt.
+
+        Raises an error if workers have been lacking for too long.
+        """
         now_s = time.monotonic()
         if now_s - self._checked_s < _WORKERS_S:
             return
@@ -422,21 +451,25 @@ class ClusterRound(Generic[A]):
         self._locate_attempts(unavailable, now_s)
 
     def _locate_attempts(self, unavailable: Collection[str], now_s: float) -> None:
-        """Fail the attempts whose blocks are stranded, and update the worker of the others."""
+        """Update the worker of each attempt, since Dask may have moved its tasks.
+
+        An attempt fails if its blocks have lost their worker, and Dask may not move them.
+        """
         live = self._recovery.live
-        for key, attempt in live.items():
-            if self._blocks.is_stranded(attempt.blocks):
-                self._release([key])
-                self._recovery.record_failure(key, now_s)
+        for attempt_key, attempt in live.items():
+            if self._block_manager.is_stranded(attempt.blocks):
+                self._release([attempt_key])
+                self._recovery.record_failure(attempt_key, now_s)
         for worker, task_keys in self._context.client.processing().items():
-            for key in self._get_attempts_by_keys(task_keys):
-                self._recovery.attempts[key].worker = worker
+            for attempt_key in self._get_attempts_by_keys(task_keys):
+                self._recovery.attempts[attempt_key].worker = worker
         if not unavailable:
             return
         for attempt in live.values():
             # If an attempt is waiting for data from an unavailable worker, treat it as running on
             # that worker. `RoundRecovery` will then start a speculative copy of it elsewhere.
-            if blocking_worker := self._blocks.get_blocking_worker(attempt.blocks, unavailable):
+            blocking_worker = self._block_manager.get_blocking_worker(attempt.blocks, unavailable)
+            if blocking_worker:
                 attempt.worker = blocking_worker
 
     def _time_shortage(self, shortage: Shortage | None) -> None:
@@ -450,6 +483,7 @@ class ClusterRound(Generic[A]):
     # -- tasks ------------------------------------------------------------------------------
 
     def _execute(self, actions: Sequence[Action]) -> None:
+        """Submit each `Attempt`, and raise a `FitError` at a `Stop`."""
         for action in actions:
             if isinstance(action, Attempt):
                 self._submit(action)
@@ -466,7 +500,7 @@ class ClusterRound(Generic[A]):
         only unavailable workers can provide its blocks. A second try sends the full query to blocks
         that could not use its delta.
         """
-        blocks = self._blocks
+        manager = self._block_manager
         if self._context.workers.absent_parties:
             self._recovery.withdraw(attempt)
             return
@@ -488,33 +522,37 @@ class ClusterRound(Generic[A]):
         # may be the unresponsive one.
         sends_full_query = attempt.is_retry_or_copy or is_second_try
         if sends_full_query:
-            blocks.prepare_retry(attempt.blocks)
+            manager.prepare_retry(attempt.blocks)
         payload = self._query if sends_full_query else self._payload
-        if not blocks.has_column_parts:
+        if not manager.has_column_parts:
             self.nbytes += self._query.nbytes if sends_full_query else self._payload_nbytes
 
         # A second try needs a task key of its own.
         submit_task = partial(self._submit_task, attempt, name=(1,) if is_second_try else ())
         receipt_request = self._request_receipts(attempt)
-        futures = blocks.submit(
+        futures = manager.submit(
             attempt.blocks,
             self._query,
             payload,
             submit=submit_task,
             receipt_request=receipt_request,
         )
-        keep_remote = self._is_large or self._query.is_kept_on_worker
-        self._tasks[attempt.key] = self._start_fetch(futures, keep_remote)
+        keep_remote = self._sums_on_workers or self._query.is_kept_on_worker
+        self._attempt_tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
         # the final tasks depend on them.
         del self._submitting[attempt.key]
 
     def _request_receipts(self, attempt: Attempt) -> ReceiptRequest | None:
-        """Narrow the round's request for receipts to the blocks of an attempt."""
+        """Narrow the round's request for receipts to the blocks of an attempt.
+
+        If that leaves none, the first block is requested instead, provided that the round asks for
+        any receipts, or that the attempt is a retry or copy.
+        """
         request = self._receipt_request
         if request is None:
             return None
-        columns = self._blocks.layout.columns
+        columns = self._block_manager.layout.columns
         evaluated = {number for block in attempt.blocks for number in columns.in_block(block)}
         audited = evaluated.intersection(request.blocks)
         # Any task may end up on a worker that would otherwise write no receipt.
@@ -524,7 +562,10 @@ class ClusterRound(Generic[A]):
         return request._replace(blocks=audited)
 
     def _revive_state(self) -> None:
-        """Have Dask compute a chain's lost state again, if it gave up because more workers died."""
+        """In a round of `chain`, have Dask retry the task of the incoming state if it has failed.
+
+        That happens if the state was lost, and more workers died while Dask computed it again.
+        """
         state = self._query.state if isinstance(self._query, ChainQuery) else None
         if isinstance(state, Future) and state.status == "error":
             retry_key(self._context.client, state.key)
@@ -536,7 +577,7 @@ class ClusterRound(Generic[A]):
         evaluating these blocks. If that is impossible, we avoid only the unavailable workers.
         Returns the recomputed blocks, or None if only unavailable workers can provide the blocks.
         """
-        blocks = self._blocks
+        manager = self._block_manager
         unavailable = self._context.monitor.unavailable
         stragglers = {
             other.worker
@@ -544,14 +585,14 @@ class ClusterRound(Generic[A]):
             if other is not attempt and set(attempt.blocks) & set(other.blocks)
         }
         avoided = unavailable | stragglers
-        if blocks.has_owned_rows:
+        if manager.has_owned_rows:
             # For data owned by parties, always avoid the slow workers. Otherwise a party's only
             # worker could be asked to run a speculative copy of its own task.
-            attempt.worker = blocks.choose_worker(attempt.blocks[0], attempt.worker, avoided)
-            return blocks.recompute(attempt.blocks, attempt.worker, avoided)
-        recomputed = blocks.recompute(attempt.blocks, attempt.worker, avoided)
+            attempt.worker = manager.choose_worker(attempt.blocks[0], attempt.worker, avoided)
+            return manager.recompute(attempt.blocks, attempt.worker, avoided)
+        recomputed = manager.recompute(attempt.blocks, attempt.worker, avoided)
         if recomputed is None and avoided != unavailable:
-            recomputed = blocks.recompute(attempt.blocks, attempt.worker, unavailable)
+            recomputed = manager.recompute(attempt.blocks, attempt.worker, unavailable)
         return recomputed
 
     def _submit_task(
@@ -566,7 +607,7 @@ class ClusterRound(Generic[A]):
     ) -> Future[Any]:
         """Submit one task of an attempt; `SubmitTask` explains the keyword arguments."""
         self.nbytes += nbytes
-        key = (*self._key, *attempt.key, *name)
+        key = (*self._key_prefix, *attempt.key, *name)
         future = self._context.tasks.submit(
             function, *arguments, key=key, worker=worker or attempt.worker, is_owned=is_owned
         )
@@ -576,28 +617,28 @@ class ClusterRound(Generic[A]):
     def _release(self, keys: Collection[AttemptKey]) -> None:
         """Release the tasks of attempts explicitly, since a traceback could keep them alive."""
         for key in keys:
-            if (tasks := self._tasks.pop(key, None)) is not None:
+            if (tasks := self._attempt_tasks.pop(key, None)) is not None:
                 tasks.fetch.cancel()
                 for future in tasks.futures:
                     future.release()
 
-    def _get_attempts_by_keys(self, keys: Collection[Hashable]) -> list[AttemptKey]:
+    def _get_attempts_by_keys(self, task_keys: Collection[Hashable]) -> list[AttemptKey]:
         """Map Dask task keys to the attempts that they belong to.
 
         A task that loads or moves a block counts for every running attempt that needs the block.
         """
         attempt_keys = []
         live = self._recovery.live
-        for key in keys:
-            if not isinstance(key, tuple | list):
+        for task_key in task_keys:
+            if not isinstance(task_key, tuple | list):
                 continue
-            is_of_this_round = tuple(key[: len(self._key)]) == self._key
+            is_of_this_round = tuple(task_key[: len(self._key_prefix)]) == self._key_prefix
             if is_of_this_round:
-                attempt_key = attempt_of(tuple(key))
+                attempt_key = attempt_of(tuple(task_key))
                 if attempt_key in self._recovery.attempts:
                     attempt_keys.append(attempt_key)
                 continue
-            block = block_of(self._context.run_id, key)
+            block = block_of(self._context.run_id, task_key)
             if block is not None:
                 attempt_keys += [
                     attempt.key for attempt in live.values() if block in attempt.blocks
@@ -608,32 +649,37 @@ class ClusterRound(Generic[A]):
         """Wrap an exception in an error that names the run, the round and the failed blocks."""
         failed: set[int] = set()
         for key, attempt in self._recovery.live.items():
-            if key in self._tasks and self._tasks[key].statuses & {"error", "cancelled"}:
+            tasks = self._attempt_tasks.get(key)
+            if tasks is not None and tasks.statuses & {"error", "cancelled"}:
                 failed.update(attempt.blocks)
         blocks = sorted(failed)
-        what = f"{type(error).__name__}: {error}"
+        problem = f"{type(error).__name__}: {error}"
         if blocks:
-            n_blocks = self._blocks.layout.n_blocks
-            what = f"blocks {list_blocks(blocks)} of {n_blocks} failed with {what}"
+            n_blocks = self._block_manager.layout.n_blocks
+            problem = f"blocks {list_blocks(blocks)} of {n_blocks} failed with {problem}"
         if isinstance(error, CancelledError):
-            what += (
+            problem += (
                 ". The cluster was restarted, the client was closed, or the data is gone: "
                 "scattered data cannot be recomputed when its worker leaves. Persist it from its "
                 "source, or replicate it with Runtime(faults=FaultPolicy(replicas=2))"
             )
-        return self._make_error(what, blocks)
+        return self._make_error(problem, blocks)
 
-    def _make_error(self, what: str, blocks: Sequence[int], worker: str = "") -> FitError:
-        if self._number >= 0:
-            name = f"round {self._number}"
+    def _make_error(self, problem: str, blocks: Sequence[int], worker: str = "") -> FitError:
+        if self._round_number >= 0:
+            round_name = f"round {self._round_number}"
         elif self._serial == 0:
-            name = "the data summary"
+            round_name = "the data summary"
         else:
-            name = "a pass before or after the rounds"
+            round_name = "a pass before or after the rounds"
         run_id = self._context.run_id
-        message = f"{name} of run {run_id} could not be finished: {what}"
+        message = f"{round_name} of run {run_id} could not be finished: {problem}"
         return FitError(
-            message, run=run_id, round=self._number, blocks=tuple(blocks), worker=worker or None
+            message,
+            run=run_id,
+            round=self._round_number,
+            blocks=tuple(blocks),
+            worker=worker or None,
         )
 
 

@@ -136,24 +136,24 @@ class RPCClient:
 
         ``keys`` gives the location of each block in its worker's memory.
         """
-        subtree = self._pickle_shards(shards, keys)
+        shards_by_worker = self._pickle_shards(shards, keys)
         request = RoundRequest(
             query=dumps(query),
             n_blocks=self._n_blocks,
             limit_s=limit_s,
             is_bulky=is_bulky,
-            subtree=subtree,
+            subtree=shards_by_worker,
             receipt_request=receipt_request,
         )
         # The driver's worker is made the root of the tree, so that its machine gets each sum once.
-        fan_out = 1 if self._host in subtree else None
-        calling = in_loop(
+        fan_out = 1 if self._host in shards_by_worker else None
+        replies = in_loop(
             self._client, forward_rpc(connection_pool(self._client), request, fan_out)
         )
         try:
-            result = merge_rpc_results(calling.result(), self._n_blocks)
+            result = merge_rpc_results(replies.result(), self._n_blocks)
         finally:
-            calling.cancel()  # ends the request after Ctrl-C
+            replies.cancel()  # ends the request after Ctrl-C
         if len(result.done) < len(shards):
             logger.info("run %s: an RPC was incomplete: %s", self._run_id, list(result.undone))
             self._backoff_until_s = time.monotonic() + _BACKOFF_S
@@ -166,7 +166,7 @@ class RPCClient:
         # This is a local function, so that it is pickled by value for workers without the package.
         def stop_serving(dask_worker: Worker) -> None:
             runs = getattr(dask_worker.handlers.get("dml_call"), "runs", set[str]())
-            if runs == {run_id}:
+            if runs == {run_id}:  # No other run needs the handler.
                 del dask_worker.handlers["dml_call"]
             runs.discard(run_id)
 
@@ -199,14 +199,18 @@ class RPCClient:
 async def forward_rpc(
     pool: Callable[[str], Any], request: RoundRequest, fan_out: int | None = None
 ) -> list[RPCResult]:
-    """Send a request to the first worker of each branch of its subtree, and return the results."""
+    """Send a request to the first worker of each branch of its subtree, and return the results.
+
+    ``fan_out`` overrides the number of branches at this level only. A worker that does not reply
+    gives a failed result, not an exception.
+    """
     child_fan_out = FAN_OUT_BULKY if request.is_bulky else FAN_OUT
 
     async def forward(branch: Sequence[tuple[str, bytes]]) -> RPCResult:
-        (worker, shards), *subtree = branch
+        (worker, shards), *descendants = branch
         n_levels = 1 + math.log(len(branch), child_fan_out)
         limit_s = request.limit_s + STEP_S * n_levels
-        child_request = request._replace(subtree=dict(subtree), shards=shards)
+        child_request = request._replace(subtree=dict(descendants), shards=shards)
         reply = await call_handler(pool, worker, "dml_call", limit_s, call=child_request)
         result = loads(reply) if isinstance(reply, bytes) else reply
         if isinstance(result, RPCResult):
@@ -299,11 +303,11 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
         return evaluate_with_receipts(query, request.n_blocks, blocks, address, receipt_request)
 
     loop = asyncio.get_running_loop()
-    started = [loop.run_in_executor(pool, evaluate, batch) for batch in batches]
-    await asyncio.wait(started, timeout=request.limit_s)
+    futures = [loop.run_in_executor(pool, evaluate, batch) for batch in batches]
+    await asyncio.wait(futures, timeout=request.limit_s)
     results = [
         _collect_batch(future, batch, address)
-        for future, batch in zip(started, batches, strict=True)
+        for future, batch in zip(futures, batches, strict=True)
     ]
     return results[0] if len(results) == 1 else merge_rpc_results(results, request.n_blocks)
 

@@ -42,7 +42,7 @@ def open_shuffled(
     exceeds_local_memory = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()
     may_stream = exceeds_local_memory and client is None
     if may_stream and isinstance(source, ArraySource) and is_memory_mapped(source.X):
-        source = _as_lazy(source)
+        source = _as_lazy(source)  # The file can then be shuffled chunk by chunk.
     if not isinstance(source, DaskSource):
         return nullcontext(shuffle_in_memory(source, plan))
     if source.is_on_cluster:
@@ -64,7 +64,7 @@ def _shuffle_on_workers(
     annotations = annotations_of(source.arrays)
     with dask.annotate(**annotations):
         workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
-        # The executor would not know the annotations of data that is already on the cluster.
+        # Annotated data is not persisted, since the executor would no longer see its annotations.
         if not annotations and _has_room_to_exchange(source, workers):
             return _persist(shuffle_by_tasks(source, plan), client, faulty)
         _warn_if_no_disk(cache, plan)
@@ -94,6 +94,7 @@ def _as_lazy(source: ArraySource) -> DaskSource:
 
 
 def _has_room_to_exchange(source: DaskSource, workers: WorkerRegistry) -> bool:
+    """Whether the workers can shuffle all rows in memory, without Dask spilling any to disk."""
     limits_bytes = workers.memory_limits().values()
     if not all(limits_bytes):  # Some worker has no limit.
         return True
@@ -109,16 +110,16 @@ def _persist(
     """Compute a source's chunks together, and keep them on the cluster until the context exits."""
     futures = []
     try:
-        with using_cluster(client) as cluster:
-            assert cluster is not None
+        with using_cluster(client) as active_client:
+            assert active_client is not None
             annotations = {}
             if faulty:
                 healthy = WorkerRegistry(
-                    cluster, current_policy().wait_for_workers_s, faulty=faulty
+                    active_client, current_policy().wait_for_workers_s, faulty=faulty
                 )
                 annotations = {"workers": list(healthy.threads), "allow_other_workers": False}
             with dask.annotate(**annotations):
-                arrays = cluster.persist(packed_tasks(source.arrays), optimize_graph=False)
+                arrays = active_client.persist(packed_tasks(source.arrays), optimize_graph=False)
             futures = futures_of(arrays)
             wait(futures)
             for future in futures:

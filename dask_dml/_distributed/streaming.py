@@ -58,7 +58,11 @@ class StreamReaders:
         return self._wrap(number, self._whole_graphs[self._slices[number].chunk])
 
     def get_complete(self, number: int, persist: Callable[..., Future[Any]]) -> BlockLoader:
-        """Return a loader that can read the source; ``persist(function)`` runs the shared tasks."""
+        """Return a loader that reads a column block from the source if it is not cached.
+
+        Tasks that all chunks share run only once: ``persist`` submits them, and each loader gets
+        the future of their results.
+        """
         if self._shared is None:
             return self.get_standalone(number)
         if self._shared_results is None or self._shared_results.status == "error":
@@ -76,7 +80,10 @@ class StreamReaders:
         return self._is_cache_reliable and self._cached_at.get(number) == worker
 
     def record_read(self, numbers: Sequence[int], worker: str) -> None:
-        """Note that a worker has read blocks, and so has probably cached them."""
+        """Note that a worker has read blocks, and so has probably cached them.
+
+        The results of the shared tasks are released once no read needs them any more.
+        """
         self._cached_at |= dict.fromkeys(numbers, worker)
         self._being_read.difference_update(numbers)
         if self._is_cache_reliable and self._shared_results is not None and not self._being_read:
@@ -101,7 +108,10 @@ class StreamReaders:
 
 
 def _make_room_and_load(load: BlockLoader, get_store: GetStore) -> RawBlock:
-    """Read from the source, which takes much more memory than reading from the cache."""
+    """Read from the source, first dropping the blocks' training states if memory is short.
+
+    The source takes much more memory to read than the cache does.
+    """
     if not _is_memory_below(_READING_FRACTION):
         get_store().states.clear()
     return load()
@@ -126,7 +136,10 @@ class StreamContext(NamedTuple):
     assigned: frozenset[int]  # the blocks whose states that worker should keep
 
     def open_states(self) -> dict[int, dict[int, Any]]:
-        """Return this worker's `BlockStream.states`, without those of blocks that have left it."""
+        """Return the training states of this worker's blocks; see `BlockStream.states`.
+
+        Those of blocks that have left are dropped, unless the task runs in place of another worker.
+        """
         if self.get_store is None:
             return {}
         states = self.get_store().states

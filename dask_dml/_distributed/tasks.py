@@ -139,10 +139,10 @@ class TaskSubmitter:
         which must not leave the workers of its party. The task's result may leave them.
         """
         caller = CALL_AND_REVEAL if is_owned else CALL_PACKED
-        call = pack_call(function, arguments, Future, caller)
-        _, _, pickled, _ = call
-        with self._restrict(worker, is_owned), _allow_large_task(len(pickled)):
-            future: Future[T] = self._client.submit(*call, key=key, pure=False)
+        packed_call = pack_call(function, arguments, Future, caller)
+        _, _, pickled_call, _ = packed_call
+        with self._restrict(worker, is_owned), _allow_large_task(len(pickled_call)):
+            future: Future[T] = self._client.submit(*packed_call, key=key, pure=False)
         return future
 
     def submit_pinned(
@@ -183,18 +183,19 @@ class TaskSubmitter:
     ) -> dict[DaskKey, Future[Sealed]]:
         """Load chunks of federated data on a worker of their party, and return them by key.
 
-        The tasks are new in every call, so they never depend on another worker.
+        The tasks get new keys in every call, so they never depend on another worker. The result
+        is keyed by the old ones.
         """
         if not keys_by_block:
             return {}
-        renamed: dict[DaskKey, DaskKey] = {}
+        new_keys: dict[DaskKey, DaskKey] = {}
         for block, keys in keys_by_block.items():
-            for key in graph.list_needed(keys):
-                renamed.setdefault(key, self.key("load", block, next(self._n_loads)))
-        wanted = [key for keys in keys_by_block.values() for key in keys]
+            for old_key in graph.list_needed(keys):
+                new_keys.setdefault(old_key, self.key("load", block, next(self._n_loads)))
+        wanted = [old_key for keys in keys_by_block.values() for old_key in keys]
         with self._restrict(worker, is_owned=True):
             futures = self._client.get(
-                graph.seal(renamed), [renamed[key] for key in wanted], sync=False
+                graph.seal(new_keys), [new_keys[old_key] for old_key in wanted], sync=False
             )
         return dict(zip(wanted, futures, strict=True))
 

@@ -28,7 +28,7 @@ class RoundTimings:
     def estimate_duration_s(self, is_bulky: bool) -> float:
         """Return the usual duration of a round, on which the timeout of an RPC is based."""
         if is_bulky:
-            # The rounds of one tree differ widely in size, so we follow the slowest recent one.
+            # The rounds that grow a decision tree differ widely, so we take the slowest recent one.
             usual_s = max(self.undisturbed_s[-_RECENT_ROUNDS:])
         else:
             usual_s = statistics.median_low(self.undisturbed_s[-_TYPICAL_ROUNDS:])

@@ -60,7 +60,7 @@ class _PhaseInputs:
     scores_phases: dict[int, Any] = field(default_factory=dict)  # by column part
     scored: list[Future[PhaseResult]] = field(default_factory=list)
     target_phase: Any = None
-    result: Future[PhaseResult] | None = None
+    target_result: Future[PhaseResult] | None = None
     sums_phases: dict[int, Any] = field(default_factory=dict)
 
 
@@ -77,18 +77,20 @@ class VerticalBlockManager(BlockManager):
         cache: FitCache | None,
     ) -> None:
         super().__init__(context, source, placement, cache)
-        # `reduce_parts` stores its result for each column part in `_values`, and the worker that
-        # holds the result in `_value_workers`. `_name` is the name passed to `reduce_parts`.
-        self._values: dict[int, Future[Any]] = {}
+        # `reduce_parts` stores its result for each column part in `_part_values`, and the worker
+        # that holds the result in `_value_workers`. `_values_name` is the name passed to
+        # `reduce_parts`.
+        self._part_values: dict[int, Future[Any]] = {}
         self._value_workers: dict[int, str] = {}
-        self._name = ""
-        # Futures of the sums that stay on the workers until `reduce_parts` is called. `_submitted`
-        # maps task keys to futures for all attempts, including retries and duplicates. `_sums`
-        # lists, for each column part, only the futures of the attempts that were accepted.
-        self._submitted: dict[Hashable, Future[PhaseResult]] = {}
-        self._sums: dict[int, list[Future[PhaseResult]]] = {}
+        self._values_name = ""
+        # Futures of the sums that stay on the workers until `reduce_parts` is called.
+        # `_submitted_sums` maps task keys to futures for all attempts, including retries and
+        # duplicates. `_accepted_sums` lists, for each column part, only the futures of the attempts
+        # that were accepted.
+        self._submitted_sums: dict[Hashable, Future[PhaseResult]] = {}
+        self._accepted_sums: dict[int, list[Future[PhaseResult]]] = {}
         # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
-        self._attempts: list[_PhaseInputs] = []
+        self._attempt_inputs: list[_PhaseInputs] = []
         self._answers: list[tuple[Receipt, Computation]] = []
 
     def submit(
@@ -99,6 +101,10 @@ class VerticalBlockManager(BlockManager):
         submit: SubmitTask,
         receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
+        """Submit the three phases of a query, and return the future of each worker's sums.
+
+        ``payload`` is not used, since each task is sent only its own phases.
+        """
         phases: Phases[Any] = query.phases(self._columns.edges)
         by_worker = self._group_by_worker(numbers)
         inputs = _PhaseInputs()
@@ -117,8 +123,8 @@ class VerticalBlockManager(BlockManager):
         get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
         targets = {get_target(block): self._select_parts(block, reads) for block in numbers}
-        attempt_index = len(self._attempts)
-        inputs.result = submit(
+        attempt_index = len(self._attempt_inputs)
+        inputs.target_result = submit(
             evaluate_targets,
             TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts),
             targets,
@@ -131,27 +137,27 @@ class VerticalBlockManager(BlockManager):
             nbytes=inputs.target_phase.nbytes,
         )
         if receipt_request is not None:
-            self._attempts.append(inputs)
-            self._run_futures.update([*inputs.scored, inputs.result])
+            self._attempt_inputs.append(inputs)
+            self._run_futures.update([*inputs.scored, inputs.target_result])
 
         # 3. Every worker computes its columns' sums.
         futures = []
         for index, (worker, column_blocks) in enumerate(by_worker.items()):
             task, options = self._prepare(worker, column_blocks, phases.sums_phase)
             inputs.sums_phases |= task.phases
-            with_target = index == 0
+            with_target = index == 0  # Just one task passes on the loss.
             name = (_SUMS_TASK, index)
             sums = submit(
                 evaluate_sums,
                 task,
-                inputs.result,
+                inputs.target_result,
                 with_target,
                 receipt_request,
                 name=name,
                 **options,
             )
-            if query.keeps_parts:
-                self._submitted[sums.key] = sums
+            if query.keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
+                self._submitted_sums[sums.key] = sums
                 self._run_futures.add(sums)
                 options["nbytes"] = 0  # This task is sent no phases.
                 sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
@@ -185,14 +191,17 @@ class VerticalBlockManager(BlockManager):
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
 
     def _fill_in_value(self, part: int, phase: Any) -> Any:
-        """Give a phase the future of its part's result of `reduce_parts`, if it asks for that."""
+        """Return the phase, with its part's result of `reduce_parts` in its ``own_field``.
+
+        A phase that names no such field is returned unchanged.
+        """
         if not phase.own_field:
             return phase
         if self._is_value_lost:
             raise PreconditionerLostError(
                 "the values computed from a party's columns were lost with its worker"
             )
-        return replace(phase, **{phase.own_field: self._values[part]})
+        return replace(phase, **{phase.own_field: self._part_values[part]})
 
     def _get_future_or_reader(self, block: int, part: int) -> object:
         number = self._columns.in_block(block)[part]
@@ -202,9 +211,14 @@ class VerticalBlockManager(BlockManager):
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
     ) -> tuple[Sequence[tuple[Node, Any]], Sequence[TaskRecord], int]:
+        """Join the workers' sums, and return them with the tasks' records and the bytes sent.
+
+        Sums that stay on the workers are noted for `reduce_parts`, and receipts for
+        `match_receipts`.
+        """
         for result in results:
             for part, key in result.kept.items():
-                self._sums.setdefault(part, []).append(self._submitted[key])
+                self._accepted_sums.setdefault(part, []).append(self._submitted_sums[key])
         nodes = join_sums(self._n_blocks, query.phases(self._columns.edges), results)
         records = [record for result in results for record in result.records]
         holders = frozenset(record.worker for record in records)
@@ -215,7 +229,7 @@ class VerticalBlockManager(BlockManager):
     def _keep_receipts(self, result: PhaseResult, input_holders: frozenset[str]) -> None:
         """Pair each receipt of a result with the computation that an audit would repeat."""
         for query_class, receipt in result.receipts:
-            inputs = self._attempts[result.attempt]
+            inputs = self._attempt_inputs[result.attempt]
             computation = Computation(
                 self._rebuild_query(query_class, receipt.block, inputs),
                 receipt.block,
@@ -228,28 +242,33 @@ class VerticalBlockManager(BlockManager):
     def _rebuild_query(
         self, query_class: type, column_block: int, inputs: _PhaseInputs
     ) -> Query[Any]:
+        """Return the query that one phase ran on a column block, for an audit to repeat."""
         n_parts = self._columns.n_parts
         block, part = divmod(column_block, n_parts)
         if query_class is ScoresQuery:
             return ScoresQuery(inputs.scores_phases[part])
         if query_class is SumsQuery:
-            return SumsQuery(inputs.sums_phases[part], inputs.result, n_parts)
+            return SumsQuery(inputs.sums_phases[part], inputs.target_result, n_parts)
         steps = [step.for_block(block) for step in self._steps]
         return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
 
     def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
-        """Count each phase, since it is audited by itself."""
+        """Count the answers of all three phases, since each is audited by itself."""
         n_scores = n_column_blocks if query.phases(self._columns.edges).has_scores else 0
         n_targets = n_column_blocks // self._columns.n_parts
-        return n_scores + n_targets + n_column_blocks
+        n_sums = n_column_blocks
+        return n_scores + n_targets + n_sums
 
     def match_receipts(
         self, query: Query[Any], receipts: Sequence[Receipt]
     ) -> list[tuple[Receipt, Computation]]:
-        """Return what `read_results` has paired, since each phase has a query of its own."""
+        """Return and forget the receipts that `read_results` has paired with computations.
+
+        The arguments are not needed, since each phase has a query and receipts of its own.
+        """
         answers = self._answers
         self._answers = []
-        self._attempts = []
+        self._attempt_inputs = []
         return answers
 
     def reduce_parts(self, name: str, functions: Sequence[Callable[[Any], Any]]) -> None:
@@ -258,11 +277,11 @@ class VerticalBlockManager(BlockManager):
         The result, such as a Cholesky factor, stays on the worker. Later queries receive it in the
         field named by `Phase.own_field`. Use `has_values` to check that it still exists.
         """
-        self._values = {}
-        for part, kept in sorted(self._sums.items()):
+        self._part_values = {}
+        for part, kept in sorted(self._accepted_sums.items()):
             first_column_block = self._columns.in_block(0)[part]
             worker = self.placed[first_column_block]
-            self._values[part] = self._tasks.submit(
+            self._part_values[part] = self._tasks.submit(
                 reduce_part,
                 part,
                 self._n_blocks,
@@ -272,17 +291,17 @@ class VerticalBlockManager(BlockManager):
                 worker=worker,
                 is_owned=self._columns.is_owned,
             )
-            self._run_futures.add(self._values[part])
+            self._run_futures.add(self._part_values[part])
             self._value_workers[part] = worker
-        self._name = name
-        self._submitted = {}
-        self._sums = {}
-        wait_for_futures(self._client, list(self._values.values()), RECOMPUTE_S)
+        self._values_name = name
+        self._submitted_sums = {}
+        self._accepted_sums = {}
+        wait_for_futures(self._client, list(self._part_values.values()), RECOMPUTE_S)
 
     def has_values(self, name: str) -> bool:
         """Whether the workers still hold all results of the `reduce_parts` call with this name."""
-        are_finished = all(value.status == "finished" for value in self._values.values())
-        return self._name == name and are_finished and not self._is_value_lost
+        are_finished = all(value.status == "finished" for value in self._part_values.values())
+        return self._values_name == name and are_finished and not self._is_value_lost
 
     @property
     def _is_value_lost(self) -> bool:
@@ -312,11 +331,11 @@ class ColumnTask:
 
     def read(self) -> Iterator[tuple[int, int, Any, Any]]:
         """Yield (block, part, function, values) for each column block, loading it if needed."""
-        raw = (x if callable(x) else make_raw_block([x]) for x in self.X)
-        blocks: Iterator[Any] = read_ahead(raw, self.context.n_ahead)
+        blocks_or_readers = (x if callable(x) else make_raw_block([x]) for x in self.X)
+        loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
         for block, part in self.column_blocks:
             # Binding the values to a variable would keep them in memory during the next read.
-            yield block, part, self.phases[part], next(blocks).X
+            yield block, part, self.phases[part], next(loaded).X
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,7 +379,8 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
     totals: dict[int, TreeSum[Array]] = {}
     for block, part, phase, columns in task.read():
         scores = runner.run(ScoresQuery(phase), Block(task.number_of(block, part), columns))
-        totals.setdefault(block, TreeSum(task.n_parts)).add((0, part), scores)
+        leaf = (0, part)
+        totals.setdefault(block, TreeSum(task.n_parts)).add(leaf, scores)
         del columns  # free the memory before the next column block is read
     nodes = {block: total.nodes for block, total in totals.items()}
     records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=watch.seconds, blas="")]
@@ -379,6 +399,7 @@ def evaluate_targets(
     - ``targets``: for each column block with a target, the arguments for `cut_block`, with None in
       place of X.
     - ``n_blocks``: the number of blocks in the whole dataset.
+    - ``attempt``: is handed back, so that the driver can match the receipts with their inputs.
 
     Returns the sums over the rows, and the per-row values that `evaluate_sums` needs.
     """
@@ -387,18 +408,21 @@ def evaluate_targets(
     runner = PhaseRunner(n_blocks * query.n_parts, request)
     total: TreeSum[Summable] = TreeSum(n_blocks)
     row_values: dict[int, Array | None] = {}
-    for column_block, parts in targets.items():
+    for column_block, arguments in targets.items():
         block = column_block // query.n_parts
-        sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
-        total.add((0, block), sums)
+        sums, row_values[block] = runner.run(query, cut_block(column_block, *arguments))
+        leaf = (0, block)
+        total.add(leaf, sums)
+
+    # The driver never fetches the scores, so their receipts and records travel with this result.
     receipts = runner.receipts
     records = [TaskRecord(address, column_blocks=(), busy_s=watch.seconds, blas="")]
     moved_nbytes = 0
-    for partial_scores in query.scored:
-        receipts += partial_scores.receipts
-        records += partial_scores.records
-        if partial_scores.worker != address:
-            moved_nbytes += partial_scores.nbytes
+    for worker_scores in query.scored:
+        receipts += worker_scores.receipts
+        records += worker_scores.records
+        if worker_scores.worker != address:
+            moved_nbytes += worker_scores.nbytes
     return PhaseResult(
         nodes={_TARGET: total.nodes},
         records=records,
@@ -410,13 +434,13 @@ def evaluate_targets(
 
 
 def evaluate_sums(
-    task: ColumnTask, result: PhaseResult, with_target: bool, request: ReceiptRequest | None
+    task: ColumnTask, target_result: PhaseResult, with_target: bool, request: ReceiptRequest | None
 ) -> PhaseResult:
     """Compute sums over rows, such as the gradient, for the column blocks on this worker.
 
-    ``result`` comes from `evaluate_targets`. If ``with_target`` is true, the sums in ``result``
-    (such as the loss) are included in the return value. It is true for only one task per shard, so
-    that those sums are counted once.
+    ``target_result`` comes from `evaluate_targets`. If ``with_target`` is true, its sums (such as
+    the loss) are included in the return value. That holds for only one task per shard, so that
+    those sums are counted once.
     """
     watch = Stopwatch()
     address = get_worker().address
@@ -424,9 +448,10 @@ def evaluate_sums(
     totals: dict[int, TreeSum[Summable]] = {}
     for block, part, phase, columns in task.read():
         total = totals.setdefault(part, TreeSum(task.n_blocks))
-        query = SumsQuery(phase, result, task.n_parts)
+        query = SumsQuery(phase, target_result, task.n_parts)
         number = task.number_of(block, part)
-        total.add((0, block), runner.run(query, Block(number, columns)))
+        leaf = (0, block)
+        total.add(leaf, runner.run(query, Block(number, columns)))
         del columns  # free the memory before the next column block is read
     nodes = {part: total.nodes for part, total in totals.items()}
 
@@ -434,16 +459,18 @@ def evaluate_sums(
     problem = get_problem(task.context.get_store)
     records = [TaskRecord(address, numbers, watch.seconds, blas="", cache_problem=problem)]
     moved_nbytes = 0
-    if result.worker != address:
+    if target_result.worker != address:
         blocks = {block for block, _ in task.column_blocks}
-        moved_nbytes = count_bytes([result.row_values[block] for block in blocks])
+        moved_nbytes = count_bytes([target_result.row_values[block] for block in blocks])
     receipts = runner.receipts
     if with_target:
-        receipts += result.receipts
-        nodes |= result.nodes
-        records += result.records
-        moved_nbytes += result.moved_nbytes
-    return PhaseResult(nodes, records, moved_nbytes, receipts=receipts, attempt=result.attempt)
+        receipts += target_result.receipts
+        nodes |= target_result.nodes
+        records += target_result.records
+        moved_nbytes += target_result.moved_nbytes
+    return PhaseResult(
+        nodes, records, moved_nbytes, receipts=receipts, attempt=target_result.attempt
+    )
 
 
 def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:

@@ -79,7 +79,8 @@ class WorkerRegistry:
         self.threads: dict[str, int] = self.refresh()
         if why := self._explain_exclusion():
             raise NoWorkersError(why)
-        # A cluster without workers is still starting, so we wait until every party has a worker.
+        # `shortage` waits for `_parties`. A cluster without workers is still starting, so we wait
+        # for every party. On a running cluster, a missing party is an error at once.
         self._parties = () if self._workers else tuple(parties)
         wait_for_workers(client, self.shortage, patience_s)
         self._parties = tuple(parties)
@@ -138,26 +139,27 @@ class WorkerRegistry:
         }
         left_out = self._rejected | unchecked
         return {
-            address: max(self.restriction.threads(address, worker), 1)
-            for address, worker in self._usable.items()
+            address: max(self.restriction.threads(address, info), 1)
+            for address, info in self._usable.items()
             if address not in left_out
         }
 
     def _select_usable(self) -> dict[str, dict[str, Any]]:
-        """Return the workers that may be given work. Those that the caller named are preferred."""
+        """Return the workers that may be given work.
+
+        If `dask.annotate` names any of them, even as a mere preference, the others are left out.
+        """
         allowed = {}
         named = {}
-        for address, worker in sorted(self._workers.items()):
-            if address in self.faulty or not self.restriction.threads(address, worker):
+        for address, info in sorted(self._workers.items()):
+            if address in self.faulty or self.restriction.threads(address, info) == 0:
                 continue
-            allowed[address] = worker
-            if self.restriction.is_named(address, worker):
-                named[address] = worker
+            allowed[address] = info
+            if self.restriction.is_named(address, info):
+                named[address] = info
         chosen = named or allowed
         return {
-            address: worker
-            for address, worker in chosen.items()
-            if worker["status"] in USABLE_STATUSES
+            address: info for address, info in chosen.items() if info["status"] in USABLE_STATUSES
         }
 
     @property
@@ -212,7 +214,7 @@ class WorkerRegistry:
     def shortage(self) -> Shortage | None:
         """Explain why the job has to wait for workers, or return None if it does not have to."""
         self.refresh()
-        usable = {address: self._workers[address] for address in self.workers_of("")}
+        usable = {address: self._workers[address] for address in self.workers_of(party="")}
         shortage = detect_shortage(usable, address_of(self._client), self._data_bytes)
         if shortage is not None:
             faulty = sorted(self._workers.keys() & self.faulty)
@@ -251,13 +253,13 @@ class WorkerRegistry:
         Returns the version of each rejected worker. Workers that have not replied yet remain in
         `newcomers`.
         """
-        new = [worker for worker in workers if worker not in self.newcomers]
-        for worker in new:
+        unasked = [worker for worker in workers if worker not in self.newcomers]
+        for worker in unasked:
             self.newcomers[worker] = in_loop(self._client, self._fetch_version(worker))
         # A new worker can take minutes to import the package. We therefore wait briefly when a
         # check starts, and do not wait for the same check again.
         checks = [self.newcomers[worker] for worker in workers]
-        futures.wait(checks, timeout=_ANSWER_S if new else 0.0)
+        futures.wait(checks, timeout=_ANSWER_S if unasked else 0.0)
         incompatible = {}
         for worker in workers:
             if version := _reported_version(self.newcomers[worker]):
@@ -268,7 +270,10 @@ class WorkerRegistry:
         return incompatible
 
     async def _fetch_version(self, worker: str) -> str:
-        """Return a worker's package version, or "" if the worker is starting or leaving."""
+        """Return a worker's package version, or "" if the worker is starting or leaving.
+
+        If the package cannot be imported there, the version is "missing", followed by the error.
+        """
         replies = await self._client.run(
             importer(self._run_id), workers=[worker], on_error="return"
         )
