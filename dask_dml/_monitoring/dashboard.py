@@ -64,9 +64,10 @@ class Board:
         """Store a client's update of a fit. Rounds are appended, and other fields are replaced."""
         self.n_rounds.update(fit["rounds"]["kind"])
         if (stored := self._fits.get(fit["id"])) is not None:
-            for name, values in fit["rounds"].items():
-                stored["rounds"][name] += values
+            for name, new_values in fit["rounds"].items():
+                stored["rounds"][name] += new_values
             fit |= {"rounds": stored["rounds"], "steps": stored["steps"]}
+        # A new fit starts without steps, which come from the workers through `note_steps`.
         self._fits[fit["id"]] = {"steps": {}, **fit, "client": client}
         while len(self._fits) > _MAX_FITS:
             oldest = next(iter(self._fits))
@@ -146,11 +147,13 @@ class Board:
         This includes events that the scheduler knows of but the client has not reported yet.
         """
         end_s = fit["ended_s"] or time.time()
-        reported_s = max((fault["time_s"] for fault in fit["faults"]), default=fit["started_s"])
+        last_reported_s = max(
+            (fault["time_s"] for fault in fit["faults"]), default=fit["started_s"]
+        )
         unreported = [
             event
             for event in self._events
-            if reported_s < event["time_s"] <= end_s and event["run"] in ("", fit["id"])
+            if last_reported_s < event["time_s"] <= end_s and event["run"] in ("", fit["id"])
         ]
         faults = [*fit["faults"], *unreported]
         workers = _describe_workers(fit, faults, present, end_s)
@@ -164,7 +167,10 @@ def _describe_workers(
     present: Collection[str],
     end_s: float,
 ) -> dict[str, dict[str, Any]]:
-    """Return a fit's workers, each with its asynchronous steps and its state at ``end_s``."""
+    """Return a fit's workers, each with its asynchronous steps and its state at ``end_s``.
+
+    While a fit runs on the cluster, any of its workers that is not ``present`` is shown as lost.
+    """
     workers = {address: dict(worker, state="") for address, worker in fit["workers"].items()}
     for address in fit["steps"].keys() & workers.keys():
         workers[address]["steps"] = fit["steps"][address]

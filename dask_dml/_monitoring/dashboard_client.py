@@ -47,7 +47,7 @@ def pause_after_s(n_workers: int) -> float:
 
 async def _send(client: Client, history: History) -> None:
     """Send incremental updates until the fit ends. This runs in the client's event loop."""
-    n_sent = 0
+    n_rounds_sent = 0
     is_running = True
     try:
         if client not in _with_page:
@@ -55,8 +55,8 @@ async def _send(client: Client, history: History) -> None:
         while is_running and is_connected(client):
             # Check this before taking the snapshot, so that the last update includes the fit's end.
             is_running = history.ended_s is None
-            message = history.describe(n_sent)
-            n_sent += len(message["rounds"]["round"])
+            message = history.describe(n_rounds_sent)
+            n_rounds_sent += len(message["rounds"]["round"])
             await call_scheduler(
                 client, "dml_fit", client=client.id, version=__version__, fit=message
             )

@@ -110,12 +110,13 @@ def diagnose(
 
 
 def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
+    """Return the advice for a cause, plus other `Runtime` settings if the estimator has them."""
     advice = _ADVICE[cause]
     if cause in _OTHER_PLANS:
         remedy, settings = _OTHER_PLANS[cause]
         if has_plan(TrainingPlan(**settings)):
-            named = ", ".join(f"{name}={value!r}" for name, value in settings.items())
-            advice += f", or {remedy}: Runtime({named})"
+            arguments = ", ".join(f"{name}={value!r}" for name, value in settings.items())
+            advice += f", or {remedy}: Runtime({arguments})"
     return advice
 
 
@@ -130,6 +131,7 @@ def _detect_failed_audits(faults: pd.DataFrame) -> Iterator[_Symptom]:
 
 
 def _detect_bad_updates(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
+    """Yield a symptom if steps were too long, and one if updates came too late to be used."""
     too_far = faults[faults["kind"] == TOO_FAR]
     if not too_far.empty:
         # Steps that were too large may have spoiled the result. But if the last round has a bound
@@ -148,20 +150,21 @@ def _detect_bad_updates(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator
 def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
     """Split the cost of faults between workers that were lost, and those that were only late."""
     costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
-    losses = faults[faults["kind"].isin([*LOSSES, "driver-lost"])]
-    is_of_lost_worker = costly["worker"].isin(losses["worker"])
+    departures = faults[faults["kind"].isin([*LOSSES, "driver-lost"])]
+    is_of_lost_worker = costly["worker"].isin(departures["worker"])
 
-    lost = costly[is_of_lost_worker]
-    lost_s = lost["cost_s"].sum()
-    evidence = f"repeating the work of {_list_workers(lost)} took {lost_s:.1f} s; see faults_"
-    yield _Symptom("lost workers", evidence, lost_s)
+    of_lost_workers = costly[is_of_lost_worker]
+    repeated_s = of_lost_workers["cost_s"].sum()
+    addresses = _list_workers(of_lost_workers)
+    evidence = f"repeating the work of {addresses} took {repeated_s:.1f} s; see faults_"
+    yield _Symptom("lost workers", evidence, repeated_s)
 
-    late = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
-    if not late.empty:
-        late_s = late["cost_s"].sum()
+    of_late_workers = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
+    if not of_late_workers.empty:
+        late_s = of_late_workers["cost_s"].sum()
         evidence = (
             f"workers were late with their tasks, which took {late_s:.1f} s: "
-            f"{late['evidence'].iloc[-1]}; see faults_"
+            f"{of_late_workers['evidence'].iloc[-1]}; see faults_"
         )
         yield _Symptom("busy workers", evidence, late_s)
 
@@ -175,6 +178,7 @@ def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Sym
     if history.empty:  # single-pass fits have no rounds
         return
     # The mean waiting time in a round is the longest compute time minus the mean compute time.
+    # `busy_s` is the longest, and `balance` is the longest divided by the mean.
     waits_s = history["busy_s"] * (1.0 - 1.0 / history["balance"])
     worst = history.iloc[int(waits_s.to_numpy().argmax())]
     yield _Symptom(

@@ -55,7 +55,7 @@ _KINDS = ("sums", "gradients", "Hessians")
 _MAX_RANGES = 4
 # The columns of `WorkerTimes._times_s`.
 _COMPUTING = 0
-_SUMS_AT_JOIN = slice(1, 3)
+_TOTALS_AT_JOIN = slice(1, 3)
 
 
 class WorkerTimes:
@@ -69,68 +69,69 @@ class WorkerTimes:
     """
 
     def __init__(self) -> None:
-        # `_rows` maps each worker to its row of `_times_s`. Column 0 is the worker's total compute
-        # time. Columns 1 and 2 hold the values that `_sums_s` had when the worker joined, so that
-        # earlier rounds can be subtracted.
-        self._rows: dict[str, int] = {}
+        # `_row_of` maps each worker to its row of `_times_s`. Column 0 is the worker's total
+        # compute time. Columns 1 and 2 hold the values that `_round_totals_s` had when the worker
+        # joined, so that earlier rounds can be subtracted.
+        self._row_of: dict[str, int] = {}
         self._times_s = np.empty((0, 3))
         # Two running totals over all rounds: the busiest worker's compute time, and the wall time.
-        self._sums_s = np.zeros(2)
+        self._round_totals_s = np.zeros(2)
         # The last round's workers and their indices in `_times_s`, cached since they rarely change.
-        self._last: list[str] = []
+        self._last_workers: list[str] = []
         self._last_rows: list[int] = []
         self._placement: Mapping[int, str] = {}
-        self._blocks: dict[str, str] = {}
+        self._block_ranges: dict[str, str] = {}
 
     @property
     def addresses(self) -> list[str]:
         """The workers that have taken part so far."""
-        return list(self._rows)
+        return list(self._row_of)
 
     def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
         """Record a round, and return the compute time of each worker in it."""
         workers = list(result.busy_s)
-        if workers != self._last:
+        if workers != self._last_workers:
             self._update_workers(workers)
         busy_s = np.fromiter(result.busy_s.values(), float, len(workers))
         self._times_s[self._last_rows, _COMPUTING] += busy_s
         busiest_s = busy_s.max(initial=0.0)
         wall_s = max(result.seconds, busiest_s)
-        self._sums_s += (busiest_s, wall_s)
+        self._round_totals_s += (busiest_s, wall_s)
         if result.placement and result.placement is not self._placement:
-            self._blocks = _name_blocks(result.placement)
+            self._block_ranges = _name_blocks(result.placement)
             self._placement = result.placement
         return busy_s
 
     def _update_workers(self, workers: list[str]) -> None:
         """Look up the workers' rows of ``_times_s``, and add rows for those that are new."""
-        newcomers = [worker for worker in workers if worker not in self._rows]
+        newcomers = [worker for worker in workers if worker not in self._row_of]
         for worker in newcomers:
-            self._rows[worker] = len(self._rows)
+            self._row_of[worker] = len(self._row_of)
         new_rows = np.zeros((len(newcomers), self._times_s.shape[1]))
-        new_rows[:, _SUMS_AT_JOIN] = self._sums_s
+        new_rows[:, _TOTALS_AT_JOIN] = self._round_totals_s
         self._times_s = np.concatenate([self._times_s, new_rows])
-        self._last = workers
-        self._last_rows = [self._rows[worker] for worker in workers]
+        self._last_workers = workers
+        self._last_rows = [self._row_of[worker] for worker in workers]
 
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
         times_s = self._times_s
         computing_s = times_s[:, _COMPUTING]
-        busiest_s, wall_s = (self._sums_s - times_s[:, _SUMS_AT_JOIN]).T
+        # For each worker, only the rounds since it joined count.
+        busiest_s, wall_s = (self._round_totals_s - times_s[:, _TOTALS_AT_JOIN]).T
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
         sending_s = np.maximum(wall_s - busiest_s, 0.0)
-        columns = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
+        worker_rows = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
         # Another thread may just have added a worker that has no times yet, hence `strict=False`.
         return {
             worker: {
                 "computing_s": computing,
                 "waiting_s": waiting,
                 "sending_s": sending,
-                "blocks": self._blocks.get(worker, ""),
+                "blocks": self._block_ranges.get(worker, ""),
             }
             for worker, (computing, waiting, sending) in zip(
-                list(self._rows), columns, strict=False
+                list(self._row_of), worker_rows, strict=False
             )
         }
 
@@ -144,6 +145,7 @@ def _name_blocks(placement: Mapping[int, str]) -> dict[str, str]:
 
 
 def _format_ranges(blocks: list[int]) -> str:
+    """Format ascending numbers as "0-7, 12", or just count them if there are too many ranges."""
     starts_after_gaps = np.flatnonzero(np.diff(blocks) > 1) + 1
     runs = np.split(blocks, starts_after_gaps)
     if len(runs) > _MAX_RANGES:
@@ -199,9 +201,9 @@ class History:
         if self.stage != _ROUNDS:  # a compilation stage interrupted this round
             self._begin(_ROUNDS)
         busy_s = self.workers.add(event.result)
-        busiest = int(busy_s.argmax())
+        busiest_index = int(busy_s.argmax())
         mean_s = float(busy_s.mean())
-        max_s = float(busy_s[busiest])
+        max_s = float(busy_s[busiest_index])
         self.add_faults(event.result.faults, event.round)
         self.rows.append(
             {
@@ -213,7 +215,7 @@ class History:
                 "seconds": event.result.seconds,
                 "busy_s": max_s,
                 "balance": max_s / mean_s if mean_s > 0.0 else 1.0,
-                "busiest": list(event.result.busy_s)[busiest],
+                "busiest": list(event.result.busy_s)[busiest_index],
                 "bytes": event.result.nbytes,
                 "passes": event.passes,
                 "workers": len(event.result.busy_s),
@@ -226,9 +228,10 @@ class History:
         )
 
     def _begin(self, stage: str) -> None:
+        """Record the time spent in the current stage, and enter the next."""
         stages_s = self._measure_stages()
-        # The dashboard's thread reads `_began_s` as soon as there is a stage, so it is set first.
-        self._began_s = time.time()
+        # The dashboard's thread reads `_stage_start_s` once there is a stage, so it is set first.
+        self._stage_start_s = time.time()
         self.stages_s = stages_s
         self.stage = stage
 
@@ -236,8 +239,8 @@ class History:
         """Return the seconds spent in each stage so far, including the current one."""
         if not self.stage:
             return {}
-        seconds = (self.ended_s or time.time()) - self._began_s
-        return self.stages_s | {self.stage: self.stages_s.get(self.stage, 0.0) + seconds}
+        current_s = (self.ended_s or time.time()) - self._stage_start_s
+        return self.stages_s | {self.stage: self.stages_s.get(self.stage, 0.0) + current_s}
 
     def end(self, reason: str = "") -> None:
         """Record that the fit has ended. If it failed, ``reason`` describes the error."""

@@ -72,7 +72,7 @@ class ProgressBar:
     def close(self) -> None:
         """Close the bar. This is also called when a fit fails."""
         if self._bar is not None:
-            self._end()
+            self._end_handler()
             self._bar.close()
             self._bar = None
             self._is_in_rounds = False
@@ -83,14 +83,14 @@ class ProgressBar:
 
         self._bar = tqdm(total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, file=_stream())
         # If `close` is never called, this finalizer stops the redraw thread and restores logging.
-        self._end = weakref.finalize(self, _BarHandler(self._bar).end)
+        self._end_handler = weakref.finalize(self, _BarHandler(self._bar).end)
 
     def _start(self, bar: tqdm[Any], run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
         size = f", {run.n_rows:,} rows" if run.n_rows else ""  # A private fit does not tell it.
         bar.set_description_str(f"{run.solver}{size}", refresh=False)
         bar.set_postfix_str("", refresh=False)
-        self._estimator = _ProgressEstimator(run)
+        self._progress = _ProgressEstimator(run)
         self._baseline = None
         self._is_in_rounds = True
 
@@ -105,7 +105,7 @@ class ProgressBar:
         _redraw(bar)
 
     def _show_round(self, bar: tqdm[Any], event: RoundEnded) -> None:
-        fraction = self._estimator.update(event)
+        fraction = self._progress.update(event)
         left_s = self._estimate_left_s(fraction)
         may_stop_early = math.isfinite(event.validation_loss)
         text = f"round {event.round + 1}"
@@ -133,6 +133,7 @@ class ProgressBar:
 
     def _show_end(self, bar: tqdm[Any], event: FitEnded) -> None:
         if not self._is_in_rounds:
+            # The description is still "estimator, stage", from `_show_stage`.
             estimator, _, _stage = bar.desc.partition(",")
             bar.set_description_str(estimator, refresh=False)
             bar.bar_format = _ROUNDS_FORMAT
@@ -176,7 +177,11 @@ class _ProgressEstimator:
         return self._fraction
 
     def _measure_distance(self, event: RoundEnded) -> float:
-        """Estimate the relative distance to the optimum."""
+        """Estimate the relative distance to the optimum, and remember the round's objective.
+
+        The estimate is the objective's relative change, or the optimality gap if that is smaller.
+        An unknown change, as in the first round, counts as 1, and so does a gap of 0.
+        """
         change = abs(event.objective - self._objective) / max(abs(event.objective), 1e-300)
         self._objective = event.objective
         if not math.isfinite(change):

@@ -78,7 +78,7 @@ class TrackedCall:
 
 # A weak reference to the call that is being tracked. Dask's asyncio tasks hold on to the context in
 # which they started, so a strong reference would keep the callbacks and their data alive.
-_call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
+_current_call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 
 @contextmanager
@@ -92,7 +92,7 @@ def track_call(
     A nested call on the same ``owner`` is reported as part of the outer call.
     ``client`` has the same meaning as in `Runtime`.
     """
-    outer_ref = _call.get()
+    outer_ref = _current_call.get()
     outer = None if outer_ref is None else outer_ref()
     if outer is not None and outer.owner is owner:
         yield outer
@@ -100,14 +100,14 @@ def track_call(
 
     call = _start_call(owner, callbacks)
     client = _get_dashboard_client(client)
-    token = _call.set(ref(call))
+    token = _current_call.set(ref(call))
     try:
         with _report_compilation(client, call), shown_on_dashboard(client, call.history):
             yield call
             if not call.history.ending:
                 call.end_without_rounds()
     finally:
-        _call.reset(token)
+        _current_call.reset(token)
         for callback in call.callbacks:
             if isinstance(callback, ProgressBar):
                 callback.close()
@@ -136,16 +136,20 @@ def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
     return call
 
 
-def _default_bars(name: str) -> list[Callback]:
-    """Return the default progress bar, if bars are shown. A driver on a worker forwards to one."""
+def _default_bars(run_id: str) -> list[Callback]:
+    """Return a list with the default progress bar, or an empty one if no bars are shown.
+
+    A driver on a worker gets a callback instead that forwards its events to a bar in the client.
+    """
     if not shows_progress_bars():
         return []
     driver = current_driver()
-    return [ProgressBar() if driver is None else EventForwarder(driver, name)]
+    return [ProgressBar() if driver is None else EventForwarder(driver, run_id)]
 
 
 def _is_bar(callback: Callback) -> bool:
     """Whether a callback is a progress bar, or forwards to the default one of a job's client."""
+    # A default bar is addressed by its run ID, and a user's callback by a number.
     is_forwarded = isinstance(callback, EventForwarder) and isinstance(callback.receiver, str)
     return is_forwarded or isinstance(callback, ProgressBar)
 
@@ -180,7 +184,7 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
     if client is not None and client not in _subscribed:
         _subscribed.add(client)
         warn_once = functools.cache(logger.warning)  # all workers compile at the same time
-        client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))
+        client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))  # (time, message)
     logger.addFilter(log_filter)
     try:
         yield

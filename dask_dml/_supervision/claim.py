@@ -44,7 +44,8 @@ def submit_keepalive(client: Client) -> Future[Any]:
     """
     require_synchronous(client)
     key = (f"{KEEPALIVE_PREFIX}{uuid.uuid4().hex[:12]}", 0)
-    submit = partial(client.submit, int, key=key, resources={UNAVAILABLE_RESOURCE: 1}, pure=False)
+    no_op = int  # A builtin can be unpickled without this package.
+    submit = partial(client.submit, no_op, key=key, resources={UNAVAILABLE_RESOURCE: 1}, pure=False)
     # An empty context ignores the caller's dask.annotate.
     future: Future[Any] = Context().run(submit)
     return future
@@ -97,6 +98,7 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
         return [plugin for name, plugin in plugins if name.startswith(KEEPALIVE_PREFIX)]
 
     def adaptive_target(scheduler: Scheduler, target_duration: float | None = None) -> int:
+        """Raise Dask's target to the present number of workers, or to what all jobs ask for."""
         dask_target = type(scheduler).adaptive_target(scheduler, target_duration)
         claimed = sum(claim.count_workers() for claim in list_claims(scheduler))
         return max(dask_target, len(scheduler.workers), math.ceil(claimed))
@@ -137,7 +139,10 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             self.renewal.stop()
 
         def count_workers(self) -> float:
-            """Return how many workers the job asks for now."""
+            """Return how many workers the job asks for now.
+
+            The number doubles every `_DOUBLING_S` seconds, up to as many as the job can keep busy.
+            """
             n_workers = len(self.scheduler.workers)
             if not (n_workers and self.n_threads):
                 return 0.0  # The keepalive task brings the first worker, which shows their size.
@@ -156,8 +161,9 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
                 return
             scheduler = self.scheduler
             self.renewal.stop()
-            del scheduler.plugins[self.key[0]]
-            if not list_claims(scheduler):
+            plugin_name = self.key[0]
+            del scheduler.plugins[plugin_name]
+            if not list_claims(scheduler):  # The last claim restores Dask's own method.
                 del vars(scheduler)["adaptive_target"]
                 scheduler.handlers["adaptive_target"] = scheduler.adaptive_target
 

@@ -137,40 +137,40 @@ def require_connection(client: Client) -> None:
 def wait_for_reply(
     client: Client,
     reply: ThreadFuture[Any],
-    silence_s: float,
+    max_silence_s: float,
     on_ping: Callable[[], None] = lambda: None,
 ) -> None:
     """Wait for a request that may take any time, as long as the scheduler answers pings.
 
     ``on_ping`` is called after each answer, and may raise to end the wait. Raises
-    `SilentSchedulerError` if there is no answer for ``silence_s`` seconds.
+    `SilentSchedulerError` if there is no answer for ``max_silence_s`` seconds.
     """
-    heard_s = time.monotonic()
+    last_answer_s = time.monotonic()
     is_logged = False
     while not wait_for_threads([reply], _PING_S).done:
         if client.status == "closed":
-            require_connection(client)
+            require_connection(client)  # raises ConnectionError
         ping = in_loop(client, _ping(client))
-        wait_for_threads([reply, ping], min(_SILENT_S, silence_s), "FIRST_COMPLETED")
+        wait_for_threads([reply, ping], min(_SILENT_S, max_silence_s), "FIRST_COMPLETED")
         was_pending = ping.cancel()
         is_answered = not was_pending and ping.result()
         if reply.done():
             return
         if is_answered:
             on_ping()
-            heard_s = time.monotonic()
+            last_answer_s = time.monotonic()
             continue
 
-        silent_s = time.monotonic() - heard_s
+        silent_s = time.monotonic() - last_answer_s
         reason = f"the scheduler at {address_of(client)} has not answered for {silent_s:.0f} s"
-        if silent_s >= silence_s:
+        if silent_s >= max_silence_s:
             raise SilentSchedulerError(
                 f"{reason} (FaultPolicy(wait_for_workers_s=...)): check its process and the "
                 "network, or restart the cluster, and repeat the call"
             )
         if silent_s >= _SILENT_S and not is_logged:
             is_logged = True
-            logger.warning("%s. Waiting for at most %g s", reason, silence_s)
+            logger.warning("%s. Waiting for at most %g s", reason, max_silence_s)
 
 
 async def _ping(client: Client) -> bool:

@@ -103,7 +103,7 @@ class MonitorClient:
         # Maps each worker that has died at its memory limit to that limit, in bytes. A worker may
         # appear here shortly before or after its loss is reported.
         self.out_of_memory: Mapping[str, int] = {}
-        self._out_of_memory_s = -math.inf  # when the last of them was reported
+        self._last_out_of_memory_s = -math.inf  # when the last of them was reported
         self.has_workers = False  # whether some worker was running at the monitor's last message
         self.is_watching = False
         self._refusal = ""  # the scheduler's error, if it has rejected the monitor
@@ -168,11 +168,14 @@ class MonitorClient:
 
         At least one of them must have died after the monotonic time ``since_s``.
         """
-        limits_bytes = [
+        tiny_limits_bytes = [
             limit for limit in self.out_of_memory.values() if limit <= TINY_WORKER_BYTES
         ]
-        if len(limits_bytes) >= self._policy.poison_deaths and self._out_of_memory_s > since_s:
-            reason = explain_small_workers(limits_bytes)
+        if (
+            len(tiny_limits_bytes) >= self._policy.poison_deaths
+            and self._last_out_of_memory_s > since_s
+        ):
+            reason = explain_small_workers(tiny_limits_bytes)
             action = "the computation was stopped"
             self.publish(
                 make_fault_event("workers-too-small", worker="", evidence=reason, action=action)
@@ -238,7 +241,7 @@ class MonitorClient:
         self.unavailable = frozenset(message["unavailable"])
         if limit_bytes := message.get("memory_limit_bytes"):
             self.out_of_memory = {**self.out_of_memory, message["worker"]: limit_bytes}
-            self._out_of_memory_s = time.monotonic()
+            self._last_out_of_memory_s = time.monotonic()
 
     def close(self, limit_s: float = _CLOSE_S) -> None:
         """Unregister this run, waiting at most ``limit_s`` for it. This may be called again."""
@@ -263,8 +266,8 @@ class MonitorClient:
         the scheduler is silent for ``silence_s`` seconds, by default as long as the policy allows.
         """
         require_connection(self.client)
-        call = call_scheduler(self.client, request, run=self.run_id, **message)
-        future = in_loop(self.client, call)
+        coroutine = call_scheduler(self.client, request, run=self.run_id, **message)
+        future = in_loop(self.client, coroutine)
         try:
             wait_for_reply(self.client, future, silence_s or self._policy.scheduler_silence_s)
             reply = future.result()
@@ -304,6 +307,7 @@ class MonitorClient:
             self._start()
 
     def _start(self) -> None:
+        """Install the monitor, register the run, and adopt what the monitor already knows."""
         # This is a no-op if the scheduler already has a plugin of this name.
         install_scheduler_plugin(self.client, _PLUGIN_MODULE, "FaultMonitor")
         demands = dumps((self._policy, self.restriction, self._enclosing_runs))
@@ -314,6 +318,7 @@ class MonitorClient:
         self.unavailable = frozenset(unavailable)
 
     def _warn_of_failure(self, event: FaultEvent) -> None:
+        """Warn of a "monitor-failed" event, once for each effect, which is its ``action``."""
         if event.action in self._warned_effects:
             return
         self._warned_effects.add(event.action)
@@ -334,11 +339,11 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
             return _monitors[client]
         monitors: set[MonitorClient] = set()
         _monitors[client] = monitors
-        is_logged_here = runs_its_scheduler(client)
+        does_scheduler_log_here = runs_its_scheduler(client)
 
         def receive(event: tuple[float, Any]) -> None:
             _, message = event
-            if monitors and not is_logged_here:
+            if monitors and not does_scheduler_log_here:
                 log_fault(FaultEvent.from_message(message))
             for monitor in tuple(monitors):
                 monitor.receive(message)
@@ -392,9 +397,9 @@ class FaultLog:
 
         If the monitor has already reported the same change, add the details to that event instead.
         """
-        kinds = _DEPARTURES if kind in _DEPARTURES else (kind,)
+        equivalent_kinds = _DEPARTURES if kind in _DEPARTURES else (kind,)
         for i, event in enumerate(self._events):
-            if event.worker == worker and event.kind in kinds:
+            if event.worker == worker and event.kind in equivalent_kinds:
                 self._events[i] = replace(
                     event,
                     action=f"{event.action}; {action}",
@@ -416,9 +421,9 @@ class FaultLog:
         events = [event for event in self._events if event.worker not in newcomers]
         self._events = [event for event in self._events if event.worker in newcomers]
         self._n_carried_over = len(self._events)
-        costly = [i for i, event in enumerate(events) if event.kind in _COSTLY]
-        if costly:
-            departures = [i for i in costly if events[i].kind in _DEPARTURES]
-            first = departures[0] if departures else costly[0]
-            events[first] = replace(events[first], cost_s=extra_s)
+        costly_indices = [i for i, event in enumerate(events) if event.kind in _COSTLY]
+        if costly_indices:
+            departure_indices = [i for i in costly_indices if events[i].kind in _DEPARTURES]
+            charged = departure_indices[0] if departure_indices else costly_indices[0]
+            events[charged] = replace(events[charged], cost_s=extra_s)
         return tuple(events)

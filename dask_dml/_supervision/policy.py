@@ -246,16 +246,17 @@ def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
     Returns keyword arguments for `dask.annotate`. An annotation is left out if it is also set by a
     currently active `dask.annotate`, because the active value takes precedence.
     """
-    annotations: dict[str, Any] = {}
+    collected: dict[str, Any] = {}
     unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()
     layers = [layer for array in arrays for layer in array.dask.layers.values()]
     for layer in layers:
         for name in unset_names.intersection(layer.annotations or ()):
             value = layer.annotations[name]
-            if annotations.setdefault(name, value) != value:
+            first_value = collected.setdefault(name, value)
+            if first_value != value:
                 raise IncompatibleError(
                     f"the data was made under dask.annotate({name}=...) with both "
-                    f"{annotations[name]!r} and {value!r}, but a fit can use only one: put "
+                    f"{first_value!r} and {value!r}, but a fit can use only one: put "
                     "dask.annotate around fit, or pass X.persist() and y.persist()"
                 )
-    return annotations
+    return collected

@@ -78,7 +78,7 @@ class Scope:
         self._lock = threading.Lock()  # the threads of a search share its scope
         self._is_closed = False
         # The message of a `NoWorkersError` that has ended a nested scope.
-        self._failure = ""
+        self._no_workers_message = ""
         self._log: dict[tuple[float, str, str], RecordedFault] = {}  # by `FaultEvent.identity`
         # What to say about each large input, by its name, if the workers run out of memory.
         self._large_inputs: dict[str, str] = {}
@@ -86,11 +86,11 @@ class Scope:
             self._log = self._outer._log
             self._large_inputs = self._outer._large_inputs
         # Nested scopes write to one log, of which each sees the part from its own lifetime.
-        self._own_faults = slice(len(self._log), None)
+        self._own_log_slice = slice(len(self._log), None)
 
     def __enter__(self) -> Self:
-        if self._outer is not None and self._outer._failure:
-            raise NoWorkersError(self._outer._failure)
+        if self._outer is not None and self._outer._no_workers_message:
+            raise NoWorkersError(self._outer._no_workers_message)
         if (client := current_client()) is not None:
             intercept_waits(client, _choose_wait)
         _scope.set(self)
@@ -103,7 +103,7 @@ class Scope:
         finally:
             self._is_closed = True
             self._monitors = []
-            self._own_faults = slice(self._own_faults.start, len(self._log))
+            self._own_log_slice = slice(self._own_log_slice.start, len(self._log))
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
         if isinstance(error, ClusterError):
             self._name_large_inputs(error)
@@ -116,38 +116,46 @@ class Scope:
                 error.args = (*error.args[:-1], f"{error}. A likely cause: {explanation}")
 
     def _pass_on_failure(self, error: BaseException | None) -> None:
-        """Tell the enclosing scope of a `NoWorkersError`, and raise one that was swallowed."""
+        """Make sure that a lack of workers ends this scope and the enclosing one.
+
+        ``error`` is what the scope is ending with, if anything. If a `NoWorkersError` was caught
+        inside the scope, it is raised again, unless the user is interrupting the call.
+        """
         is_being_raised = isinstance(error, NoWorkersError)
-        failure = str(error) if is_being_raised else self._failure
-        if not failure:
+        message = str(error) if is_being_raised else self._no_workers_message
+        if not message:
             return
         if self._outer is not None:
-            self._outer.give_up(failure)
+            self._outer.give_up(message)
         is_interrupted = error is not None and not isinstance(error, Exception)
         if not is_being_raised and not is_interrupted:
-            raise NoWorkersError(failure)
+            raise NoWorkersError(message)
 
     def give_up(self, message: str) -> None:
         """Make the whole call end with `NoWorkersError`, even if a part of it catches that error.
 
         A search would otherwise score the candidate as NaN, and wait again for the next one.
         """
-        self._failure = message
+        self._no_workers_message = message
 
     @property
     def age_s(self) -> float:
-        """The seconds since the outermost call on an estimator, such as a search, began."""
-        calls = [scope for scope in self._outwards() if scope._owner_id is not None]
-        return time.monotonic() - min(scope._started_s for scope in (self, *calls))
+        """The seconds since the outermost call on an estimator, such as a search, began.
+
+        Outside such a call, this is the age of the scope itself.
+        """
+        estimator_scopes = [scope for scope in self._outwards() if scope._owner_id is not None]
+        return time.monotonic() - min(scope._started_s for scope in (self, *estimator_scopes))
 
     def list_faults(self) -> list[RecordedFault]:
         """Return the fault events since this scope was opened."""
-        return list(self._log.values())[self._own_faults]
+        return list(self._log.values())[self._own_log_slice]
 
     def list_owners_faults(self) -> list[RecordedFault]:
         """Return the fault events since the outermost call of this scope's owner began."""
-        calls = [scope for scope in self._outwards() if scope._owner_id == self._owner_id]
-        return calls[-1].list_faults()
+        owners_scopes = [scope for scope in self._outwards() if scope._owner_id == self._owner_id]
+        outermost = owners_scopes[-1]
+        return outermost.list_faults()
 
     def record(self, event: FaultEvent) -> None:
         """Add an event, unless another monitor of these scopes has reported it already."""
@@ -159,19 +167,22 @@ class Scope:
             self._log[event.identity] = RecordedFault(event, number)
 
     def watch(self, client: Client) -> MonitorClient:
-        """Have a client's cluster watched, until the outermost scope with this policy ends."""
+        """Return a monitor of a client's cluster, and open one if there is none yet.
+
+        A new monitor lasts until the outermost scope with this policy ends.
+        """
         restriction = Restriction()
-        # An annotation that is a function may choose any worker.
+        # If an annotation is a function, it may choose any worker, so all are watched.
         with suppress(IncompatibleError):
             restriction = Restriction.current()
         # An open monitor will do if it watches the same workers, or all of them.
-        sufficient = (restriction, Restriction())
-        same_policy = list(takewhile(lambda scope: scope.policy == self.policy, self._outwards()))
-        outermost = same_policy[-1]
+        sufficient_restrictions = (restriction, Restriction())
+        scopes = list(takewhile(lambda scope: scope.policy == self.policy, self._outwards()))
+        outermost = scopes[-1]
         with outermost._lock:
-            for scope in same_policy:
+            for scope in scopes:
                 for monitor in scope._monitors:
-                    if monitor.client is client and monitor.restriction in sufficient:
+                    if monitor.client is client and monitor.restriction in sufficient_restrictions:
                         return monitor
             outermost._resources.callback(submit_keepalive(client).release)
             outermost._resources.enter_context(keep_planned_workers(client))
@@ -226,6 +237,7 @@ class Scope:
 
 
 def _current_scope() -> Scope | None:
+    """Return the innermost scope that is still open, if any."""
     # A copy of a context can outlive the scopes in it.
     scope = _scope.get()
     return None if scope is None else next(scope._outwards(), None)

@@ -60,15 +60,16 @@ def detect_shortage(
         if count_running_tasks(worker) or worker.get("status") != "paused":
             return None
 
-    limits = [int(worker["memory_limit"] or 0) for worker in workers.values()]
-    used = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]
+    # All workers are paused, with nothing left to finish.
+    limits_bytes = [int(worker["memory_limit"] or 0) for worker in workers.values()]
+    used_bytes = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]
     pause_fraction = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
-    needed_bytes = (max(used) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
+    needed_bytes = (max(used_bytes) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
     return Shortage(
         "workers-paused",
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "
-        f"take more than {pause_fraction:.0%} of their memory limit: {_megabytes(max(used))} of "
-        f"{_megabytes(min(limits))}",
+        f"take more than {pause_fraction:.0%} of their memory limit: "
+        f"{_megabytes(max(used_bytes))} of {_megabytes(min(limits_bytes))}",
         "unless you can free memory, they are too small: start workers with "
         f"memory_limit={_megabytes(needed_bytes)!r} or more each",
     )
@@ -93,12 +94,13 @@ class ShortageTimer:
         self._reported_kind = ""
 
     def update(self, shortage: Shortage | None) -> None:
-        """Take the latest state of the cluster. Raises `NoWorkersError` once the time is up."""
+        """Record the current shortage, or its end if None. Raise `NoWorkersError` on timeout."""
         if shortage is None:
             self._deadline_s = math.inf
             self._reported_kind = ""
             return
         now_s = time.monotonic()
+        # The deadline is set when a shortage begins, and stays even if its kind changes.
         self._deadline_s = min(self._deadline_s, now_s + self._limit_s)
         if shortage.kind != self._reported_kind:
             self._reported_kind = shortage.kind
