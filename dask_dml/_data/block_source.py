@@ -263,7 +263,7 @@ class GraphLoader:
     """Computes one block from its subgraph of a task graph, in the calling process."""
 
     graph: Mapping[Any, Any]
-    keys: tuple[Key, ...]
+    keys: tuple[Key, ...]  # the outputs: the tasks whose results are returned
     # The keys that the graph uses but does not compute, and their values or a future of them.
     input_keys: tuple[Key, ...] = ()
     inputs: Any = ()
@@ -274,15 +274,18 @@ class GraphLoader:
         return GraphLoader(dict(needed), self.keys)
 
     def without(self, shared: GraphLoader) -> GraphLoader:
-        """Return a loader that needs the result of ``shared.run_tasks()`` as its ``inputs``."""
+        """Return a loader that leaves out the tasks of ``shared``.
+
+        Before it can run, its ``inputs`` must be set to the result of ``shared.run_tasks()``.
+        """
         unshared = {key: task for key, task in self.graph.items() if key not in shared.graph}
         return GraphLoader(unshared, self.keys, input_keys=shared.keys)
 
     def run_tasks(self) -> Sequence[Any]:
-        """Return the values of the keys."""
+        """Run the graph in this thread, and return the result of each task in ``keys``."""
         pairs = zip(self.input_keys, self.inputs, strict=True)
-        inputs = {key: DataNode(key, value) for key, value in pairs}
-        return tuple(dask.get({**self.graph, **inputs}, list(self.keys)))
+        input_nodes = {key: DataNode(key, value) for key, value in pairs}
+        return tuple(dask.get({**self.graph, **input_nodes}, list(self.keys)))
 
     def __call__(self) -> RawBlock:
         return make_raw_block(self.run_tasks())
@@ -294,7 +297,10 @@ def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
 
 
 def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawBlock:
-    """Load all column chunks of one block of rows, and combine them into a single block."""
+    """Load all column chunks of one block of rows, and combine them into a single block.
+
+    Its y and weights are those of the column chunk with the index ``target_part``.
+    """
     loaded = [load() for load in loaders]
     return loaded[target_part]._replace(X=ColumnBlocks(tuple(block.X for block in loaded)))
 
@@ -344,12 +350,14 @@ class DaskSource:
     def columns(self) -> ColumnLayout:
         """How the columns are split, and which parties own the data."""
         widths = [int(width) for part in self.parts for width in part.chunks[1]]
-        parties = self.parties or ("",) * len(widths)
+        column_parties = self.parties or ("",) * len(widths)
         block_parties = []
         if self.chunk_parties:
             for party, lengths in zip(self.chunk_parties, self._block_lengths, strict=True):
                 block_parties += [party] * len(lengths)
-        return ColumnLayout(column_edges(widths), parties, self.target_part, tuple(block_parties))
+        return ColumnLayout(
+            column_edges(widths), column_parties, self.target_part, tuple(block_parties)
+        )
 
     @property
     def row_chunks(self) -> tuple[int, ...]:
@@ -357,16 +365,20 @@ class DaskSource:
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
+        """The size of each column block. The blocks of a chunk share its size by their rows."""
         if self.columns.n_parts > 1:
-            return self._chunk_nbytes
+            return self._chunk_nbytes  # Such chunks are never split.
         block_nbytes = []
-        for chunk_nbytes, lengths in zip(self._chunk_nbytes, self._block_lengths, strict=True):
-            chunk_length = max(sum(lengths), 1)
-            block_nbytes += [chunk_nbytes * (length / chunk_length) for length in lengths]
+        for chunk_nbytes, block_lengths in zip(
+            self._chunk_nbytes, self._block_lengths, strict=True
+        ):
+            n_chunk_rows = max(sum(block_lengths), 1)
+            block_nbytes += [chunk_nbytes * (n_rows / n_chunk_rows) for n_rows in block_lengths]
         return tuple(block_nbytes)
 
     @property
     def block_nbytes(self) -> tuple[float, ...]:
+        """The size of each block of rows, which is the sum over its column blocks."""
         nbytes = self.column_block_nbytes
         n_parts = self.columns.n_parts
         return tuple(
@@ -402,6 +414,7 @@ class DaskSource:
         """The size of each chunk of X, in row-major order."""
         if self.known_nbytes is not None:
             return self.known_nbytes
+        # The outer product of an array's heights and widths counts the values in each chunk.
         by_part = [np.outer(*part.chunks) * _estimate_value_nbytes(part) for part in self.parts]
         return tuple(np.hstack(by_part).ravel().tolist())
 
@@ -417,18 +430,20 @@ class DaskSource:
         return (*self.parts, self.y, self.sample_weight)
 
     def with_arrays(self, arrays: Sequence[da.Array]) -> DaskSource:
-        """Return a source with other `arrays`."""
-        y, *weight = arrays[len(self.parts) :]
+        """Return a source with other dask arrays, given in the order of the property `arrays`."""
+        y, *optional_weight = arrays[len(self.parts) :]
         parts = tuple(arrays[: len(self.parts)])
-        return replace(self, parts=parts, y=y, sample_weight=weight[0] if weight else None)
+        return replace(
+            self, parts=parts, y=y, sample_weight=optional_weight[0] if optional_weight else None
+        )
 
     def take_first_chunks(self, n_chunks: int) -> DaskSource:
         """Return a source with the first chunks that have rows. Columns must not be split."""
-        numbers = np.flatnonzero(self._chunk_lengths)[:n_chunks].tolist()
+        indices = np.flatnonzero(self._chunk_lengths)[:n_chunks].tolist()
         return replace(
-            self.with_arrays([array.blocks[numbers] for array in self.arrays]),
-            known_nbytes=tuple(self._chunk_nbytes[number] for number in numbers),
-            min_parts=0,
+            self.with_arrays([array.blocks[indices] for array in self.arrays]),
+            known_nbytes=tuple(self._chunk_nbytes[index] for index in indices),
+            min_parts=0,  # Each chunk stays one block.
         )
 
     def chunks(self) -> list[tuple[Delayed, ...]]:
@@ -437,14 +452,14 @@ class DaskSource:
         The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
         and ``(X,)`` in the other column chunks. Pass the computed values to `make_raw_block`.
         """
-        chunks = delayed_chunks(*map(unfilled_if_persisted, self.arrays))
-        X = np.hstack(chunks[: len(self.parts)])
+        grids = delayed_chunks(*map(unfilled_if_persisted, self.arrays))
+        feature_grid = np.hstack(grids[: len(self.parts)])
         # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
-        targets = zip(*(column.ravel() for column in chunks[len(self.parts) :]), strict=True)
+        targets = zip(*(grid.ravel() for grid in grids[len(self.parts) :]), strict=True)
         return [
-            (chunk, *target) if number == self.target_part else (chunk,)
-            for row, target in zip(X, targets, strict=True)
-            for number, chunk in enumerate(row)
+            (chunk, *target) if part == self.target_part else (chunk,)
+            for grid_row, target in zip(feature_grid, targets, strict=True)
+            for part, chunk in enumerate(grid_row)
         ]
 
     @property
@@ -453,6 +468,7 @@ class DaskSource:
         return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
+        """Return one loader per block, which slices a chunk or joins several column chunks."""
         chunk_loaders = self.chunk_loaders()
         if self.columns.n_parts == 1:
             return [slice_loader(chunk_loaders[cut.chunk], cut) for cut in self.chunk_slices]
@@ -487,13 +503,13 @@ def needs_cluster(graph: Mapping[Key, Any]) -> bool:
 def make_graph_loaders(chunks: Sequence[tuple[Delayed, ...]]) -> list[GraphLoader]:
     """Return a loader for each chunk of a source that is not on a cluster."""
     graph = merge_graphs(chunks)
-    return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
+    return [GraphLoader(graph, tuple(value.key for value in chunk)).culled() for chunk in chunks]
 
 
 def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Key, Any]:
     """Return a single graph with all tasks that compute the chunks."""
     # All chunks of an array share the array's graph, so merging each graph only once saves time.
-    graphs = {id(part.dask): part.dask for chunk in chunks for part in chunk}
+    graphs = {id(value.dask): value.dask for chunk in chunks for value in chunk}
     return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
 
 
@@ -511,18 +527,18 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
     With ``is_recut``, the rows are also rechunked to a size that spreads well over several workers.
     """
     X = source.parts[0] if len(source.parts) == 1 else concatenate_columns(source.parts)
-    rows = X.chunks[0]
+    row_chunks = X.chunks[0]
     if is_recut:
         value_nbytes = sum(source.block_nbytes) / max(math.prod(X.shape), 1)
-        rows = choose_grid(X.shape[0], X.shape[1], value_nbytes).row_chunks
-    X = X.rechunk({0: rows, 1: -1})
+        row_chunks = choose_grid(X.shape[0], X.shape[1], value_nbytes).row_chunks
+    X = X.rechunk({0: row_chunks, 1: -1})
     weight = source.sample_weight
     return DaskSource(
         parts=(X,),
-        y=source.y.rechunk({0: rows}),
-        sample_weight=None if weight is None else weight.rechunk((rows,)),
+        y=source.y.rechunk({0: row_chunks}),
+        sample_weight=None if weight is None else weight.rechunk((row_chunks,)),
         feature_names=source.feature_names,
-        offset=None if source.offset is None else source.offset.rechunk((rows,)),
+        offset=None if source.offset is None else source.offset.rechunk((row_chunks,)),
     )
 
 
@@ -533,10 +549,10 @@ def _estimate_value_nbytes(part: da.Array) -> float:
     # The number of stored values is unknown until a chunk is computed, so we extrapolate from the
     # first non-empty chunk.
     heights, widths = part.chunks
-    chunk = int(np.argmax(np.array(heights) > 0))
-    first = part.to_delayed(optimize_graph=True)[chunk][0]
-    (nbytes,) = compute(delayed(matrix_nbytes)(first))
-    return float(nbytes / (heights[chunk] * widths[0]))
+    index = int(np.argmax(np.array(heights) > 0))
+    first_chunk = part.to_delayed(optimize_graph=True)[index][0]
+    (nbytes,) = compute(delayed(matrix_nbytes)(first_chunk))
+    return float(nbytes / (heights[index] * widths[0]))
 
 
 def dask_source(
@@ -554,16 +570,16 @@ def dask_source(
     """
     parts: tuple[da.Array, ...] = (X,) if isinstance(X, da.Array) else tuple(X)
     given = {"y": y, "sample_weight": sample_weight, "offset": offset}
-    columns = {name: column for name, column in given.items() if column is not None}
-    for name, column in columns.items():
-        is_multi_output = name == "y" and column.ndim == 2
-        if column.ndim != 1 and not is_multi_output:
-            raise DataError(f"{name} must have 1 dimension, found {column.ndim}: {column.shape}")
+    per_row = {name: values for name, values in given.items() if values is not None}
+    for name, values in per_row.items():
+        is_multi_output = name == "y" and values.ndim == 2
+        if values.ndim != 1 and not is_multi_output:
+            raise DataError(f"{name} must have 1 dimension, found {values.ndim}: {values.shape}")
 
-    sized = with_known_chunks(*map(_check_matrix, parts), *columns.values())
+    sized = with_known_chunks(*map(_check_matrix, parts), *per_row.values())
     parts = tuple(sized[: len(parts)])
-    columns = dict(zip(columns, sized[len(parts) :], strict=True))
-    aligned = align_row_chunks(parts[0], **columns)
+    per_row = dict(zip(per_row, sized[len(parts) :], strict=True))
+    aligned = align_row_chunks(parts[0], **per_row)
 
     n_rows = parts[0].shape[0]
     n_columns = sum(part.shape[1] for part in parts)
@@ -623,7 +639,10 @@ def read_ahead(
 def _take_read(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
-    """Yield each block. One that is not loaded yet is sliced from the result of ``reading``."""
+    """Yield the blocks of one chunk, waiting for ``reading`` and slicing its result if need be.
+
+    A tuple is a block that is already loaded. Only then is ``reading`` None.
+    """
     for block in blocks:
         if isinstance(block, tuple):
             yield block

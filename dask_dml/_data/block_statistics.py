@@ -94,23 +94,23 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
     row_chunks, column_chunks = values.chunks
     n_sampled = min(max(_SAMPLE_VALUES // max(column_chunks), _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
-    sample = draw_sample(row_chunks, n_sampled)
+    drawn_positions = draw_sample(row_chunks, n_sampled)
     starts = np.cumsum((0, *row_chunks)).tolist()
     summarize_later = delayed(summarize_block, nout=2, pure=False)
-    # These are grids with an entry for each block: one by row chunk, and one by column chunk.
+    # Block (i, j) gives `summaries[i][j]` and `sampled_pieces[j][i]`.
     summaries: list[list[Delayed]] = [[] for _ in row_chunks]
-    samples: list[list[Delayed]] = [[] for _ in column_chunks]
+    sampled_pieces: list[list[Delayed]] = [[] for _ in column_chunks]
     for (i, j), block in np.ndenumerate(values.to_delayed()):
-        summary, sampled_rows = summarize_later(block, starts[i], len(sample[i]))
+        summary, sampled_rows = summarize_later(block, starts[i], len(drawn_positions[i]))
         summaries[i].append(summary)
-        samples[j].append(sampled_rows)
-    stacked = [delayed(stack_rows)(column) for column in samples]
-    sample_quantiles = [delayed(_summarize_sample)(rows) for rows in stacked]
-    by_row, by_column = compute_tasks([summaries, sample_quantiles], is_local)
+        sampled_pieces[j].append(sampled_rows)
+    samples = [delayed(stack_rows)(pieces) for pieces in sampled_pieces]
+    sample_quantiles = [delayed(_summarize_sample)(sample) for sample in samples]
+    summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
 
-    blocks = tuple(StatisticsTable.concatenate(row) for row in by_row)
+    blocks = tuple(StatisticsTable.concatenate(row_summaries) for row_summaries in summaries_by_row)
     first, *others = (block.statistics for block in blocks)
-    quantiles, rare_quantiles = zip(*by_column, strict=True)
+    quantiles, rare_quantiles = zip(*quantiles_by_column, strict=True)
     return Columns(
         names=tuple(names),
         statistics=sum(others, first),
@@ -121,28 +121,32 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
 
 
 def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
-    """Return the quantiles of all values, and of the rare values of mostly constant columns."""
+    """Return the quantiles of all values, and of the rare values of mostly constant columns.
+
+    A column is mostly constant if more than half of its quantiles equal its median, and its rare
+    values are all the others. For any other column, the second result holds NaN.
+    """
     quantiles = compute_quantiles(X, RANKS)
     medians = quantiles.values[MEDIAN_RANK]
     is_mostly_constant = (quantiles.values == medians).mean(axis=0) > 0.5
     n_rare = np.zeros_like(quantiles.n_values)
-    rare_values = np.full((len(_RARE_RANKS), len(medians)), np.nan)
+    rare_quantiles = np.full((len(_RARE_RANKS), len(medians)), np.nan)
     columns = np.flatnonzero(is_mostly_constant)
     if not len(columns):
-        return quantiles, Quantiles(n_rare, rare_values)
+        return quantiles, Quantiles(n_rare, rare_quantiles)
     rows: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
     stored = scipy.sparse.csc_array(rows[:, columns])
-    for position, j in enumerate(columns):
-        values = stored.data[stored.indptr[position] : stored.indptr[position + 1]]
+    for k, j in enumerate(columns):
+        values = stored.data[stored.indptr[k] : stored.indptr[k + 1]]
         values = values[~np.isnan(values)]
         if medians[j] != 0.0:  # Then the zeros, which are not stored, are rare values too.
             values = np.append(values, np.zeros(quantiles.n_values[j] - len(values)))
         rare = np.sort(values[values != medians[j]])
         if len(rare):
             n_rare[j] = len(rare)
-            positions = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
-            rare_values[:, j] = rare[np.maximum(positions, 0)]
-    return quantiles, Quantiles(n_rare, rare_values)
+            quantile_indices = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
+            rare_quantiles[:, j] = rare[np.maximum(quantile_indices, 0)]
+    return quantiles, Quantiles(n_rare, rare_quantiles)
 
 
 def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable, Any]:
@@ -153,12 +157,13 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable
     """
     if not (is_csr(X) or isinstance(X, CategoricalBlock)):
         X = dense_block(X)
-    ranks = rank_rows(np.arange(start, start + X.shape[0]))
-    block_sample = choose_rows(ranks, max(n_sampled, _BLOCK_SAMPLE_ROWS))
-    rows = X[block_sample]
-    quantiles = compute_quantiles(rows, RANKS[SHOWN_RANKS]).values
-    table_sample = choose_rows(ranks[block_sample], n_sampled)
-    return StatisticsTable(column_statistics(X), quantiles), rows[table_sample]
+    random_keys = rank_rows(np.arange(start, start + X.shape[0]))
+    # The block's own quantiles may use more rows than it contributes to the table's sample.
+    for_block = choose_rows(random_keys, max(n_sampled, _BLOCK_SAMPLE_ROWS))
+    sampled_rows = X[for_block]
+    quantiles = compute_quantiles(sampled_rows, RANKS[SHOWN_RANKS]).values
+    for_table = choose_rows(random_keys[for_block], n_sampled)
+    return StatisticsTable(column_statistics(X), quantiles), sampled_rows[for_table]
 
 
 def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:

@@ -57,6 +57,7 @@ def _read_attributes(array: Any) -> Mapping[str, object]:
 
 
 def _equals(value: object, number: float) -> bool:
+    """Whether an attribute, or each of its elements, equals a number. NaN equals NaN."""
     try:
         values = np.asarray(value, np.float64)
     except (TypeError, ValueError):
@@ -74,14 +75,16 @@ def _advise(array: Any, argument: str) -> str:
         )
     if library == "zarr" and _is_xarray_variable(array):
         return f"pass {_format_open_zarr(array, argument)}"
-    named = f"xarray.DataArray(dask.array.from_array({argument}), attrs=dict({argument}.attrs))"
-    advice = f"pass xarray.decode_cf(xarray.Dataset({{'values': {named}}}))['values']"
+    data_array_code = (
+        f"xarray.DataArray(dask.array.from_array({argument}), attrs=dict({argument}.attrs))"
+    )
+    advice = f"pass xarray.decode_cf(xarray.Dataset({{'values': {data_array_code}}}))['values']"
     if library != "h5py":
         return advice
     group, _, name = array.name.rpartition("/")
     options = f", group={group!r}" if group else ""
-    opened = f"xarray.open_dataset({array.file.filename!r}{options}, chunks={{}})[{name!r}]"
-    return f"use {opened} for a netCDF file, or {advice}"
+    open_code = f"xarray.open_dataset({array.file.filename!r}{options}, chunks={{}})[{name!r}]"
+    return f"use {open_code} for a netCDF file, or {advice}"
 
 
 def _is_xarray_variable(array: Any) -> bool:
@@ -91,11 +94,12 @@ def _is_xarray_variable(array: Any) -> bool:
 
 
 def _format_open_zarr(array: Any, argument: str) -> str:
+    """Return the Python code that opens a Zarr array with xarray, for an error message."""
     store = array.store
     group, _, name = array.path.rpartition("/")
-    if hasattr(store, "root"):
+    if hasattr(store, "root"):  # a local folder
         url = store.root.absolute().as_posix()
-    elif hasattr(store, "fs"):
+    elif hasattr(store, "fs"):  # an fsspec filesystem
         url = store.fs.unstrip_protocol(store.path)
     else:
         return f"xarray.open_zarr({argument}.store, group={group!r})[{name!r}]"

@@ -132,25 +132,25 @@ def make_grid(
     if n_columns == 0:
         # The ids and the target are chunked like a single column of numbers.
         if not is_auto:
-            rows, _ = _chunk_sizes(chunks)
-            chunks = (rows, None)
-        column = make_grid(
+            height, _ = _chunk_sizes(chunks)
+            chunks = (height, None)
+        one_column_grid = make_grid(
             n_rows,
             n_columns=1,
             itemsize=np.dtype(np.float64).itemsize,
             chunks=chunks,
             layout=layout,
         )
-        return BlockGrid.without_columns(n_rows, column.row_chunks[0])
+        return BlockGrid.without_columns(n_rows, one_column_grid.row_chunks[0])
     if is_auto:
         return choose_grid(n_rows, n_columns, itemsize, layout=layout, memory_bytes=memory_bytes())
     check_layout(layout)
-    rows, columns = _chunk_sizes(chunks)
+    height, width = _chunk_sizes(chunks)
     grid = BlockGrid.regular(
         n_rows,
         n_columns,
-        n_rows if rows in (None, -1) else rows,
-        n_columns if columns in (None, -1) else columns,
+        n_rows if height in (None, -1) else height,
+        n_columns if width in (None, -1) else width,
     )
     if layout == "horizontal" and grid.shape[1] > 1:
         raise IncompatibleError(
@@ -206,18 +206,18 @@ def choose_grid(
     limit_bytes = BLOCK_BYTES
     if memory_bytes is not None:
         limit_bytes = min(limit_bytes, memory_bytes // _BLOCKS_PER_MEMORY)
-    n_parts = 1 if layout == "horizontal" else min(_COLUMN_PARTS, n_columns)
-    columns_per_block = ceil_divide(n_columns, n_parts)
+    n_column_chunks = 1 if layout == "horizontal" else min(_COLUMN_PARTS, n_columns)
+    columns_per_block = ceil_divide(n_columns, n_column_chunks)
     row_bytes = columns_per_block * itemsize
     max_rows = max(1, int(limit_bytes / row_bytes))
-    n_blocks = ceil_divide(n_rows, max_rows)
+    n_row_chunks = ceil_divide(n_rows, max_rows)
     if layout == "hybrid":
-        n_blocks = max(n_blocks, 2)
+        n_row_chunks = max(n_row_chunks, 2)
     if layout != "vertical":
-        n_fair = ceil_divide(n_blocks, _FAIR_MULTIPLE) * _FAIR_MULTIPLE
-        if n_rows * row_bytes >= n_fair * SMALL_BLOCK_BYTES:
-            n_blocks = n_fair
-    rows_per_block = ceil_divide(n_rows, min(n_blocks, n_rows))
+        n_rounded_up = ceil_divide(n_row_chunks, _FAIR_MULTIPLE) * _FAIR_MULTIPLE
+        if n_rows * row_bytes >= n_rounded_up * SMALL_BLOCK_BYTES:
+            n_row_chunks = n_rounded_up
+    rows_per_block = ceil_divide(n_rows, min(n_row_chunks, n_rows))
     return BlockGrid.regular(n_rows, n_columns, rows_per_block, columns_per_block)
 
 
@@ -267,6 +267,7 @@ def check_layout(layout: str) -> None:
 
 
 def _equal_chunks(n: int, size: int, what: str) -> tuple[int, ...]:
+    """Split ``n`` into chunks of ``size`` and a shorter rest. ``what`` names the axis in errors."""
     if n < 1 or size < 1:
         raise DataError(f"{what} and {what} per block must be at least 1, found {n} and {size}")
     n_full, rest = divmod(n, size)
@@ -316,11 +317,14 @@ class Overview:
 
 
 def block_sizes(grid: BlockGrid, row_nbytes: Sequence[int]) -> list[float]:
-    """Return the bytes of each block in memory, in row-major order."""
+    """Return the bytes of each block in memory, in row-major order.
+
+    ``row_nbytes`` has the size of each row chunk, which its blocks share by their widths.
+    """
     return [
-        nbytes * (columns / max(grid.n_columns, 1))
+        nbytes * (width / max(grid.n_columns, 1))
         for nbytes in row_nbytes
-        for columns in grid.column_chunks
+        for width in grid.column_chunks
     ]
 
 
@@ -356,6 +360,7 @@ def advise(
 def _advise_on_block_size(
     grid: BlockGrid, layout: Layout, sizes: Sequence[float], workers: Sequence[Worker]
 ) -> str | None:
+    """Suggest other chunks if the blocks, whose ``sizes`` are in bytes, are tiny or too large."""
     thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
     if len(sizes) > _MANY_BLOCKS and sum(sizes) < len(sizes) * SMALL_BLOCK_BYTES:
         mean = format_bytes(int(sum(sizes) / len(sizes)))
@@ -386,15 +391,16 @@ def _advise_on_unequal_blocks(axis: str, sizes: Sequence[float]) -> str | None:
 def _advise_on_block_count(
     grid: BlockGrid, sizes: Sequence[float], workers: Sequence[Worker]
 ) -> str | None:
+    """Suggest more blocks if threads would be idle, or else if workers' loads would be uneven."""
     n_threads = sum(worker.n_threads for worker in workers)
     if len(sizes) < n_threads:
         is_worth_splitting = sum(sizes) >= max(BLOCK_BYTES, n_threads * SMALL_BLOCK_BYTES)
         if not is_worth_splitting:
             return None
-        rows = ceil_divide(grid.n_rows * len(grid.column_chunks), n_threads)
+        rows_per_block = ceil_divide(grid.n_rows * len(grid.column_chunks), n_threads)
         return (
             f"{len(sizes)} blocks for {n_threads} threads, some of which have nothing to do: "
-            f"repartition with chunks=({rows}, {max(grid.column_chunks)})"
+            f"repartition with chunks=({rows_per_block}, {max(grid.column_chunks)})"
         )
     ratio = _imbalance(balanced_loads(sizes, len(workers)))
     if ratio <= _MAX_IMBALANCE:

@@ -69,14 +69,17 @@ class ColumnSum:
         return partial(_compute_contribution, self.contribution, parameters, self.names[columns])
 
     def map_chunks(self, X: da.Array, dtype: DTypeLike, across: Sequence[int]) -> da.Array:
-        """Return the lazy result of shape ``(n, *across)`` for an array with column chunks."""
+        """Return the lazy result of shape ``(n, *across)`` for an array with column chunks.
+
+        Each chunk of X is mapped to its contribution, and `add` sums those of the same rows.
+        """
         lengths = known_lengths(X)
         if lengths is not None:
             # The contribution of a long and narrow chunk can be far larger than the chunk.
             nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
-            split = split_rows(lengths, nbytes, min_parts=1)
-            pieces = tuple(n_rows for chunk in split for n_rows in chunk)
-            X = X.rechunk({0: pieces}, method="tasks")
+            heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)
+            shorter_chunks = tuple(n_rows for heights in heights_by_chunk for n_rows in heights)
+            X = X.rechunk({0: shorter_chunks}, method="tasks")
         # All tasks share one name, because Dask queues only large groups of similar tasks. It would
         # otherwise read chunks faster than their contributions are added up.
         name = f"contribution-{tokenize(X.name, self)}"
@@ -96,7 +99,10 @@ class ColumnSum:
     def add(
         self, contributions: Sequence[da.Array], dtype: DTypeLike, across: Sequence[int]
     ) -> da.Array:
-        """Add up all column chunks of the arrays lazily, in a fixed order, and apply `finish`."""
+        """Add up all column chunks of the arrays lazily, in a fixed order, and apply `finish`.
+
+        ``dtype`` and ``across`` describe the result, whose shape is ``(n, *across)``.
+        """
         token = tokenize([part.name for part in contributions], self.finish)
         name = f"predicted-{token}"
         row_chunks = contributions[0].chunks[0]
@@ -108,6 +114,7 @@ class ColumnSum:
         for i, n_rows in enumerate(row_chunks):
             keys = [(part.name, i, j) for part in contributions for j in range(part.numblocks[1])]
             fan_in = self._choose_fan_in(n_rows)
+            # Replace groups of terms with their subtotals, until one task can add up the rest.
             while len(keys) > fan_in:
                 groups = [keys[start : start + fan_in] for start in range(0, len(keys), fan_in)]
                 keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
@@ -117,6 +124,7 @@ class ColumnSum:
         return LazyRows(graph, name, (row_chunks, *column_chunks), dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:
+        """Return how many contributions one task adds up. ``n_rows`` is NaN if it is unknown."""
         if math.isnan(n_rows):
             return REDUCTION_FAN_IN
         nbytes = int(n_rows) * self.n_sums * _FLOAT_BYTES

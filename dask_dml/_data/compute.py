@@ -38,6 +38,7 @@ def sent_once_if_large(function: Callable[..., Any]) -> Any:
     """
     if len(cloudpickle.dumps(function)) <= _SMALL_BYTES:
         return function
+    # Without arguments, `partial` gives an equivalent function, which is the task's result.
     return delayed(partial, pure=True)(function)
 
 
@@ -83,9 +84,9 @@ def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
     if not is_local:
         with using_cluster() as client:
             if client is not None:
-                parts, repack = unpack_collections(*tasks)
-                return list(repack(dask.compute(*packed_tasks(parts))))
-            if get_scheduler() is not None:
+                collections, repack = unpack_collections(*tasks)
+                return list(repack(dask.compute(*packed_tasks(collections))))
+            if get_scheduler() is not None:  # The user has configured one of Dask's schedulers.
                 return list(dask.compute(*tasks))
     with ThreadPoolExecutor(n_cores()) as pool:
         return list(dask.compute(*tasks, scheduler="threads", pool=pool))

@@ -87,8 +87,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
     if is_dask_frame(values):
         # A frame made by `EncodedRows.to_frame` remembers its source array. That array is valid
         # only if the frame has not been modified in place since, which would change its token.
-        token, rows = vars(values).get("_transformed", ("", None))
-        return rows if token == tokenize(values) else values
+        token, source_array = vars(values).get("_transformed", ("", None))
+        return source_array if token == tokenize(values) else values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
         modified = LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
@@ -172,10 +172,10 @@ def column_names(X: object) -> list[str] | None:
     if not columns.is_unique:
         twice = columns[columns.duplicated()].unique().tolist()
         raise DataError(f"columns of X must have unique names, found more than once: {twice}")
-    are_text = {isinstance(name, str) for name in columns}
-    if len(are_text) > 1:
+    are_text = [isinstance(name, str) for name in columns]
+    if any(are_text) and not all(are_text):
         raise TypeError(f"names of columns must all be strings, or none: found {columns.tolist()}")
-    return [str(name) for name in columns] if are_text == {True} else None
+    return [str(name) for name in columns] if any(are_text) else None
 
 
 def read_local_features(X: Any) -> Any:
@@ -207,10 +207,12 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
     if np.all(np.isfinite(scores)):
         return
     row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
-    values = np.empty((1, 0)) if X is None else X[row : row + 1]
-    values = np.asarray(as_dense(values))
+    row_features = np.empty((1, 0)) if X is None else X[row : row + 1]
+    row_features = np.asarray(as_dense(row_features))
     non_finite = [
-        repr(name) for name, value in zip(names, values[0], strict=True) if not np.isfinite(value)
+        repr(name)
+        for name, value in zip(names, row_features[0], strict=True)
+        if not np.isfinite(value)
     ]
     if non_finite:
         problem = f"NaN or infinity in {', '.join(non_finite)}"
@@ -246,9 +248,9 @@ def lazy_arrays(**given: object) -> dict[str, da.Array]:
     if frames:
         arrays |= arrays_from_partitions(frames)
     for name, scalar in scalars.items():  # A scalar is broadcast to all rows.
-        column = arrays["y"] if "y" in arrays else arrays["ids"]
+        template = arrays["y"] if "y" in arrays else arrays["ids"]
         converter = partial(np.full_like, fill_value=scalar, dtype=np.float64)
-        arrays[name] = column.map_blocks(converter, dtype=np.float64, meta=np.empty(0))
+        arrays[name] = template.map_blocks(converter, dtype=np.float64, meta=np.empty(0))
     return arrays
 
 
@@ -280,17 +282,19 @@ def call_on_partitions(function: Callable[..., object], frame: DaskFrame, y: Any
     """
     from dask_dml._compat.dask import map_to_delayed, share_source
 
-    is_column = is_dask_frame(y) and y.ndim == 1
-    frames = freeze_frames(frame, y) if is_column else freeze_frames(frame)
-    if y is None or (is_column and share_source(frames)):
+    is_y_series = is_dask_frame(y) and y.ndim == 1
+    frames = freeze_frames(frame, y) if is_y_series else freeze_frames(frame)
+    if y is None or (is_y_series and share_source(frames)):
         check_partition_sizes(*frames)
         return map_to_delayed(_call_on_partition, frames, function=function)
+
+    # y has another source, so its rows are matched with the partitions by position.
     arrays = lazy_arrays(X=open_blocks(frame), y=y)
     arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
-    parts, targets = delayed_chunks(arrays["X"], arrays["y"])
+    partitions, targets = delayed_chunks(arrays["X"], arrays["y"])
     call = delayed(operator.call, pure=False)
-    pairs = enumerate(zip(parts.ravel(), targets.ravel(), strict=True))
-    return [call(function, part, number, y=target) for number, (part, target) in pairs]
+    pairs = enumerate(zip(partitions.ravel(), targets.ravel(), strict=True))
+    return [call(function, partition, number, y=target) for number, (partition, target) in pairs]
 
 
 def _call_on_partition(
@@ -307,7 +311,7 @@ def open_single_target(y: Any) -> Any:
     """Return y with shape (n,) if it is one column of numbers or labels, and otherwise None.
 
     This is for transformers that can do without a target. A pipeline hands them whatever its last
-    step takes, and it is for that step to reject it.
+    step takes, so we leave it to that step to reject an unsuitable y.
     """
     if y is None:
         return None
@@ -337,20 +341,24 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
         return values.map_blocks(check, argument, dtype=values.dtype, meta=values._meta)
     is_float = values.dtype.kind == "f"
     is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
-    rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
-    if len(rows) == 0:
+    bad_rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
+    if len(bad_rows) == 0:
         return values
 
     of_block = ""
-    first_row = f"{rows[0]}"
+    first_row = f"{bad_rows[0]}"
     if block_info:  # Dask's map_blocks supplies this argument, with an entry for each input.
         info = block_info[0]
         of_block = f" of block {info['chunk-location'][0]}"
-        start, _ = info["array-location"][0]
-        first_row = f"{rows[0]} of the block" if np.isnan(start) else f"{start + rows[0]}"
+        block_start, _ = info["array-location"][0]
+        first_row = (
+            f"{bad_rows[0]} of the block"
+            if np.isnan(block_start)
+            else f"{block_start + bad_rows[0]}"
+        )
     raise DataError(
         f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
-        f"{len(rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "
+        f"{len(bad_rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "
         "these rows"
     )
 

@@ -27,7 +27,8 @@ def is_data_array(values: object) -> bool:
 def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
     """Return a label for each column of a 2-D DataArray, or None if X has no such coordinates.
 
-    Raises DataError if a label is repeated, because nobody could tell if its columns were swapped.
+    If the columns have an index, a repeated label raises DataError, because nobody could tell if
+    its columns were swapped. Without an index, repeated labels give None.
     """
     if not (is_data_array(X) and X.ndim == 2):
         return None
@@ -60,14 +61,16 @@ def _format_levels(levels: Mapping[Hashable, ArrayLike]) -> list[str]:
     """Label each column with its value in each level of the index, such as "x=1, y=2"."""
     import pandas as pd
 
-    parts = []
+    texts_by_level = []
     for name in sorted(levels, key=str):
         # On a square grid, only the names tell stack(cell=("x", "y")) from stack(cell=("y", "x")).
         prefix = f"{name}=" if len(levels) > 1 else ""
         codes, distinct = pd.factorize(np.asarray(levels[name]), use_na_sentinel=False)
-        texts = np.array([prefix + format_label(value) for value in distinct], dtype=object)
-        parts.append(texts[codes])
-    return [", ".join(column_texts) for column_texts in zip(*parts, strict=True)]
+        distinct_texts = np.array(
+            [prefix + format_label(value) for value in distinct], dtype=object
+        )
+        texts_by_level.append(distinct_texts[codes])
+    return [", ".join(column_texts) for column_texts in zip(*texts_by_level, strict=True)]
 
 
 def format_label(value: object) -> str:
@@ -81,7 +84,7 @@ def format_label(value: object) -> str:
     if isinstance(value, float | np.floating) and value.is_integer():
         return str(int(value))
     if isinstance(value, float) and float(np.float32(value)) == value:
-        return str(np.float32(value))
+        return str(np.float32(value))  # "0.1" instead of "0.10000000149011612"
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return str(value)

@@ -45,17 +45,17 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     the height of a single on-disk chunk.
     """
     shape: tuple[int, ...] = values.shape
-    n_rows, *widths = chunks or (1, *shape[1:])
+    stored_height, *widths = chunks or (1, *shape[1:])
     row_nbytes = values.dtype.itemsize * math.prod(shape[1:])
-    if n_rows * row_nbytes <= BLOCK_BYTES:
+    if stored_height * row_nbytes <= BLOCK_BYTES:
         widths = list(shape[1:])
-    piece_nbytes = n_rows * values.dtype.itemsize * math.prod(widths)
+    piece_nbytes = stored_height * values.dtype.itemsize * math.prod(widths)
     pieces_per_task = max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
-    height = min(n_rows * pieces_per_task, shape[0])
-    pieces = da.from_array(Sliced(values, values.dtype), chunks=(height, *widths), name=False)
+    height = min(stored_height * pieces_per_task, shape[0])
+    sliced = da.from_array(Sliced(values, values.dtype), chunks=(height, *widths), name=False)
     # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
     # We therefore convert every chunk to a NumPy array explicitly.
-    array: da.Array = pieces.map_blocks(
+    array: da.Array = sliced.map_blocks(
         np.asanyarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
     )
     return array
@@ -179,6 +179,7 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
     When blocks are stacked vertically, the result keeps their integer category codes, because
     models use the codes instead of the one-hot values.
     """
+    # A matrix without codes, such as an ordinary CSR matrix, has no attribute `block`.
     blocks = [vars(X).get("block") for X in matrices]
     if axis == 0 and None not in blocks:
         return CodedMatrix(stack_rows(blocks))
@@ -232,7 +233,7 @@ class LazyRows(da.Array):
 
 
 def _with_lengths(operands: Sequence[object]) -> list[object]:
-    """Return the operands, with unknown chunk sizes filled in for any `LazyRows` array."""
+    """Return the operands, with the chunk sizes of `LazyRows` filled in where they are needed."""
     return [
         _infer_lengths(operand, operands) if isinstance(operand, LazyRows) else operand
         for operand in operands
@@ -260,6 +261,8 @@ def _infer_lengths(rows: LazyRows, operands: Sequence[object]) -> da.Array:
 
 
 def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """Wrap a binary operator of dask arrays so that it first fills in unknown chunk sizes."""
+
     @wraps(operator)
     def apply(self: LazyRows, other: Any) -> Any:
         return operator(*_with_lengths([self, other]))
@@ -299,17 +302,17 @@ def map_row_blocks(
     arguments = [sent_once_if_large(function), None, X, "ijabcdefgh"[: X.ndim]]
     if column is not None:
         arguments += [column, "i"]
-    axes = dict(zip("klm", width, strict=False))
+    new_axes = dict(zip("klm", width, strict=False))
     mapped: da.Array = da.blockwise(
         _apply_to_single_block,
-        "i" + "".join(axes),
+        "i" + "".join(new_axes),
         *arguments,
         align_arrays=False,
-        new_axes=axes,
+        new_axes=new_axes,
         concatenate=False,  # Concatenating would expand category codes to dense one-hot columns.
         token=funcname(function).strip("_"),  # The dashboard shows this name.
         dtype=dtype,
-        meta=np.empty((0,) * (1 + len(axes)), dtype=dtype),
+        meta=np.empty((0,) * (1 + len(new_axes)), dtype=dtype),
     )
     return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
 
@@ -338,8 +341,8 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
     then give each array different rows.
     """
     layers = [name for array in arrays for name in array.dask.layers]
-    shares_none = len(set(layers)) == len(layers)
-    return [array.to_delayed(optimize_graph=shares_none) for array in arrays]
+    are_independent = len(set(layers)) == len(layers)
+    return [array.to_delayed(optimize_graph=are_independent) for array in arrays]
 
 
 def join_chunks(
@@ -370,17 +373,18 @@ def select_item(
     chunks: Sequence[Sequence[float]],
     meta: object,
 ) -> da.Array:
-    """Return an array whose chunks are item ``index`` of the tasks ``keys``.
+    """Return an array whose i-th row chunk is ``result[index]``, for the result of ``keys[i]``.
 
-    ``name`` is that of the graph layer with the ``tasks``.
+    ``tasks`` is the graph that computes those results, such as tuples (X, y). It becomes a layer
+    called ``name``, which the arrays for other values of ``index`` can share.
     """
     item_name = f"{name}-{index}"
     column_index = (0,) * (len(chunks) - 1)
-    items: dict[Key, Task] = {}
+    item_tasks: dict[Key, Task] = {}
     for number, source_key in enumerate(keys):
-        key: Key = (item_name, number, *column_index)
-        items[key] = Task(key, getitem, TaskRef(source_key), index)
-    graph = HighLevelGraph({name: tasks, item_name: items}, {name: set(), item_name: {name}})
+        item_key: Key = (item_name, number, *column_index)
+        item_tasks[item_key] = Task(item_key, getitem, TaskRef(source_key), index)
+    graph = HighLevelGraph({name: tasks, item_name: item_tasks}, {name: set(), item_name: {name}})
     return da.Array(graph, item_name, chunks, meta=meta)
 
 
@@ -390,7 +394,11 @@ def concatenate_columns(parts: Sequence[da.Array]) -> da.Array:
 
 
 def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
-    """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
+    """Rechunk the arrays that are passed by keyword to match the row chunks of X.
+
+    Returns all arrays by name, including "X". Unknown chunk sizes are computed, unless they are
+    unknown in all arrays and the numbers of chunks agree.
+    """
     arrays = {"X": X, **columns}
     are_lengths_unknown = all(np.isnan(array.shape[0]) for array in arrays.values())
     if are_lengths_unknown and all(
@@ -407,8 +415,8 @@ def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
                 f"{name} has {column.shape[0]} rows and X has {X.shape[0]}: inconsistent numbers "
                 "of samples; give both the same rows"
             )
-        whole = dict.fromkeys(range(1, column.ndim), -1)
-        aligned[name] = column.rechunk({0: X.chunks[0]} | whole)
+        unsplit_axes = dict.fromkeys(range(1, column.ndim), -1)
+        aligned[name] = column.rechunk({0: X.chunks[0]} | unsplit_axes)
     return aligned
 
 

@@ -92,15 +92,16 @@ def map_partitions(
     """
     check_partition_sizes(frame)
     meta = function(frame._meta)
-    shared = sent_once_if_large(function)
-    if isinstance(shared, Delayed):
+    sendable = sent_once_if_large(function)
+    if isinstance(sendable, Delayed):
         # To enforce `meta`, Dask would copy it into every task, with all its categories.
-        argument = as_partition_argument(shared)
+        argument = as_partition_argument(sendable)
         mapped = frame.map_partitions(
             convert_partition, argument, meta=meta, enforce_metadata=False
         )
     else:
         mapped = frame.map_partitions(function, meta=meta)
+    # The token reveals later whether the frame was modified in place.
     mapped._lengths = (tokenize(mapped), lengths or _known_partitions(frame))
     return mapped
 
@@ -255,7 +256,7 @@ class EncodedRows(LazyRows):
         return np.asarray(values.toarray() if is_csr(values) else values, dtype)
 
     def with_lengths(self) -> EncodedRows:
-        """Return an equivalent array with known chunk sizes.
+        """Return an equivalent array with known chunk sizes. A persisted one is left as it is.
 
         The rows are counted in the source DataFrame, which is cheaper than computing the array.
         """
@@ -300,6 +301,7 @@ class EncodedRows(LazyRows):
             rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
             rows.encoding = self.encoding
             rows.is_persisted = True
+            # An array counts as modified in place if its two names differ, which we preserve.
             is_modified = self.name != self.encoded_name
             rows.encoded_name = "" if is_modified else rows.name
             return rows
@@ -424,7 +426,8 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
     """Pair a dask frame with a function that converts its partitions to arrays.
 
     ``name`` is the argument that the frame was passed as. "X" is converted to a matrix of floats,
-    and anything else is treated as a target, weights or ids.
+    and anything else is treated as a target, weights or ids. ``frame`` may also be a
+    `FrameEncoding`, which brings its own function.
     """
     if isinstance(frame, FrameEncoding):
         dense = np.empty((0, len(frame.columns)), frame.dtype)
@@ -482,8 +485,9 @@ def _group_by_partitioning(given: dict[str, FramePartitions]) -> list[dict[str, 
     have_one_source = len(frozen) == 1 or share_source(frozen)
     groups: dict[int, dict[str, FramePartitions]] = {}
     for (name, parts), frame in zip(given.items(), frozen, strict=True):
-        group_key = 0 if have_one_source else count_partitions(frame)
-        groups.setdefault(group_key, {})[name] = parts._replace(frame=frame)
+        # Frames of one source are partitioned alike, so we need not count.
+        n_partitions = 0 if have_one_source else count_partitions(frame)
+        groups.setdefault(n_partitions, {})[name] = parts._replace(frame=frame)
     return list(groups.values())
 
 
@@ -506,6 +510,7 @@ def _convert_together(group: dict[str, FramePartitions]) -> DaskFrame:
         _apply_converters,
         *frames,
         converters=converters,
+        # Lengths that one frame knows are used for all, so the tasks must check that they agree.
         names=None if _get_lengths(group) is None else list(group),
         align_dataframes=False,
         enforce_metadata=False,
@@ -559,7 +564,8 @@ def _apply_converters(
 def open_blocks(X: Any) -> da.Array:
     """Return a lazy input as a dask array in which every block spans all columns.
 
-    If X is a dask frame, the blocks are its unconverted pandas partitions.
+    If X is a dask frame, the blocks are its unconverted pandas partitions, although the array
+    declares float64. The blocks of a 1-D array become pandas Series.
     """
     lengths = known_lengths(X)
     if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.

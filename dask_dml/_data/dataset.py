@@ -120,16 +120,18 @@ class Dataset(BaseDataset):
         self.target: str | None = manifest["target"]
         self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
-        values = manifest["features"].get("values")
-        self.n_values: int | None = None if values is None else sum(values)
+        n_values_by_block = manifest["features"].get("values")
+        self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
         self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
         self.classes: NDArray[Any] | None = None
         if manifest["classes"] is not None:
-            dtypes = {"O": object, "U": str, "b": bool}
+            dtype_of_kind = {"O": object, "U": str, "b": bool}
             # "labels" is the dtype kind of a target that is stored as codes, and else None.
-            self.classes = np.array(manifest["classes"], dtype=dtypes.get(manifest["labels"]))
+            self.classes = np.array(
+                manifest["classes"], dtype=dtype_of_kind.get(manifest["labels"])
+            )
         self._labels = None if manifest["labels"] is None else self.classes
 
     @cached_property
@@ -140,11 +142,13 @@ class Dataset(BaseDataset):
     @cached_property
     def y(self) -> da.Array | None:
         """The target as it was written, a dask array of shape (n_rows,), or None."""
-        codes = self._column("y")
-        if codes is None or self._labels is None:
-            return codes
-        take: Any = partial(np.take, self._labels)
-        y: da.Array = codes.map_blocks(take, meta=self._labels[:0], name=f"{codes.name}-labels")
+        stored = self._column("y")
+        if stored is None or self._labels is None:
+            return stored
+        decode_labels: Any = partial(np.take, self._labels)
+        y: da.Array = stored.map_blocks(
+            decode_labels, meta=self._labels[:0], name=f"{stored.name}-labels"
+        )
         return y
 
     @cached_property
@@ -316,11 +320,13 @@ class Dataset(BaseDataset):
         return "dask_dml.Dataset", self.uid, self.owner
 
     def _name_array(self, name: str) -> str:
-        # Dask would answer a task with the result of another one that has the same key.
+        """Return the name of the dask array that reads the Zarr array ``name``."""
+        # A locked dataset needs its own keys, or Dask could reuse the results of an unlocked one.
         suffix = "" if self.owner is None else f"-of-{self.owner}"
         return f"dml-{self.uid}-{name}{suffix}"
 
     def _column(self, name: str) -> da.Array | None:
+        """Return "y", "sample_weight" or "ids" as they are stored, or None if they are not."""
         if name not in self._arrays:
             return None
         array = self._arrays[name]
@@ -376,20 +382,20 @@ def _open_arrays(
     features = features_of(manifest)
     grid = features.grid(arrays, n_rows, n_columns)
     check_layout(manifest["layout"])
-    columns = {"y", "sample_weight", "ids"} & arrays.keys()
-    expected: dict[str, tuple[int, ...]] = dict.fromkeys(columns, (n_rows,))
-    expected["sample/index"] = (manifest["sample"]["rows"],)
+    vector_names = {"y", "sample_weight", "ids"} & arrays.keys()
+    expected_shapes: dict[str, tuple[int, ...]] = dict.fromkeys(vector_names, (n_rows,))
+    expected_shapes["sample/index"] = (manifest["sample"]["rows"],)
     for name, spec in zip(features.names, features.array_specs(grid), strict=True):
-        expected[name] = spec.shape
+        expected_shapes[name] = spec.shape
 
     mismatches = [
         f"{name} is {arrays[name].shape}, not {shape}"
-        for name, shape in expected.items()
+        for name, shape in expected_shapes.items()
         if arrays[name].shape != shape
     ]
     if len(manifest["feature_names"]) != n_columns:
         mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
-    if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in columns):
+    if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in vector_names):
         mismatches.append("row chunks are unequal")
     if mismatches:
         raise StoreFormatError(

@@ -84,6 +84,7 @@ class PartialCounts(SizedByAttributes):
         return cls(parts=(ValueCounts(values, stacked),))
 
     def __add__(self, other: PartialCounts) -> PartialCounts:
+        """Collect the parts of both, and merge them once they total twice the longest's length."""
         total = PartialCounts(self.parts + other.parts)
         lengths = [len(part.values) for part in total.parts]
         if sum(lengths) < 2 * max(lengths):
@@ -153,7 +154,7 @@ class CodeLookup:
             positions = self._locate_text(values)
         elif are_numbers(values) and are_numbers(self.values):
             positions = self._locate_keys(values)
-        else:
+        else:  # Objects, or values of different kinds, are looked up one by one.
             return np.array(
                 [self._mapping.get(value, ABSENT) for value in values.tolist()], np.int32
             )
@@ -163,14 +164,19 @@ class CodeLookup:
         return codes
 
     def _locate_keys(self, keys: NDArray[Any]) -> NDArray[np.intp]:
-        sorted_keys, order = self._sorted_keys
+        """Return the position in ``values`` of each number or hash of text, or `ABSENT`."""
+        sorted_keys, original_positions = self._sorted_keys
         positions = locate_keys(sorted_keys, keys)
         is_known = positions != ABSENT
-        positions[is_known] = order[positions[is_known]]
+        positions[is_known] = original_positions[positions[is_known]]
         return positions
 
     def _locate_text(self, text: pa.LargeStringArray) -> NDArray[np.intp]:
-        """Locate text by its hash, and by comparison where different text has the same hash."""
+        """Return the position of each string in ``values``, or `ABSENT`.
+
+        Strings are located by their hashes. If that finds a different string, which is rare, we
+        fall back to an exact search.
+        """
         positions = self._locate_keys(hash_names(text))
         hits = np.flatnonzero(positions != ABSENT)
         is_collision = np.asarray(

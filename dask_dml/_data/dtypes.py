@@ -148,19 +148,25 @@ def type_of(column: pd.Series[Any]) -> str:
 
     dtype: Any = value_type(column.dtype)
     if column.dtype == np.dtype(object):
-        kind = pd.api.types.infer_dtype(column, skipna=True)
-        if kind.startswith("mixed") and all(isinstance(x, Real | Decimal) for x in column.dropna()):
+        inferred = pd.api.types.infer_dtype(column, skipna=True)
+        if inferred.startswith("mixed") and all(
+            isinstance(x, Real | Decimal) for x in column.dropna()
+        ):
             return "float"  # For example, booleans are mixed with floats.
-        return _OBJECT_TYPES.get(kind, "mixed")
-    if kind := non_numeric_kind(dtype):
-        return kind
+        return _OBJECT_TYPES.get(inferred, "mixed")
+    if type_name := non_numeric_kind(dtype):
+        return type_name
     if dtype.kind in "biu":
         return "bool" if dtype.kind == "b" else "integer"
     return "single" if dtype.kind == "f" and dtype.itemsize <= 4 else "float"
 
 
 def join_types(first: str, second: str) -> str:
-    """Combine the type names (see `type_of`) that a column has in two partitions into one."""
+    """Combine the type names (see `type_of`) that a column has in two partitions into one.
+
+    "" (no values) yields to the other type, and "mixed" prevails. Different types of numbers give
+    "float", and any other disagreement gives "text".
+    """
     if not first or not second or first == second:
         return first or second
     if "mixed" in (first, second):
@@ -269,6 +275,7 @@ def frame_block(
 
     Raises a DataError that lists any non-numeric columns.
     """
+    # NumPy's numeric columns are converted all at once, and any others one by one.
     if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
         block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
         for j, column_dtype in enumerate(frame.dtypes):
@@ -279,7 +286,9 @@ def frame_block(
         return block
     columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
     types = ((column.name, type_of(column)) for column in columns)
-    _refuse_columns({name: kind for name, kind in types if kind not in (*NUMERIC, "")})
+    _refuse_columns(
+        {name: type_name for name, type_name in types if type_name not in (*NUMERIC, "")}
+    )
     if is_sparse:
         return scipy.sparse.hstack([_sparse_column(c, dtype) for c in columns], format="csr")
     block = np.empty(frame.shape, dtype)
@@ -325,6 +334,7 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
         return np.column_stack(columns)
     dtype = value_type(getattr(values, "dtype", None))
     if isinstance(dtype, pd.api.extensions.ExtensionDtype) and not non_numeric_kind(dtype):
+        # These are nullable or Arrow numbers.
         column = pd.Series(values).astype(dtype)
         if dtype.kind in "biu" and not column.isna().any():
             return column.to_numpy(dtype=cast(Any, dtype).numpy_dtype)
@@ -354,7 +364,8 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
 def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
     """Convert an object array to a native dtype if it holds only numbers or booleans.
 
-    Any other array keeps the object dtype, and its missing values become None.
+    Any other array keeps the object dtype, and its missing values become None. ``kind`` is the
+    result of pandas' `infer_dtype`.
     """
     import pandas as pd
 
@@ -374,7 +385,10 @@ def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
 
 
 def plain_column(column: pd.Series[Any]) -> Any:
-    """Convert sparse columns, and Arrow floats, dates and durations, to NumPy dtypes."""
+    """Convert sparse columns, and Arrow floats, dates and durations, to NumPy dtypes.
+
+    Periods become their start times, and R's missing integer becomes NaN.
+    """
     import pandas as pd
 
     dtype = value_type(column.dtype)
@@ -396,6 +410,7 @@ def plain_column(column: pd.Series[Any]) -> Any:
 
 
 def _mask_missing_integers(column: pd.Series[Any]) -> pd.Series[Any]:
+    """Replace R's missing integer with NaN, which turns a column that has one into floats."""
     if not (isinstance(column.dtype, np.dtype) and column.dtype.kind == "i"):
         return column
     is_missing = column.to_numpy() == R_MISSING_INTEGER
@@ -413,7 +428,11 @@ def as_list(array: Any) -> list[Any]:
 
 
 def as_text(values: Any) -> pa.Array:
-    """Convert values to an Arrow string array, formatting non-strings with `category_name`."""
+    """Convert values to an Arrow string array, formatting non-strings with `category_name`.
+
+    Missing values become null. Arrow converts strings and whole numbers in bulk. Everything else,
+    and whatever Arrow fails on, is converted value by value.
+    """
     import pyarrow as pa
     from pyarrow import compute
 
@@ -485,6 +504,7 @@ def _read_text(text: pa.Array, form: NumberFormat) -> NDArray[np.float64]:
 
 
 def _read_float(value: Any, form: NumberFormat) -> float:
+    """Read a single value by the rules of `read_floats`."""
     if type(value) is float:
         return value
     if isinstance(value, timedelta):
@@ -524,15 +544,17 @@ def category_name(value: object) -> str:
 def list_float32_aliases(
     categories: NDArray[np.float64],
 ) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
-    """Return the values that fractional categories take in float32, and the index of each category.
+    """Return the float32 *aliases* of fractional categories, and the category index of each.
 
-    A value that is a category itself is no alias. Of categories that round alike, the first wins.
+    An alias is what a category becomes when it is rounded to float32, such as 0.10000000149 for
+    0.1. Aliases that are categories themselves are left out. If several categories have the same
+    alias, the first one gets it.
     """
-    fractional = np.flatnonzero(np.floor(categories) < categories)
-    rounded = categories[fractional].astype(np.float32).astype(np.float64)
-    aliases, firsts = np.unique(rounded, return_index=True)
+    fractional_indices = np.flatnonzero(np.floor(categories) < categories)
+    rounded = categories[fractional_indices].astype(np.float32).astype(np.float64)
+    aliases, first_occurrences = np.unique(rounded, return_index=True)
     is_new = ~np.isin(aliases, categories)
-    return aliases[is_new], fractional[firsts[is_new]]
+    return aliases[is_new], fractional_indices[first_occurrences[is_new]]
 
 
 def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
@@ -543,16 +565,16 @@ def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
 
 
 def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[Any]:
-    """Convert category names back to values of a column's dtype; unconvertible names stay text."""
+    """Convert category names back to values of a column's dtype. If any fails, all stay text."""
     values = np.array(names, dtype=object)
     scalar_type = value_type(dtype)
     if scalar_type.kind not in "biuf":
         return values
-    plain = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))
-    if plain.kind == "b":
+    numpy_dtype = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))
+    if numpy_dtype.kind == "b":
         return np.isin(values, ["1", "True"])
     with suppress(ValueError):
-        values = values.astype(plain)
+        values = values.astype(numpy_dtype)
     return values
 
 
@@ -571,6 +593,7 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
     import pyarrow as pa
     from pyarrow import compute
 
+    # Integers only lose their leading zeros, which Arrow can do in bulk.
     plain = compute.utf8_trim_whitespace(names)
     is_integer = compute.ascii_is_decimal(plain)
     without_zeros = compute.ascii_ltrim(plain.filter(is_integer), "0")
@@ -586,7 +609,10 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
 
 
 def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
-    """Return each row's category code (-1 if missing) and the array of categories."""
+    """Return each row's category code (-1 if missing) and the array of categories.
+
+    Values of mixed types, and unhashable ones, are first replaced by their `category_name`.
+    """
     import pandas as pd
 
     codes: Any
@@ -612,21 +638,22 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
 
     if isinstance(column.array, pd.arrays.ArrowStringArray):
         return _encode_names(column.array.__arrow_array__())
-    codes, categories = factorize(column)
+    category_of_row, categories = factorize(column)
     if isinstance(column.dtype, pd.CategoricalDtype):  # It may list those of all partitions.
-        counts = np.bincount(codes + 1)[1:]  # The shift makes room for the code -1.
+        counts = np.bincount(category_of_row + 1)[1:]  # The shift makes room for the code -1.
         used = np.flatnonzero(counts)
     else:
         used = np.arange(len(categories))
     # Several categories can have the same name, such as 1 and "1".
     names = as_text(categories.take(used)).cast(pa.large_string())
-    name_codes, distinct_names = _encode_names(pa.chunked_array([names]))
-    recoding = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
-    recoding[used] = name_codes
-    return recoding.take(codes), distinct_names
+    code_of_used, distinct_names = _encode_names(pa.chunked_array([names]))
+    code_of_category = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
+    code_of_category[used] = code_of_used
+    return code_of_category.take(category_of_row), distinct_names
 
 
 def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Return each string's index among the distinct strings (-1 if null), and those strings."""
     if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
         return np.empty(0, np.int32), text.combine_chunks()
     encoded = text.dictionary_encode().combine_chunks()
@@ -639,7 +666,8 @@ def read_codes(
 ) -> NDArray[np.int32]:
     """Return the code of each value in a column, looked up in ``codes`` by category name.
 
-    Values that are not in ``codes`` get the code ``other``. Missing values get ``missing``.
+    A name that is not in ``codes`` is tried again as its `plain_name`, and otherwise gets the code
+    ``other``. Missing values get ``missing``.
     """
     if not isinstance(column, list):
         indices, names = read_categories(column)
@@ -668,8 +696,8 @@ def look_up_names(
     indices = compute.index_in(names, categories)
     if indices.null_count:
         is_unknown = indices.is_null()
-        respelled = compute.index_in(plain_names(names.filter(is_unknown)), categories)
-        indices = compute.replace_with_mask(indices, is_unknown, respelled)
+        second_try = compute.index_in(plain_names(names.filter(is_unknown)), categories)
+        indices = compute.replace_with_mask(indices, is_unknown, second_try)
     positions: NDArray[np.int32] = indices.fill_null(-1).to_numpy()  # -1 selects `other`.
     return np.array([*codes.values(), other], np.int32)[positions]
 
@@ -716,9 +744,14 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
 
 
 def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Times, str]:
-    """Parse text in ISO 8601 and in the column's own format; return the times and that format."""
+    """Parse text in ``form``, and whatever fails in a second format.
+
+    The second format is ISO 8601. If ``form`` is ISO itself, it is inferred from the text instead.
+    Returns the times, and the inferred format or else ``form``.
+    """
     times = parse_text.parse_times(text, form, zone)
-    if np.isnat(times).sum() <= text.null_count:
+    is_all_parsed = np.isnat(times).sum() <= text.null_count
+    if is_all_parsed:
         return times, form
     if form == ISO:  # Other values in the column may disambiguate day and month.
         form = parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
@@ -729,6 +762,7 @@ def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Ti
 
 
 def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:
+    """Read a single value by the rules of `read_times`."""
     import pandas as pd
 
     if isinstance(value, str):
@@ -790,10 +824,12 @@ def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
     """
     numbers = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
     first, second = numbers.to_numpy(np.float64, na_value=np.nan).T
+    # These ignore NaN, so a single number serves as both, which keeps its order.
     year = np.fmax(first, second)
     period = np.fmin(first, second)  # has at most three digits if there is a year
     return np.asarray(year * 1e3 + period)
 
 
 def _read_ranks(column: pd.Series[Any]) -> NDArray[Any]:
+    """Return each value's position among the ordered categories, or NaN if it is missing."""
     return column.cat.codes.where(column.notna()).to_numpy(np.float64)

@@ -33,6 +33,7 @@ def hash_data(X: object, *others: object) -> str:
 
 
 def _open_features(X: object) -> list[object]:
+    """Return what to hash for X: its values, and a dataset's target, weights and names too."""
     if is_dask_collection(X) and hasattr(X, "to_delayed"):  # This includes a Bag of documents.
         return [X]
     rows = open_rows(X, reads_files=True)
@@ -43,7 +44,10 @@ def _open_features(X: object) -> list[object]:
 
 
 def _flatten(value: object) -> Iterator[object]:
-    """Yield the data in an argument such as ``[(X_val, y_val)]``."""
+    """Yield the data in an argument such as ``[(X_val, y_val)]``.
+
+    Nested lists and dicts are taken apart, but a list of scalars stays whole.
+    """
     if isinstance(value, Mapping):
         yield from _flatten(list(value.items()))
     elif isinstance(value, list | tuple) and not all(map(np.isscalar, value)):
@@ -68,6 +72,7 @@ def _hash_values(values: object) -> str:
 
 
 def _iter_bytes(values: Any) -> Iterator[bytes | memoryview]:
+    """Yield bytes that identify the values, whatever their layout in memory."""
     if values is None or np.isscalar(values):
         yield f"{values!r},".encode()
     elif isinstance(values, list | tuple):

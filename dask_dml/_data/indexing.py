@@ -69,7 +69,7 @@ def select_rows(
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
     row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
-    take = partial(_take, rows, row_chunks)
+    take = partial(_take, rows, row_chunks)  # returns None only for None
     return DatasetRows(
         X=cast(da.Array, take(with_whole_samples(dataset.X))),
         y=take(dataset.y),
@@ -100,13 +100,13 @@ def _take(
     if array.chunks[0] == row_chunks and np.array_equal(rows, np.arange(array.shape[0])):
         return array
     name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
-    keys = list(flatten(array.__dask_keys__()))
+    source_keys = list(flatten(array.__dask_keys__()))
     column_index = (0,) * (array.ndim - 1)
     tasks: dict[Key, Any] = {}
     for i, chunk_rows in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
-        blocks, selections, order = locate_rows(chunk_rows, array.chunks[0])
-        block_keys = [keys[block] for block in blocks]
-        tasks[name, i, *column_index] = (_gather_rows, block_keys, selections, order)
+        block_indices, selections, order = locate_rows(chunk_rows, array.chunks[0])
+        needed_keys = [source_keys[index] for index in block_indices]
+        tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
     return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
 
@@ -122,9 +122,14 @@ def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
 
 
 def _gather_rows(
-    blocks: list[Any], rows: Sequence[slice | NDArray[np.int32]], order: NDArray[np.int32] | None
+    blocks: list[Any],
+    selections: Sequence[slice | NDArray[np.int32]],
+    order: NDArray[np.int32] | None,
 ) -> Any:
-    stacked: Any = stack_rows([block[part] for block, part in zip(blocks, rows, strict=True)])
+    """Stack the selected rows of each block, and reorder them; see `RowLocations`."""
+    stacked: Any = stack_rows(
+        [block[selection] for block, selection in zip(blocks, selections, strict=True)]
+    )
     return stacked if order is None else stacked[order]
 
 
@@ -146,15 +151,15 @@ def choose_row_chunks(
     (4, 1)
     """
     ends = np.searchsorted(rows, np.cumsum(row_chunks))
-    sizes: list[int] = []
-    for n_rows in np.diff(ends, prepend=0).tolist():
-        n_parts = max(1, round(n_rows / target_size))
-        for size in split_evenly(n_rows, n_parts):
-            if sizes and sizes[-1] + size <= target_size:
-                sizes[-1] += size
-            elif size:
-                sizes.append(size)
-    return tuple(sizes)
+    new_chunks: list[int] = []
+    for n_selected in np.diff(ends, prepend=0).tolist():
+        n_parts = max(1, round(n_selected / target_size))
+        for part_rows in split_evenly(n_selected, n_parts):
+            if new_chunks and new_chunks[-1] + part_rows <= target_size:
+                new_chunks[-1] += part_rows
+            elif part_rows:
+                new_chunks.append(part_rows)
+    return tuple(new_chunks)
 
 
 class RowLocations(NamedTuple):
@@ -171,9 +176,9 @@ def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocati
     """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be unsorted."""
     edges = np.cumsum((0, *row_chunks))
     block_of_row = np.searchsorted(edges, rows, side="right") - 1
-    by_block = np.argsort(block_of_row, kind="stable")
-    blocks, group_starts = np.unique(block_of_row[by_block], return_index=True)
-    groups = np.split(rows[by_block], group_starts[1:])
+    sorter = np.argsort(block_of_row, kind="stable")
+    blocks, group_starts = np.unique(block_of_row[sorter], return_index=True)
+    groups = np.split(rows[sorter], group_starts[1:])
 
     selections: list[slice | NDArray[np.int32]] = []
     for block, group in zip(blocks, groups, strict=True):
@@ -185,7 +190,8 @@ def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocati
             selections.append(positions.astype(np.int32))
 
     is_in_block_order = np.all(np.diff(block_of_row) >= 0)
-    order = None if is_in_block_order else np.argsort(by_block).astype(np.int32)
+    # Sorting a permutation inverts it, which undoes the grouping by block.
+    order = None if is_in_block_order else np.argsort(sorter).astype(np.int32)
     return RowLocations(blocks.tolist(), selections, order)
 
 
@@ -206,8 +212,9 @@ class PositionalIndexer:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
         rows = np.asarray(indices)
         lengths = self._lengths
-        partition = np.searchsorted(np.cumsum(lengths), rows, side="right")
-        row_chunks = np.bincount(partition, minlength=len(lengths))
+        partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
+        # Each partition of the result is as long as the selection from the same one of the frame.
+        row_chunks = np.bincount(partition_of_row, minlength=len(lengths))
         return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
 
     def __getitem__(self, rows: Any) -> Any:
@@ -240,14 +247,17 @@ def take_partitions(
             # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
 
+    # Otherwise, each new partition gathers its rows from all old ones that hold any.
     parts = frame.to_delayed()
     take = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)
     no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
     gathered = []
     for group in groups:
-        blocks, selections, order = locate_rows(group, lengths) if len(group) else no_rows
-        taken = [take(parts[i], selection) for i, selection in zip(blocks, selections, strict=True)]
+        sources, selections, order = locate_rows(group, lengths) if len(group) else no_rows
+        taken = [
+            take(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
+        ]
         gathered.append(gather(taken, order))
     return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
 

@@ -243,8 +243,9 @@ class Rows:
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
         else:
-            first_columns = X.blocks[:, :1] if self.is_lazy else X
-            y = map_row_blocks(_make_zeros, first_columns, np.int8)
+            # The zeros take their lengths from the blocks, for which one column chunk is enough.
+            template = X.blocks[:, :1] if self.is_lazy else X
+            y = map_row_blocks(_make_zeros, template, np.int8)
         return replace(self, y=y)
 
     def target_and_weight(self, estimator: object) -> tuple[Any, Any]:
@@ -262,7 +263,11 @@ class Rows:
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
     def _split_by_party(self, values: Any, argument: str) -> Any:
-        """Chunk in-memory values like federated rows, so that a party is sent only its own."""
+        """Chunk in-memory values like federated rows, so that a party is sent only its own.
+
+        Lazy values, scalars and None are returned unchanged, as are all values if the rows may be
+        pooled.
+        """
         dataset = self.dataset
         if dataset is None or not self.is_pinned:
             return values
@@ -389,10 +394,12 @@ def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
         # so we take both sizes from `X.encoding`.
         encoding = X.encoding
         raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
-        nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
+        encoded_nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
+
+        has_fixed_row_size = encoding.meta is None  # Sparse blocks come with a `meta`.
         return replace(
             source,
-            known_nbytes=nbytes if encoding.meta is None else None,
+            known_nbytes=encoded_nbytes if has_fixed_row_size else None,
             read_nbytes=raw_row_nbytes * max(row_chunks),
         )
     if is_dask_frame(X):
@@ -443,6 +450,7 @@ def _read_local_weight(sample_weight: object, n_rows: int) -> NDArray[Any]:
 
 
 def _takes_target_columns(estimator: TargetConsumer) -> bool:
+    """Whether the estimator accepts a 2-D target."""
     # A custom model that declares no kind of target gets y as it is.
     return estimator._is_multi_output or estimator._target_kind is TargetKind.NONE
 

@@ -79,6 +79,7 @@ def _list_columns(frame: pd.DataFrame) -> list[pd.Series[Any]]:
 
 
 def _fits(values: NDArray[Any], dtype: IntegerType) -> bool:
+    """Whether ``dtype`` holds all values. Floats never fit, even if they are whole numbers."""
     if not values.size or np.can_cast(values.dtype, dtype):
         return True
     limits = np.iinfo(dtype)

@@ -17,7 +17,10 @@ _FILLED_PREFIX = "fill-masked-"
 
 
 def widen_and_fill(values: Any) -> Any:
-    """Like `fill_masked`, but convert to float64 or object if any value is masked."""
+    """Replace masked numbers with NaN, as float64, and other masked values with None.
+
+    The dtype changes only if some value is masked. Anything but a masked array passes unchanged.
+    """
     if not isinstance(values, np.ma.MaskedArray):
         return values
     dtype = np.dtype(np.float64 if values.dtype.kind in "biuf" else object)
@@ -46,7 +49,11 @@ def fill_masked(block: Any, argument: str = "X", dtype: np.dtype[Any] | None = N
 
 
 def fill_masked_chunks(array: da.Array, argument: str) -> da.Array:
-    """Lazily fill every chunk, since any may be masked whatever the array's ``meta`` claims."""
+    """Lazily fill every chunk, since any may be masked whatever the array's ``meta`` claims.
+
+    An array that declares masks is widened to a dtype that can hold missing values. Any other keeps
+    its dtype, so a masked integer raises DataError when it is computed.
+    """
     # The arrays of our own stores and caches have no masks.
     is_plain = array.name.startswith((_FILLED_PREFIX, "dml-"))
     if is_plain or not isinstance(array._meta, np.ndarray):
@@ -73,15 +80,18 @@ def unfilled_if_persisted(array: da.Array) -> da.Array:
     """Undo `fill_masked_chunks` of data on a cluster; the caller must then call `fill_masked`.
 
     If we kept the filled chunks beside the persisted ones, Dask would count their memory twice.
+    Any other array is returned unchanged.
     """
     graph = array.dask
     if not (array.name.startswith(_FILLED_PREFIX) and graph.dependencies[array.name]):
         return array
-    (name,) = graph.dependencies[array.name]
-    layer = graph.layers[name]
+    (unfilled_name,) = graph.dependencies[array.name]
+    layer = graph.layers[unfilled_name]
     is_persisted = isinstance(layer, MaterializedLayer) and all(
         isinstance(task, TaskRef) for task in layer.values()
     )
     if not is_persisted:
         return array
-    return da.Array(graph.cull_layers([name]), name, array.chunks, meta=array._meta)
+    return da.Array(
+        graph.cull_layers([unfilled_name]), unfilled_name, array.chunks, meta=array._meta
+    )

@@ -60,6 +60,7 @@ class _TaskPickler(cloudpickle.Pickler):
         self.references: dict[Hashable, tuple[int, Any]] = {}
 
     def persistent_id(self, value: Any) -> int | None:
+        """Return the index of a reference, or None to have any other value pickled as usual."""
         if not isinstance(value, self._reference_type):
             return None
         index, _ = self.references.setdefault(value.key, (len(self.references), value))
@@ -104,6 +105,7 @@ def pack_call(
     packer = _TaskPickler(file, reference_type)
     packer.dump((function, arguments))
     references = [reference for _, reference in packer.references.values()]
+    # The worker evaluates `pickle.loads(caller)(pickled_call, results_of_references)`.
     return operator.call, Task(None, pickle.loads, caller), file.getvalue(), references
 
 
@@ -117,9 +119,9 @@ def packed_tasks(collections: Sequence[C]) -> list[C]:
     graphs = [collection.__dask_graph__() for collection in lazy]
     distinct_graphs = {id(graph): graph for graph in graphs}.values()
     tasks = {key: task for graph in distinct_graphs for key, task in dict(graph).items()}
-    keys = (key for collection in lazy for key in flatten(collection.__dask_keys__()))
+    output_keys = (key for collection in lazy for key in flatten(collection.__dask_keys__()))
     # An optimized graph omits the keys of persisted data, since the scheduler already has them.
-    needed, _ = cull(tasks, [key for key in keys if key in tasks])
+    needed, _ = cull(tasks, [key for key in output_keys if key in tasks])
     packed = {key: _pack_task(key, task) for key, task in needed.items()}
     rebuilt = []
     for collection in lazy:
@@ -155,7 +157,8 @@ def pack_node(
 
     ``renamed`` holds the new keys of those of its dependencies whose keys change too.
     """
-    values = {name: _Dependency(renamed.get(name, name)) for name in node.dependencies}
-    call, unpack, packed, dependencies = pack_call(node, [values], _Dependency, caller)
+    # A node is a function of one dict, which has the results of its dependencies by their old keys.
+    inputs = {old_key: _Dependency(renamed.get(old_key, old_key)) for old_key in node.dependencies}
+    call, load_caller, packed, dependencies = pack_call(node, [inputs], _Dependency, caller)
     references = [TaskRef(dependency.key) for dependency in dependencies]
-    return Task(key, call, unpack, packed, List(*references))
+    return Task(key, call, load_caller, packed, List(*references))

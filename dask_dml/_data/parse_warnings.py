@@ -106,6 +106,7 @@ class PartitionFindings:
         self._findings.add(partition, n_partitions, n_rows, findings)
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[str, DescribeFindings]]:
+        """Pickle only the call's ID and ``describe``, and start listening for workers' reports."""
         _subscribe()
         return _reopen, (self._call_id, self._findings.describe)
 
@@ -137,6 +138,7 @@ class _Findings:
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
+        """Record the findings of a partition, and warn once all partitions have reported."""
         with self._lock:
             parts = self._parts.pop(n_partitions, {})
             parts[partition] = n_rows, findings
@@ -147,6 +149,7 @@ class _Findings:
             self.warn()
 
     def warn(self) -> None:
+        """Warn of the problems in the latest computation, unless we have warned already."""
         with self._lock:
             if not (self._is_open and self._parts):
                 return
@@ -168,6 +171,7 @@ class _FindingsProxy:
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
+        """Send the findings to the client or, outside a worker, warn of them at once."""
         if (worker := _current_worker()) is None:
             warn_of_columns(self._describe([(n_rows, findings)]))
         else:
@@ -175,6 +179,7 @@ class _FindingsProxy:
 
 
 def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _FindingsProxy:
+    """Unpickle a `PartitionFindings`: the original if this process has it, or else a proxy."""
     return _collectors.get(call_id) or _FindingsProxy(call_id, describe)
 
 
@@ -215,6 +220,7 @@ def _get_call_site() -> tuple[str, int]:
 def _warn_of_columns(
     problems: Mapping[str, str], title: str, caller: tuple[str, int], warned: set[str] | None
 ) -> None:
+    """Warn of the columns that are not in ``warned`` yet, and add them. With None, warn of all."""
     if warned is not None:
         problems = {name: problem for name, problem in problems.items() if name not in warned}
         warned.update(problems)

@@ -45,6 +45,8 @@ def _is_array(values: object) -> bool:
 
 
 def _make_operator(name: str) -> Callable[[PredictedSeries, object], Any]:
+    """Return an operator that treats the predictions as an array if the other operand is one."""
+
     def apply(self: PredictedSeries, other: object) -> Any:
         if _is_array(other):
             return getattr(self._rows, name)(other)

@@ -17,28 +17,37 @@ _MAX_RESULTS = 16
 
 
 def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
-    """Return the part of the graph that all loaders have in common; see `GraphLoader.without`."""
+    """Return a loader for the tasks that all chunks have in common, or else an empty loader.
+
+    It computes the results that the chunks' own tasks need; see `GraphLoader.without`. It is also
+    empty if the common tasks seem to hold the data itself: if one of them is the output of a
+    loader, or if they have many results.
+    """
     first, *others = loaders
-    common = set(first.graph).intersection(*(loader.graph for loader in others))
+    common_keys = set(first.graph).intersection(*(loader.graph for loader in others))
     # The shared tasks that the other tasks use directly. The dict serves as an ordered set.
-    results: dict[Key, None] = {}
+    result_keys: dict[Key, None] = {}
     for loader in loaders:
-        for key in loader.graph.keys() - common:
+        own_keys = loader.graph.keys() - common_keys
+        for key in own_keys:
             for dependency in get_task_dependencies(loader.graph, key):
-                if dependency in common:
-                    results[dependency] = None
-    is_any_chunk_shared = any(not common.isdisjoint(loader.keys) for loader in loaders)
-    if is_any_chunk_shared or len(results) > _MAX_RESULTS:
+                if dependency in common_keys:
+                    result_keys[dependency] = None
+    outputs = (key for loader in loaders for key in loader.keys)
+    is_any_output_common = not common_keys.isdisjoint(outputs)
+    if is_any_output_common or len(result_keys) > _MAX_RESULTS:
         return GraphLoader(graph={}, keys=())
-    return GraphLoader({key: first.graph[key] for key in common}, tuple(results))
+    return GraphLoader({key: first.graph[key] for key in common_keys}, keys=tuple(result_keys))
 
 
 def is_worth_sharing(shared: GraphLoader, n_chunks: int) -> bool:
     """Whether shared tasks are large, or reduce all chunks to a few values such as their mean."""
-    if len(shared.keys) >= max(n_chunks, 3):
+    n_results = len(shared.keys)
+    if n_results >= max(n_chunks, 3):
         return False  # There is a result for each chunk, so they may hold all the data.
-    if len(shared.graph) > max(n_chunks, _MAX_RESULTS):
-        return True
-    buffers: list[PickleBuffer] = []
+    n_tasks = len(shared.graph)
+    if n_tasks > max(n_chunks, _MAX_RESULTS):
+        return True  # Many tasks with few results are probably a reduction.
+    buffers: list[PickleBuffer] = []  # Arrays go here, so that they are not copied.
     pickled = cloudpickle.dumps(shared, buffer_callback=buffers.append)
     return len(pickled) + sum(memoryview(buffer).nbytes for buffer in buffers) > _LARGE_BYTES

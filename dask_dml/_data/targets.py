@@ -23,6 +23,6 @@ class TargetKind(Enum):
 
 
 def count_numbers(y: ArrayLike) -> int:
-    """Count the distinct values of a numeric target. Any other target has none."""
+    """Count the distinct values of a numeric target. Returns 0 for text and booleans."""
     values = np.asarray(y)
     return len(np.unique(values)) if values.dtype.kind in "iuf" else 0

@@ -48,7 +48,10 @@ class PackedChunk(NamedTuple):
         return LENGTH.size + sum(sizes) + _CHECKSUM.size * len(sizes)
 
     def write(self, file: BufferedIOBase, name: str) -> None:
-        """Write the content, which is valid only in a file called ``name``."""
+        """Write the content, which is valid only in a file called ``name``.
+
+        The checksums are cumulative and start from the name, so a renamed file fails them.
+        """
         file.write(LENGTH.pack(len(self.header)))
         checksum = google_crc32c.value(name.encode())
         for array in (np.frombuffer(self.header, np.uint8), *self.arrays):
@@ -59,7 +62,10 @@ class PackedChunk(NamedTuple):
 
 
 def pack_chunk(values: Sequence[object]) -> PackedChunk:
-    """Prepare X and its columns, such as y, for writing. Raises TypeError if that needs pickle."""
+    """Prepare the values of a chunk, such as (X, y), for writing.
+
+    Raises TypeError if a value could only be stored with pickle.
+    """
     arrays: list[NDArray[Any]] = []
     header = json.dumps([_describe(value, arrays) for value in values])
     return PackedChunk(header.encode(), arrays)
@@ -105,18 +111,23 @@ def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
 
 
 def read_block_file(path: Path, pool: BufferPool) -> list[Any]:
-    """Return the values in a file. Raises OSError if it is missing or damaged."""
+    """Return the values in a file, of which the first, X, is read into buffers from ``pool``.
+
+    Raises OSError if the file is missing or damaged.
+    """
     with path.open("rb") as file:
         header_bytes = int.from_bytes(file.read(LENGTH.size), "little")
         if header_bytes > path.stat().st_size:
             raise DamagedFileError(f"{path} is shorter than its header")
         reader = _BlockFileReader(file, path)
-        X, *columns = json.loads(reader.read_array((header_bytes,), "u1").tobytes())
+        first_description, *other_descriptions = json.loads(
+            reader.read_array((header_bytes,), "u1").tobytes()
+        )
         reader.allocate = pool.empty
-        features = reader.rebuild(X)
+        X = reader.rebuild(first_description)
         # A target may be kept for the whole fit, and must not hold on to one of the large buffers.
         reader.allocate = np.empty
-        return [features, *map(reader.rebuild, columns)]
+        return [X, *map(reader.rebuild, other_descriptions)]
 
 
 class _BlockFileReader:
@@ -129,6 +140,7 @@ class _BlockFileReader:
         self._checksum = google_crc32c.value(path.name.encode())
 
     def read_array(self, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
+        """Read the next array, and compare the running checksum with the one stored after it."""
         array = self.allocate(shape, dtype)
         content = _as_bytes(array)
         for start in range(0, len(content), _PIECE_BYTES):
@@ -140,6 +152,7 @@ class _BlockFileReader:
         return array
 
     def rebuild(self, description: list[Any]) -> Any:
+        """Rebuild a value from its description, reading its arrays from the file as they come."""
         match description:
             case ["none"]:
                 return None

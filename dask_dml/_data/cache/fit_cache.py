@@ -61,7 +61,11 @@ class FitCache:
         return self.settings.limit_bytes != 0
 
     def open(self) -> GetStore:
-        """Return the function with which the code that reads blocks gets its store."""
+        """Return the function with which the code that reads blocks gets its store.
+
+        The first call creates the store or, on a cluster, the lease that keeps the workers' stores
+        alive.
+        """
         if self.get_store is not None:
             return self.get_store
         if self.client is None:
@@ -88,11 +92,15 @@ class FitCache:
 
 
 def get_problem(get_store: GetStore | None) -> str:
-    """Return the `BlockStore.problem` of this process, if a cache is in use."""
+    """Return the `BlockStore.problem` of this process, or "" if no cache is in use."""
     return "" if get_store is None else get_store().problem
 
 
 def _create_store(settings: CacheSettings) -> BlockStore:
+    """Create a store in the configured folder, or else in the worker's or a temporary one.
+
+    Only a store outside a Dask task may also hold chunks in memory.
+    """
     memory_bytes = 0 if is_in_task() else int(HELD_FRACTION * free_memory_bytes())
     if settings.directory is None and is_in_task():
         return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")
@@ -140,6 +148,7 @@ class _WorkerStore:
             return _leased_stores[key].store
 
     async def _watch(self, worker: Worker) -> None:
+        """Close the store once the scheduler has forgotten the lease, or the worker stops."""
         while worker.status not in (Status.closing, Status.closed, Status.failed):
             await asyncio.sleep(_LEASE_S)
             # A worker that has lost its scheduler for good closes itself.
@@ -160,6 +169,7 @@ async def close_store(token: str, address: str) -> None:
 
 
 def _close_on_workers(client: Client, token: str) -> None:
+    """Ask all workers to remove the store of a fit. Wait only briefly, and ignore failures."""
     module_name = __name__
 
     # This is a local function, so that it is pickled by value for workers without the package.

@@ -31,7 +31,7 @@ _is_bypassed = ContextVar("is_bypassed", default=False)
 
 @contextmanager
 def bypassing_cache() -> Iterator[None]:
-    """Have the sources of `tee_source` read the data itself, and not what another worker read."""
+    """Make the sources of `tee_source` read the original data instead of cached chunks."""
     token = _is_bypassed.set(True)
     try:
         yield
@@ -66,8 +66,8 @@ def cache_loaders(loaders: Sequence[BlockLoader], get_store: GetStore) -> list[B
             continue
         if loader.chunk_slice.rows.start == 0:
             # The first block of a chunk makes the loader, and the following blocks reuse it.
-            whole = CachedLoader(loader.whole, get_store, number)
-        cached.append(replace(loader, whole=whole))
+            chunk_loader = CachedLoader(loader.whole, get_store, number)
+        cached.append(replace(loader, whole=chunk_loader))
     return cached
 
 
@@ -88,9 +88,9 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
     loaders = make_graph_loaders(chunks)
     shared = select_shared_tasks(loaders)
     loaders = [loader.without(shared) for loader in loaders]
-    all_keys = [key for loader in loaders for key in loader.graph]
+    task_keys = [key for loader in loaders for key in loader.graph]
     # If the chunks have many tasks in common, as after a shuffle, two passes are cheaper.
-    if len(all_keys) > 2 * len(set(all_keys)):
+    if len(task_keys) > 2 * len(set(task_keys)):
         return source, source
     get_store = cache.open()
     annotations = {} if cache.client is None else annotations_of(arrays)
@@ -100,16 +100,16 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         name = f"read-chunk-{uuid4().hex}"
         tasks = dict(shared.graph)
         for number, loader in enumerate(loaders):
-            chunk = _TeedChunk(loader, get_store, f"raw-{number}")
-            tasks[name, number] = Task((name, number), read, chunk, *map(TaskRef, shared.keys))
-        keys = [(name, number) for number in range(len(loaders))]
+            teed_chunk = _TeedChunk(loader, get_store, f"raw-{number}")
+            tasks[name, number] = Task((name, number), read, teed_chunk, *map(TaskRef, shared.keys))
+        chunk_keys = [(name, number) for number in range(len(loaders))]
         with dask.annotate(**annotations):
-            selected = [
-                select_item(tasks, name, keys, index, array.chunks, array._meta)
+            new_arrays = [
+                select_item(tasks, name, chunk_keys, index, array.chunks, array._meta)
                 for index, array in enumerate(arrays)
             ]
-        offset = None if source.offset is None else selected.pop()
-        return replace(source.with_known_nbytes().with_arrays(selected), offset=offset)
+        offset = None if source.offset is None else new_arrays.pop()
+        return replace(source.with_known_nbytes().with_arrays(new_arrays), offset=offset)
 
     return build(_TeedChunk.read_first), build(_TeedChunk.read_last)
 
@@ -123,6 +123,7 @@ class _TeedChunk:
     name: str
 
     def read_first(self, *inputs: object) -> Sequence[Any]:
+        """Return the chunk and leave it in the cache. ``inputs`` are results of shared tasks."""
         if _is_bypassed.get():
             return self._read_source(inputs)
         store = self.get_store()
@@ -133,6 +134,7 @@ class _TeedChunk:
         return values
 
     def read_last(self, *inputs: object) -> Sequence[Any]:
+        """Take the chunk out of the cache, or read it from the source if it is not there."""
         if _is_bypassed.get():
             return self._read_source(inputs)
         return self.get_store().take(self.name) or self._read_source(inputs)

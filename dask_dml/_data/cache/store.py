@@ -109,7 +109,11 @@ class BlockStore:
         self._is_closed = False
 
     def read(self, name: str) -> Sequence[Any] | None:
-        """Return a chunk, or None if there is no intact copy of it."""
+        """Return a chunk, or None if there is no intact copy of it.
+
+        A damaged file of our own is deleted. In a shared cache, the copy may also come from another
+        worker on this machine.
+        """
         if (values := self._read_file(self._folder / name)) is not None:
             return values
         self._discard(name)
@@ -120,7 +124,7 @@ class BlockStore:
         return None
 
     def write(self, name: str, values: Sequence[object]) -> None:
-        """Store a chunk on disk, or set ``problem``."""
+        """Store a chunk on disk if possible. A lasting failure sets ``problem`` and is no error."""
         if self._is_disk_failing or self._settings.limit_bytes == 0:
             return
         try:
@@ -192,7 +196,11 @@ class BlockStore:
             return None
 
     def _reserve(self, name: str, nbytes: int) -> bool:
-        """Create the folder and count a new file. Returns whether the file should be written."""
+        """Count a new file against the limit, and create the folder if it is missing.
+
+        Returns False if the file must not be written: the store is closed, has it already, or is
+        full.
+        """
         with self._lock:
             if self._is_closed or name in self._file_bytes:
                 return False
@@ -215,10 +223,12 @@ class BlockStore:
         self._remove_abandoned()
         try:
             self._folder.mkdir(mode=0o700, parents=True)
-        except FileNotFoundError as error:  # Unlike that of a deleted folder, this error will last.
+        except FileNotFoundError as error:
+            # `write` takes FileNotFoundError for a passing problem, but this one will last.
             raise OSError(str(error)) from error
 
     def _write_file(self, name: str, chunk: PackedChunk) -> None:
+        """Write a temporary file and rename it, so that no reader sees half a chunk."""
         with self._lock:  # A file that appeared during `close` would keep the folder alive.
             if self._is_closed:
                 return
@@ -240,7 +250,7 @@ class BlockStore:
                 self._is_disk_failing = False  # There may be room now.
 
     def _list_folders(self, token: str) -> list[Path]:
-        """Return the folders of this user's stores on this machine, for a fit or for "*"."""
+        """Return this user's cache folders on this machine for a fit, or with "*" for all fits."""
         with suppress(OSError):
             folders = self._parent.glob(f"{self._pattern}-{token}-*")
             return [folder for folder in folders if _is_of_this_user(folder)]
@@ -261,6 +271,7 @@ def _is_of_this_user(folder: Path) -> bool:
 
 
 def _is_running(pid: int) -> bool:
+    """Whether a process is alive. One that we may not inspect counts as alive."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.Error as error:

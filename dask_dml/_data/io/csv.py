@@ -98,12 +98,13 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
     with file.open("infer") as stream:
         content = stream.read(_HEAD_BYTES)
         encoding, text = _decode_head(content, options.encoding)
-    is_wide = encoding.startswith(("utf-16", "utf-32"))
+    has_wide_characters = encoding.startswith(("utf-16", "utf-32"))
     is_compressed = file.path.lower().endswith(COMPRESSIONS)
-    is_seekable = not is_wide and not is_compressed and b"\n" in content
+    is_seekable = not has_wide_characters and not is_compressed and b"\n" in content
 
     # Skip a byte order mark, blank lines and Excel's "sep=" line. `start` is the position in the
     # bytes `head` at which the remaining `text` begins.
+    # If the file is not seekable, positions refer to its text after conversion to UTF-8.
     head = content if is_seekable else _plain_lines(text)
     start = len(head) - len(head.lstrip(codecs.BOM_UTF8 + b"\r\n"))
     text = text.lstrip("\ufeff\r\n")
@@ -120,11 +121,11 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
     is_cut = len(content) == _HEAD_BYTES
     candidates = {sep: _first_rows(text, sep, is_cut) for sep in separators}
     sep = max(candidates, key=lambda candidate: _score_separator(*candidates[candidate]))
-    n_notes, rows = candidates[sep]
+    n_preamble_rows, rows = candidates[sep]
     names = _name_columns(rows, sep, file.url)
 
     row_ends = start + _locate_row_ends(head[start:], sep)
-    header_end = int(row_ends[n_notes]) if n_notes < len(row_ends) else len(head)
+    header_end = int(row_ends[n_preamble_rows]) if n_preamble_rows < len(row_ends) else len(head)
     return CsvPart(
         file,
         file_bytes=file.filesystem.size(file.path) or 0,
@@ -133,7 +134,7 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
         names=tuple(names),
         start=header_end,
         is_seekable=is_seekable,
-        note=text.splitlines()[0] if n_notes else "",
+        note=text.splitlines()[0] if n_preamble_rows else "",
     )
 
 
@@ -153,10 +154,10 @@ def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
     """Return `CsvPart.names`, given the header and the first rows after it."""
     header, *body = rows
     names = [name.strip() for name in header]
-    is_last_empty = bool(body) and not any(row[-1] for row in body)
+    has_trailing_separator = bool(body) and not any(row[-1] for row in body)
     has_extra_field = {len(row) for row in body} == {len(names) + 1}
     if has_extra_field:
-        if not is_last_empty:
+        if not has_trailing_separator:
             raise IngestError(
                 f"{url} has {len(names)} names of columns, and {len(names) + 1} values in its "
                 f"rows, such as {body[0][0]!r} to {body[0][-1]!r}: write a name for each "
@@ -164,7 +165,7 @@ def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
             )
         names.append("")  # the rows have a trailing separator, but the header does not
     for j, name in enumerate(names):
-        is_after_trailing_separator = is_last_empty and j == len(names) - 1
+        is_after_trailing_separator = has_trailing_separator and j == len(names) - 1
         if not name and not is_after_trailing_separator:
             names[j] = f"Unnamed: {j}"  # as in pandas
     return unique_names(names, url)
@@ -196,32 +197,32 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
     with suppress(csv.Error):  # a field may exceed the csv module's size limit
         rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
     if is_cut and 2 < len(rows) < _HEAD_ROWS:
-        rows.pop()
-    counts = Counter(len(row) for row in rows if row)
-    usual_width = max(counts, key=lambda width: (counts[width], width), default=0)
-    n_notes = 0
+        rows.pop()  # We reached the end of the text, which may be in the middle of this row.
+    width_counts = Counter(len(row) for row in rows if row)
+    usual_width = max(width_counts, key=lambda width: (width_counts[width], width), default=0)
+    n_skipped = 0
     for number, row in enumerate(rows):
         is_full = len(row) == usual_width and all(row)
         is_header = is_full and not any(map(_NO_NAME.fullmatch, row))
         if is_header:
-            n_notes = number
+            n_skipped = number
         may_be_preamble = not is_full and len(row) <= usual_width and not any(row[1:])
         if not may_be_preamble:
             break
-    return n_notes, [row for row in rows[n_notes:] if row]
+    return n_skipped, [row for row in rows[n_skipped:] if row]
 
 
-def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
+def _score_separator(n_skipped: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
     """Score a candidate separator by the ``rows`` that it produces; higher is better.
 
     The criteria, in order of priority, are: more than one column, the same number of fields in
-    every row, no skipped rows before the header (``n_notes``), and as many columns as possible.
+    every row, no skipped rows before the header (``n_skipped``), and as many columns as possible.
     """
     n_names = len(rows[0]) if rows else 0
     widths = {len(row) for row in rows[1:]}
     # A trailing separator gives every row one more field than the header.
     is_regular = widths in (set(), {n_names}, {n_names + 1})
-    return n_names > 1, is_regular, n_notes == 0, n_names
+    return n_names > 1, is_regular, n_skipped == 0, n_names
 
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
@@ -240,21 +241,22 @@ def scan_file(
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
-    is_ascii = True
+    is_ascii_so_far = True
     can_fall_back = options.encoding is None and whole.encoding == "utf-8"
     with whole.file.open("infer") as stream:
         for part, content in _cut(whole, stream):
+            # A switch to the fallback encoding holds for all later parts.
             part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
             try:
                 text = _as_utf8(content, part)
             except UnicodeDecodeError as error:
                 # Switch to the fallback encoding only if all earlier text was ASCII. Otherwise the
                 # file really is UTF-8, and is corrupt at this point.
-                if not (can_fall_back and is_ascii and content[: error.start].isascii()):
+                if not (can_fall_back and is_ascii_so_far and content[: error.start].isascii()):
                     raise
                 part = replace(part, encoding=_FALLBACK_ENCODING)
                 text = _as_utf8(content, part)
-            is_ascii = is_ascii and content.isascii()
+            is_ascii_so_far = is_ascii_so_far and content.isascii()
             table = _parse(text, part, as_text)
             for name in summaries:
                 summaries[name] += summarize_text(blank_missing(table[name], options.missing))
@@ -268,25 +270,25 @@ def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
         yield whole, _read_content(whole, stream)
         return
     start = whole.start
-    size = PART_BYTES
-    n_bytes = stream.seek(0, SEEK_END)
+    wanted_bytes = PART_BYTES
+    file_bytes = stream.seek(0, SEEK_END)
     while True:
         # Find the end of the part's last line first, so that a single read suffices. Appending the
         # rest of that line afterwards would copy the whole buffer, which is slower than parsing it.
-        end = min(_next_line_start(stream, start + size), n_bytes)
+        end = min(_next_line_start(stream, start + wanted_bytes), file_bytes)
         stream.seek(start)
         content = stream.read(end - start)
-        if end == n_bytes:
+        if end == file_bytes:
             yield replace(whole, start=start, end=start + len(content)), content
             return
         row_ends = _locate_row_ends(content, whole.sep)
         if len(row_ends) == 0:  # All line breaks are inside a quoted field.
-            size *= 2
+            wanted_bytes *= 2
             continue
         content = content[: row_ends[-1]]
         yield replace(whole, start=start, end=start + len(content)), content
         start += len(content)
-        size = PART_BYTES
+        wanted_bytes = PART_BYTES
 
 
 def _next_line_start(stream: IO[bytes], offset: int) -> int:
@@ -318,13 +320,15 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
     # This table tells for each byte whether an opening quote may follow it.
     is_border = np.isin(np.arange(256), list(f'{sep}\r\n"'.encode()))
 
-    def may_begin(marks: NDArray[np.intp]) -> NDArray[np.bool_]:
-        is_after_border: NDArray[np.bool_] = is_border[characters[marks - 1]] | (marks == 0)
+    def may_begin(positions: NDArray[np.intp]) -> NDArray[np.bool_]:
+        is_after_border: NDArray[np.bool_] = is_border[characters[positions - 1]] | (positions == 0)
         return is_after_border
 
     # Usually, the quotes simply open and close fields in turn.
     if may_begin(quotes[::2]).all():
         return quotes
+
+    # Otherwise some quotes are literal, and we have to go through them one by one.
     delimiting: list[int] = []
     for position, may_open in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
         is_inside = len(delimiting) % 2 == 1
@@ -341,18 +345,21 @@ def read_part(
 ) -> pd.DataFrame:
     """Read the given columns of a part, including any that come from Hive partition directories."""
     pa = arrow()
-    in_file = {name: types[name] for name in columns if name in part.names}
+    stored_types = {name: types[name] for name in columns if name in part.names}
     with part.file.open("infer") as stream:
         text = _as_utf8(_read_content(part, stream), part)
         try:
-            table = _parse(text, part, in_file)
+            table = _parse(text, part, stored_types)
         except pa.ArrowInvalid as error:
             if "conversion error" not in str(error):
                 raise
             # Arrow cannot parse numbers such as "+5", so read them as strings and convert later.
-            as_text = {name: replace(column, is_plain=False) for name, column in in_file.items()}
+            as_text = {
+                name: replace(column_type, is_plain=False)
+                for name, column_type in stored_types.items()
+            }
             table = _parse(text, part, as_text)
-    for name in set(columns) - in_file.keys():
+    for name in set(columns) - stored_types.keys():
         table = table.append_column(name, pa.repeat(part.file.folders[name], table.num_rows))
     converted = {
         name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
@@ -390,24 +397,29 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     """
     pa = arrow()
     parser = arrow("csv")
-    arrow_types = {"b": pa.bool_(), "i": pa.int64(), "f": pa.float64(), "M": pa.timestamp("us")}
-    as_types = {
-        name: arrow_types[column.kind] if column.is_plain else pa.string()
-        for name, column in types.items()
+    arrow_type_of_kind = {
+        "b": pa.bool_(),
+        "i": pa.int64(),
+        "f": pa.float64(),
+        "M": pa.timestamp("us"),
+    }
+    parsed_as = {
+        name: arrow_type_of_kind[wanted.kind] if wanted.is_plain else pa.string()
+        for name, wanted in types.items()
     }
     if "" in part.names:
-        as_types[""] = pa.null()  # makes any value after the trailing separator an error
+        parsed_as[""] = pa.null()  # makes any value after the trailing separator an error
     _check_quotes_close(text, part)
     if not text.lstrip(b"\r\n"):
-        return pa.table({name: pa.array([], dtype) for name, dtype in as_types.items()})
+        return pa.table({name: pa.array([], dtype) for name, dtype in parsed_as.items()})
     return parser.read_csv(
         pa.BufferReader(text),
         parser.ReadOptions(use_threads=False, block_size=len(text) + 1, column_names=part.names),
         parser.ParseOptions(delimiter=part.sep, newlines_in_values=True),
         parser.ConvertOptions(
-            include_columns=list(as_types),
-            column_types=as_types,
-            null_values=["", *{mark for column in types.values() for mark in column.marks}],
+            include_columns=list(parsed_as),
+            column_types=parsed_as,
+            null_values=["", *{mark for wanted in types.values() for mark in wanted.marks}],
             true_values=TRUE,
             false_values=FALSE,
         ),
@@ -415,13 +427,14 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
 
 
 def _check_quotes_close(text: bytes, part: CsvPart) -> None:
+    """Raise IngestError if the text ends inside a quoted field."""
     if text.count(b'"') % 2 == 0:  # Counting is much faster than locating.
         return
     quotes = _locate_quotes(text, part.sep)
     if len(quotes) % 2 == 1:
-        after = text[quotes[-1] :][:30].decode(errors="replace")
+        excerpt = text[quotes[-1] :][:30].decode(errors="replace")
         raise IngestError(
-            f"{part.file.url} has a quotation mark that nothing closes, in {after!r}: all rows "
+            f"{part.file.url} has a quotation mark that nothing closes, in {excerpt!r}: all rows "
             "after it would be one value. Remove it; or, if it is closed in a later line, leave "
             "out dtype=..., and the file is read once to find its rows"
         )

@@ -122,7 +122,10 @@ class File:
 def list_files(
     source: Any, given: Format | None, storage_options: Mapping[str, Any] | None = None
 ) -> tuple[Format, list[File]]:
-    """Expand paths, globs, directories and URLs into files, and determine their common format."""
+    """Expand paths, globs, directories and URLs into files, and determine their common format.
+
+    ``given`` is the format that the user named, or None to infer it from the suffixes.
+    """
     if given is not None and given not in get_args(Format):
         raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
     patterns = list(source) if isinstance(source, list | tuple) else [source]
@@ -133,7 +136,7 @@ def list_files(
             files += _files_at(url, given, options)
     if not files:
         raise IngestError("source is an empty list of files")
-    formats: dict[Format, str] = {}
+    first_url_by_format: dict[Format, str] = {}
     for file in files:
         file_format = given or SUFFIXES.get(plain_suffix(file.path))
         if file_format is None:
@@ -141,11 +144,11 @@ def list_files(
                 f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
                 "files of other formats as a DataFrame, such as pandas.read_excel(...)"
             )
-        formats.setdefault(file_format, file.url)
-    if len(formats) > 1:
-        (one, url), (other, other_url), *_ = formats.items()
+        first_url_by_format.setdefault(file_format, file.url)
+    if len(first_url_by_format) > 1:
+        (one, url), (other, other_url), *_ = first_url_by_format.items()
         raise IngestError(f"{url} is {one} and {other_url} is {other}: ingest one format")
-    return next(iter(formats)), files
+    return next(iter(first_url_by_format)), files
 
 
 def plain_suffix(path: str) -> str:
@@ -207,7 +210,10 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
 
 
 def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
-    """Select which files in a directory to read, and warn of skipped ones that may hold data."""
+    """Select which files in a directory to read, and warn of skipped ones that may hold data.
+
+    If a format is ``given``, files are read whatever their suffix.
+    """
     names = {path: PurePosixPath(path).name for path in paths}
     # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
     visible = [path for path in paths if not names[path].startswith((".", "_"))]
@@ -352,33 +358,35 @@ def choose_types(
     unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
     for each column that stays text although it looks like numbers or timestamps.
     """
-    forms = {}
+    number_formats = {}
     for name, summary in columns.items():
-        form = parse_text.infer_number_format(summary, decimals=options.decimals)
-        if form and not form.decimal:
-            form = replace(form, decimal=options.known_decimals.get(name, ""))
-        forms[name] = form
-    has_commas = any(form and form.decimal == "," for form in forms.values())
-    is_english = are_commas_separators and not has_commas
+        number_format = parse_text.infer_number_format(summary, decimals=options.decimals)
+        if number_format and not number_format.decimal:
+            number_format = replace(number_format, decimal=options.known_decimals.get(name, ""))
+        number_formats[name] = number_format
+    has_decimal_commas = any(
+        number_format and number_format.decimal == "," for number_format in number_formats.values()
+    )
+    is_english = are_commas_separators and not has_decimal_commas
     # If other columns have decimal commas, we assume the same for a column of integers, so that
     # "1.000" in a later file is read as one thousand.
-    usual_decimal = "," if has_commas and not are_commas_separators else ""
+    usual_decimal = "," if has_decimal_commas and not are_commas_separators else ""
 
     marks = MISSING_MARKS | options.missing
-    text = ColumnType("str", options.missing)
+    text_type = ColumnType("str", options.missing)
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
-        chosen = _choose_type(summary, forms[name], marks, is_english)
+        chosen = _choose_type(summary, number_formats[name], marks, is_english)
         is_categorical = name in options.categorical
         if isinstance(chosen, str):  # the reason why it stays text
-            types[name] = text
+            types[name] = text_type
             if chosen and not is_categorical:
                 doubts[name] = chosen
         elif is_categorical and chosen.kind == "M":
-            types[name] = text
+            types[name] = text_type
         else:
-            notation = _describe_notation(summary, chosen, forms[name], usual_decimal)
+            notation = _describe_notation(summary, chosen, number_formats[name], usual_decimal)
             types[name] = replace(chosen, notation=notation)
     return types, doubts
 
@@ -389,19 +397,22 @@ def _describe_notation(
     """Return the decimal mark or date format of a column, for a fitted model to remember.
 
     Plainly written numbers, and ISO 8601 times without a UTC offset, get the default `Notation()`.
+    Numbers with neither points nor commas get ``usual_decimal``, that of the other columns.
     """
     patterns = summary.known
     if chosen.kind == "M":
         return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, patterns)))
     if form is None or chosen.kind not in "iuf":
         return Notation()
-    # Each pattern has the marks "", ",", "." or ",.".
-    marks = {"".join(mark for mark in ",." if mark in pattern) for pattern in patterns}
-    if marks == {""}:
+    # The punctuation of a pattern is "", ",", "." or ",.".
+    punctuations = {"".join(mark for mark in ",." if mark in pattern) for pattern in patterns}
+    if punctuations == {""}:
         return Notation(usual_decimal)
     if form.decimal:
         return Notation("" if chosen.is_plain else form.decimal)
-    factor = {".": 1e3, ",": 1e-3}.get(marks.pop()) if len(marks) == 1 else None
+    # The mark is ambiguous. If we guessed wrong, "1.000" was read 1000 times too small, and "1,000"
+    # 1000 times too large.
+    factor = {".": 1e3, ",": 1e-3}.get(punctuations.pop()) if len(punctuations) == 1 else None
     return Notation(chosen.number.decimal, is_guess=True, factor=factor)
 
 
@@ -412,8 +423,11 @@ def _choose_type(
 
     The string explains why a column that looks like numbers or dates cannot be parsed. It is empty
     for ordinary text.
+
+    ``form`` is the format of its numbers, if any, and ``marks`` are the strings for missing values.
+    With ``is_english``, an ambiguous comma separates thousands.
     """
-    patterns = summary.known
+    patterns = summary.known  # those of the values that are not missing
     has_missing = patterns.total() < summary.patterns.total()
     if not patterns and not summary.n_uncounted:
         return ColumnType("float64", marks, is_plain=True)
@@ -421,10 +435,10 @@ def _choose_type(
         return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
     if form is None or form.unit:
         return _choose_time_type(summary, marks)
-    commas = [pattern for pattern in patterns if "," in pattern]
-    if not form.decimal and commas and not is_english:
+    with_comma = [pattern for pattern in patterns if "," in pattern]
+    if not form.decimal and with_comma and not is_english:
         return (
-            f"the comma in {summary.examples[commas[0]]!r} may be a decimal comma or separate "
+            f"the comma in {summary.examples[with_comma[0]]!r} may be a decimal comma or separate "
             "thousands: pass decimal=',' or thousands=','"
         )
     return _choose_number_type(patterns, NumberFormat(form.decimal or "."), marks, has_missing)
@@ -467,38 +481,44 @@ def _choose_number_type(
 
 
 def _explain_text(summary: TextSummary) -> str:
-    """If a text column is mostly numbers or dates, describe the values that cannot be parsed."""
+    """If a text column is mostly numbers or dates, describe the values that cannot be parsed.
+
+    Returns "" if there is nothing to warn of.
+    """
     examples = [summary.examples[pattern] for pattern in summary.known]
-    column = arrow().array(examples, arrow().string())
+    example_array = arrow().array(examples, arrow().string())
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
-        form, n_read = summary.times.most_common(1)[0]
-        is_read = ~np.isnat(parse_text.parse_times(column, form))
+        time_format, n_read = summary.times.most_common(1)[0]
+        is_read = ~np.isnat(parse_text.parse_times(example_array, time_format))
         if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
             return (
                 f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
                 "February, or have another form than most"
             )
-        is_other_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
-        return _explain_unread(summary, "dates", is_read, is_other_form)
+        is_read_in_any_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
+        return _explain_unread(summary, "dates", is_read, is_read_in_any_form)
 
-    number = parse_text.infer_number_format(summary, _MOSTLY)
-    if number is None or number.unit:
+    number_format = parse_text.infer_number_format(summary, _MOSTLY)
+    if number_format is None or number_format.unit:
         return ""
-    number = NumberFormat(number.decimal or ".")
-    is_read = ~np.isnan(parse_text.parse_numbers(column, number, is_strict=True))
+    number_format = NumberFormat(number_format.decimal or ".")
+    is_read = ~np.isnan(parse_text.parse_numbers(example_array, number_format, is_strict=True))
     if is_read.all() or not is_read.any():
         return ""  # The column is text only because the user specified a different decimal mark.
-    is_other_form = (~np.isnan(parse_text.parse_numbers(column, number))).tolist()
-    return _explain_unread(summary, "numbers", is_read, is_other_form)
+    is_read_in_any_form = (
+        ~np.isnan(parse_text.parse_numbers(example_array, number_format))
+    ).tolist()
+    return _explain_unread(summary, "numbers", is_read, is_read_in_any_form)
 
 
 def _explain_unread(
-    summary: TextSummary, kind: str, is_read: NDArray[np.bool_], is_other_form: Sequence[bool]
+    summary: TextSummary, kind: str, is_read: NDArray[np.bool_], is_read_in_any_form: Sequence[bool]
 ) -> str:
     """Describe the values that are not "dates" or "numbers" (``kind``) as most others are.
 
     The masks have an entry for each pattern in ``summary.known``. They tell whether its example
-    can be parsed in the column's format, and whether it can in any format.
+    can be parsed in the column's format, and whether it can in any format. Returns "" if the
+    column seems to be text on purpose.
     """
     examples = [summary.examples[pattern] for pattern in summary.known]
     unread = np.flatnonzero(~is_read).tolist()
@@ -506,20 +526,20 @@ def _explain_unread(
         return ""  # codes such as 01067 are meant to be text
     # An example with more than just digits shows the format best.
     usual = min((examples[i] for i in np.flatnonzero(is_read)), key=str.isdigit)
-    first = examples[unread[0]]
-    if is_other_form[unread[0]]:
-        return f"some {kind} are like {usual!r} and others like {first!r}: write them alike"
+    odd = examples[unread[0]]
+    if is_read_in_any_form[unread[0]]:
+        return f"some {kind} are like {usual!r} and others like {odd!r}: write them alike"
 
     counts = list(summary.known.values())
     n_unread = sum(counts[i] for i in unread)
-    remedy = f"pass na_values=[{first!r}] if that stands for a missing value"
-    if kind == "numbers" and _RANGE.match(first):
+    remedy = f"pass na_values=[{odd!r}] if that stands for a missing value"
+    if kind == "numbers" and _RANGE.match(odd):
         if n_unread > (1.0 - NEARLY_ALL) * summary.n_known:
             return ""  # A column with many ranges holds categories.
         remedy = "write them as numbers"
     return (
         f"{n_unread:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
-        f"such as {first!r}: {remedy}"
+        f"such as {odd!r}: {remedy}"
     )
 
 
@@ -540,7 +560,7 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
     if wanted == VERBATIM:
         column = compute.if_else(compute.equal(column, ""), None, column)
         return cast("pd.Series[Any]", column.to_pandas().astype("str"))
-    if column.type == pa.string():
+    if column.type == pa.string():  # Otherwise Arrow's reader has parsed it already.
         text = compute.utf8_trim_whitespace(column)
         text = compute.if_else(compute.is_in(text, pa.array(sorted(wanted.marks))), None, text)
         if wanted.kind == "O":

@@ -188,7 +188,7 @@ def ingest(
         "overwrite": overwrite,
         "storage_options": store_options,
     }
-    columns: dict[str, Any] = {
+    column_arguments: dict[str, Any] = {
         "target": target,
         "drop": drop,
         "one_hot": one_hot,
@@ -196,23 +196,25 @@ def ingest(
         "ids": ids,
         "sample_weight": sample_weight,
     }
-    options = CsvOptions(
+    csv_options = CsvOptions(
         sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
     )
 
     if are_files:
         file_format, files = list_files(source, format, storage_options)
         if file_format == "svmlight":
-            options.require_defaults(file_format)
-            return _ingest_svmlight(files, store, columns, dtype=dtype, write_options=write_options)
+            csv_options.require_defaults(file_format)
+            return _ingest_svmlight(
+                files, store, column_arguments, dtype=dtype, write_options=write_options
+            )
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
-        options = replace(options, categorical=categorical_columns, as_text=drop)
-        frame = open_tables(file_format, files, options).frame
+        csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
+        frame = open_tables(file_format, files, csv_options).frame
         label = describe_files(files)
     elif format is not None:
         raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")
     else:
-        options.require_defaults(f"a {type(source).__name__}")
+        csv_options.require_defaults(f"a {type(source).__name__}")
         # A polars LazyFrame cannot be converted, so it is left as is and rejected below.
         frame = source if hasattr(source, "collect") else as_pandas(source)
         label = "the DataFrame"
@@ -225,7 +227,7 @@ def ingest(
     return _ingest_frame(
         frame,
         store,
-        columns,
+        column_arguments,
         missing=missing,
         dtype=dtype,
         label=label,
@@ -236,14 +238,17 @@ def ingest(
 def _ingest_svmlight(
     files: list[File],
     store: object,
-    columns: dict[str, Any],
+    column_arguments: dict[str, Any],
     dtype: str | None,
     write_options: dict[str, Any],
 ) -> Dataset:
-    """Load svmlight files as one sparse matrix and a target, and write them."""
+    """Load svmlight files as one sparse matrix and a target, and write them.
+
+    ``column_arguments`` are the arguments of `ingest` that name columns, and must all be unset.
+    """
     from sklearn.datasets import load_svmlight_file, load_svmlight_files
 
-    given = [name for name, value in columns.items() if value]
+    given = [name for name, value in column_arguments.items() if value]
     if given:
         raise IngestError(f"svmlight files have no named columns: leave out {', '.join(given)}")
     contents = []
@@ -367,27 +372,30 @@ def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
     The second lists the former index levels and the unnamed columns, which are ignored unless an
     argument of `ingest` names them.
     """
-    index = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
-    has_unnamed_level = "None" in index
-    if has_unnamed_level or any(str(name) in index for name in frame.columns):
-        index = []
+    index_names = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
+    has_unnamed_level = "None" in index_names
+    if has_unnamed_level or any(str(name) in index_names for name in frame.columns):
+        index_names = []
     else:
         frame = frame.reset_index()
     names = [str(name) for name in frame.columns]
-    ignored = [name for name in names if name in index or _NO_NAME.fullmatch(name)]
+    ignored = [name for name in names if name in index_names or _NO_NAME.fullmatch(name)]
     columns = unique_names([name for name in names if name not in ignored], label)
-    return frame, columns, [name for name in ignored if ignored.count(name) == 1]
+    unambiguous = [name for name in ignored if ignored.count(name) == 1]
+    return frame, columns, unambiguous
 
 
 def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]) -> ColumnRoles:
     """Sort the columns into features, target, ids and weights, as the `ingest` arguments say.
 
+    The columns in ``index`` are used only if an argument names them.
+
     Raises IngestError if the arguments name an unknown column or contradict each other.
     """
     one_hot = given["one_hot"]
     categorical = given["categorical"]
-    lists = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
-    for argument, value in lists.items():
+    list_arguments = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
+    for argument, value in list_arguments.items():
         if isinstance(value, str):
             raise IngestError(f"{argument} must be a list of columns: {argument}=[{value!r}]")
     if given["target"] is None and given["ids"] is None:
@@ -395,10 +403,12 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             f"target is needed: the column to predict, one of {shorten_list(columns)}; or, where "
             "another party has it, ids, by which the stores are joined"
         )
-    others = {name: given[name] for name in ("target", "ids", "sample_weight")}
-    non_features = {argument: name for argument, name in others.items() if name is not None}
+    single_arguments = {name: given[name] for name in ("target", "ids", "sample_weight")}
+    non_features = {
+        argument: name for argument, name in single_arguments.items() if name is not None
+    }
     used = list(non_features.items())
-    for argument, names in lists.items():
+    for argument, names in list_arguments.items():
         used += [(argument, name) for name in names]
     _check_used_columns(used, columns, index)
 
@@ -432,25 +442,26 @@ def _check_used_columns(used: list[tuple[str, str]], columns: list[str], index: 
 
 def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label: str) -> None:
     """Raise an `IngestError` if a column has the wrong type for its use, such as text weights."""
+    # A column without any values has the type "", which suits every use.
     types = {name: column.type for name, column in columns.items()}
-    for name, kind in types.items():
-        if kind == "mixed":
+    for name, type_name in types.items():
+        if type_name == "mixed":
             raise IngestError(f"column {name!r} mixes types: make them one, such as text")
-    plain = [name for name in roles.features if name not in roles.encoded]
-    non_numeric = {name: columns[name] for name in plain if types[name] not in (*NUMERIC, "")}
+    unencoded = [name for name in roles.features if name not in roles.encoded]
+    non_numeric = {name: columns[name] for name in unencoded if types[name] not in (*NUMERIC, "")}
     if non_numeric:
         raise _non_numeric_error(non_numeric, label)
 
-    allowed = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
+    special_types = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
     used = list(roles.non_features.items())
     used += [("one_hot", name) for name in roles.one_hot]
     used += [("categorical", name) for name in roles.categorical]
     for argument, name in used:
-        fitting = allowed.get(argument, (*NUMERIC, "text"))
-        if types[name] not in (*fitting, ""):
+        allowed_types = special_types.get(argument, (*NUMERIC, "text"))
+        if types[name] not in (*allowed_types, ""):
             raise IngestError(
                 f"column {name!r} of {label} is of kind {types[name]}, and {argument} needs one of "
-                f"{', '.join(fitting)}"
+                f"{', '.join(allowed_types)}"
             )
 
 
@@ -525,27 +536,29 @@ def _choose_encoder(
     """Return the feature encoder, and the categories of each column in ``roles.categorical``."""
     encoders: list[Encoder] = []
     categories = {}
-    for name in roles.features:
-        if name not in roles.encoded:
-            encoders.append(NumberEncoder(name, 0.0, 1.0, is_plain=True))
+    for column in roles.features:
+        if column not in roles.encoded:
+            encoders.append(NumberEncoder(column, 0.0, 1.0, is_plain=True))
             continue
-        values = _list_categories(columns[name], name)
-        names = [category_name(value) for value in values]
-        if name in roles.one_hot:
-            encoders.append(CategoryEncoder(name, names, is_dense=True))
+        values = _list_categories(columns[column], column)
+        category_names = [category_name(value) for value in values]
+        if column in roles.one_hot:
+            encoders.append(CategoryEncoder(column, category_names, is_dense=True))
             continue
-        given = roles.categorical[name]
+        given = roles.categorical[column]
         if given is not None:
             values = list(given)
-            observed = names
-            names = [category_name(value) for value in values]
-            _check_categories(observed, set(names), f"column {name!r} of {label}")
-        categories[name] = values
-        encoders.append(CategoryEncoder(name, names))
+            observed = category_names
+            category_names = [category_name(value) for value in values]
+            _check_categories(observed, set(category_names), f"column {column!r} of {label}")
+        categories[column] = values
+        encoders.append(CategoryEncoder(column, category_names))
 
-    numeric = {columns[name].type for name in roles.features if name not in roles.encoded}
+    numeric_types = {
+        columns[column].type for column in roles.features if column not in roles.encoded
+    }
     if dtype is None:
-        is_single = "single" in numeric and numeric <= {"single", "bool", ""}
+        is_single = "single" in numeric_types and numeric_types <= {"single", "bool", ""}
         dtype = "float32" if is_single else "float64"
     if dtype not in ("float32", "float64"):
         raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")

@@ -62,11 +62,13 @@ def get_notations(table: Any) -> dict[str, Notation]:
 
         frames = [table._meta, *source_metas(table)]
     recorded = [frame.attrs.get(ATTRIBUTE) for frame in frames if isinstance(frame, pd.DataFrame)]
-    notations: dict[str, set[Notation]] = {}
+    variants_by_column: dict[str, set[Notation]] = {}
     for text in filter(None, recorded):
         for name, fields in json.loads(text).items():
-            notations.setdefault(name, set()).add(Notation(**fields))
-    return {name: variants.pop() for name, variants in notations.items() if len(variants) == 1}
+            variants_by_column.setdefault(name, set()).add(Notation(**fields))
+    return {
+        name: variants.pop() for name, variants in variants_by_column.items() if len(variants) == 1
+    }
 
 
 def get_decimals(table: object) -> dict[str, str]:

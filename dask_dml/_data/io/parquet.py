@@ -40,17 +40,20 @@ def split_file(file: File, metadata: pq.FileMetaData, schema: pa.Schema) -> list
         for field in schema
     }
     parts = []
-    start = 0
+    first_group = 0
     first_row = 0
     part_bytes = 0
     for group, group_bytes in enumerate(estimate_decoded_bytes(metadata, types).tolist()):
         if part_bytes and part_bytes + group_bytes > PART_BYTES:
-            parts.append(ParquetPart(file, range(start, group), first_row, part_bytes))
-            first_row += sum(metadata.row_group(i).num_rows for i in range(start, group))
-            start = group
+            parts.append(ParquetPart(file, range(first_group, group), first_row, part_bytes))
+            first_row += sum(metadata.row_group(i).num_rows for i in range(first_group, group))
+            first_group = group
             part_bytes = 0
         part_bytes += group_bytes
-    return [*parts, ParquetPart(file, range(start, metadata.num_row_groups), first_row, part_bytes)]
+    return [
+        *parts,
+        ParquetPart(file, range(first_group, metadata.num_row_groups), first_row, part_bytes),
+    ]
 
 
 def estimate_decoded_bytes(
@@ -65,6 +68,7 @@ def estimate_decoded_bytes(
         group = metadata.row_group(number)
         for chunk in map(group.column, range(group.num_columns)):
             path = chunk.path_in_schema
+            # A nested column has a chunk for each of its leaves, with paths like "address.city".
             name = path if path in types else path.partition(".")[0]
             if name in types:
                 sizes_bytes[number] += _estimate_chunk_bytes(chunk, types[name])
@@ -72,6 +76,11 @@ def estimate_decoded_bytes(
 
 
 def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> int:
+    """Estimate the decoded size of one column in one row group.
+
+    Values of a fixed width are counted. For strings, we take the larger of their stored size and an
+    estimate from their length.
+    """
     from pyarrow import types
 
     n_values: int = chunk.num_values

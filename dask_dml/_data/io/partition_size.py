@@ -94,24 +94,32 @@ def _has_cluster() -> bool:
     return False
 
 
-def _check(partitions: Iterator[_ReadEstimate]) -> None:
-    for partition in _select_large(partitions):
-        needed_bytes = _IDLE_WORKER_BYTES + partition.peak_bytes
+def _check(estimates: Iterator[_ReadEstimate]) -> None:
+    """Raise IngestError for a read that no worker can hold, and record the other large ones.
+
+    The record lets a later error name the file if workers run out of memory after all.
+    """
+    for estimate in _select_large(estimates):
+        needed_bytes = _IDLE_WORKER_BYTES + estimate.peak_bytes
         limit_bytes = _fetch_enforced_limit_bytes()
-        if needed_bytes > limit_bytes and not partition.is_filtered:
+        if needed_bytes > limit_bytes and not estimate.is_filtered:
             raise IngestError(
                 f"a file is too large for workers with a memory limit of {limit_bytes / 1e6:,.0f} "
-                f"MB: {partition.explain()}. Or start workers with "
+                f"MB: {estimate.explain()}. Or start workers with "
                 f"memory_limit='{2 * needed_bytes / 1e9:.1f} GB' or more each"
             )
-        record_large_input(partition.name, partition.explain())
+        record_large_input(estimate.name, estimate.explain())
 
 
-def _select_large(partitions: Iterator[_ReadEstimate]) -> list[_ReadEstimate]:
+def _select_large(estimates: Iterator[_ReadEstimate]) -> list[_ReadEstimate]:
+    """Return the unusually large reads, or none if a file cannot be measured.
+
+    ``estimates`` is lazy, so the files are opened here.
+    """
     large = []
     # The client may be unable to open what the workers can. A damaged file fails when it is read.
     with suppress(OSError, zlib.error, IngestError):
-        large = [part for part in partitions if part.peak_bytes > _ORDINARY_READ_BYTES]
+        large = [estimate for estimate in estimates if estimate.peak_bytes > _ORDINARY_READ_BYTES]
     return large
 
 
@@ -127,7 +135,7 @@ def _fetch_enforced_limit_bytes() -> float:
 
 
 def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
-    """Yield the largest partition of each set of files that a frame reads."""
+    """Yield a memory estimate for the largest partition of each set of files that a frame reads."""
     from dask_dml._compat.dask_readers import CsvRead, ParquetRead, list_reads
 
     for read in list_reads(frame):
@@ -140,7 +148,7 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
 
 
 def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_ReadEstimate]:
-    """Yield the largest Parquet part, and the largest CSV file that must be read at once."""
+    """Yield estimates for the largest Parquet part, if it is large, and the largest unsplit CSV."""
     parquet_parts = [part for part in parts if isinstance(part, ParquetPart)]
     if parquet_parts:
         largest = max(parquet_parts, key=lambda part: part.decoded_bytes)
@@ -160,15 +168,17 @@ def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterato
 # A fit asks several times. The reads include Dask's checksum of the files, so no entry gets stale.
 @lru_cache(maxsize=16)
 def _measure_dask_parquet(read: ParquetRead) -> _ReadEstimate:
+    """Estimate the memory that Dask takes to read the largest partition of the largest file."""
     path, _ = _select_largest_file(read.filesystem, [path for path, _ in read.pieces])
     file = File(read.filesystem, path, url=path)
     pieces = [row_groups for other, row_groups in read.pieces if other == path]
-    partition = _measure_row_groups(file, *pieces, columns=read.columns)
-    return partition._replace(is_filtered=read.is_filtered)
+    estimate = _measure_row_groups(file, *pieces, columns=read.columns)
+    return estimate._replace(is_filtered=read.is_filtered)
 
 
 # This is not cached, since Dask's name for the read misses a change at the end of a file.
 def _measure_dask_csv(read: CsvRead) -> _ReadEstimate:
+    """Estimate the memory for one block of the largest file: its text plus the parsed values."""
     path, file_bytes = _select_largest_file(read.filesystem, read.paths)
     text_bytes = _estimate_text_bytes(read.filesystem, path, read.compression, file_bytes)
     block_bytes = min(text_bytes, read.block_bytes or text_bytes)
@@ -183,7 +193,7 @@ def _measure_dask_csv(read: CsvRead) -> _ReadEstimate:
 
 
 def _estimate_rows_per_byte(read: CsvRead, path: str, text_bytes: int) -> float:
-    """Return the lowest density of rows in a few places, since they may grow longer."""
+    """Probe a few places in a file, and return the fewest rows per byte, or 0 without probes."""
     if read.compression or text_bytes < _N_PROBES * _PROBE_BYTES:
         return 0.0  # The file cannot be probed, or is too small to matter.
     densities = []
@@ -191,7 +201,8 @@ def _estimate_rows_per_byte(read: CsvRead, path: str, text_bytes: int) -> float:
         for probe in range(_N_PROBES):
             stream.seek(probe * text_bytes // _N_PROBES)
             text = stream.read(_PROBE_BYTES)
-            # Line breaks between quotes end no row, but only the start shows which quotes open.
+            # A line break inside quotes does not end a row. We can drop quoted text only at the
+            # start of the file, because elsewhere we cannot tell opening from closing quotes.
             unquoted = b"".join(text.split(b'"')[::2]) if probe == 0 else text
             n_rows = sum(1 for line in unquoted.splitlines() if line)
             densities.append(n_rows / _PROBE_BYTES)
@@ -212,18 +223,19 @@ def _measure_row_groups(
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
-        peaks_bytes = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
-    all_groups = range(len(peaks_bytes))
+        bytes_by_group = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
+    all_groups = range(len(bytes_by_group))
     candidates = [list(piece or all_groups) for piece in pieces]
-    groups = max(candidates, key=lambda candidate: peaks_bytes[candidate].sum())
+    largest_piece = max(candidates, key=lambda candidate: bytes_by_group[candidate].sum())
 
     name = without_secrets(file.url)
-    if len(groups) == 1:
-        name = f"row group {groups[0]} of {name}"
-    peak_bytes = int(peaks_bytes[groups].sum())
+    if len(largest_piece) == 1:
+        name = f"row group {largest_piece[0]} of {name}"
+    peak_bytes = int(bytes_by_group[largest_piece].sum())
     remedy = "Open it with dask_dml.read_frame, or pass split_row_groups=True to read_parquet"
-    if peaks_bytes[groups].max(initial=0) > _ORDINARY_READ_BYTES:
-        n_rows = sum(reader.metadata.row_group(group).num_rows for group in groups)
+    has_large_group = bytes_by_group[largest_piece].max(initial=0) > _ORDINARY_READ_BYTES
+    if has_large_group:
+        n_rows = sum(reader.metadata.row_group(group).num_rows for group in largest_piece)
         advised_rows = max(n_rows * _ORDINARY_READ_BYTES // (2 * peak_bytes), 1)
         remedy = (
             "Select fewer columns, or write it with smaller row groups, as in to_parquet(..., "
@@ -236,11 +248,11 @@ def _measure_row_groups(
 def _estimate_text_bytes(
     filesystem: AbstractFileSystem, path: str, compression: str | None, file_bytes: int
 ) -> int:
-    """Estimate the size of a file after decompression."""
+    """Estimate the size of a file after decompression, from the compression ratio of its start."""
     if compression is None:
         return file_bytes
     with File(filesystem, path, url=path).open() as raw, compr[compression](raw, mode="rb") as text:
         sample_bytes = len(text.read(_SAMPLE_BYTES))
         if sample_bytes < _SAMPLE_BYTES:
-            return sample_bytes
+            return sample_bytes  # This was the whole file.
         return int(file_bytes * sample_bytes / raw.tell())

@@ -199,22 +199,22 @@ def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list
 
     Columns that come from Hive partition directories are included.
     """
-    names: list[str] = []
+    expected: list[str] = []
     for file, stored in zip(files, columns, strict=True):
         actual = list(dict.fromkeys([*stored, *file.folders]))
-        if not names:
-            names = actual
+        if not expected:
+            expected = actual
         differences = []
-        if missing := [name for name in names if name not in actual]:
+        if missing := [name for name in expected if name not in actual]:
             differences.append(f"lacks {', '.join(missing)}")
-        if extra := [name for name in actual if name not in names]:
+        if extra := [name for name in actual if name not in expected]:
             differences.append(f"has {', '.join(extra)} besides")
         if differences:
             raise IngestError(
                 f"columns differ: {file.url} {' and '.join(differences)}, compared with "
                 f"{files[0].url}"
             )
-    return names
+    return expected
 
 
 def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
@@ -223,6 +223,7 @@ def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSum
 
 
 def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> OpenedTable:
+    """Open CSV files. They are scanned first, unless the dtypes of all columns are given."""
     import dask.dataframe as dd
 
     heads = [csv_files.read_head(file, options) for file in files]
@@ -231,29 +232,33 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> Open
         warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
     names = _common_columns(files, [head.columns for head in heads])
 
-    given = _collect_given_dtypes(dtype, names, options)
-    types = {name: _make_column_type(wanted, options) for name, wanted in given.items()}
-    untyped = [name for name in names if name not in types]
+    given_dtypes = _collect_given_dtypes(dtype, names, options)
+    column_types = {
+        name: _make_column_type(wanted, options) for name, wanted in given_dtypes.items()
+    }
+    untyped = [name for name in names if name not in column_types]
     if untyped:
         parts, inferred = _scan_csv(heads, untyped, options)
-        types |= inferred
+        column_types |= inferred
     else:
         parts = [part for head in heads for part in csv_files.split_file(head)]
 
-    meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
-    meta.attrs.update(as_attrs({name: column.notation for name, column in types.items()}))
+    meta = pd.DataFrame({name: pd.Series(dtype=column_types[name].dtype) for name in names})
+    meta.attrs.update(
+        as_attrs({name: column_type.notation for name, column_type in column_types.items()})
+    )
     frame = dd.from_map(
-        csv_files.read_part, parts, columns=names, types=types, attrs=meta.attrs, meta=meta
+        csv_files.read_part, parts, columns=names, types=column_types, attrs=meta.attrs, meta=meta
     )
     # Dtypes such as "category" are read as text, and converted afterwards.
     conversions = {
         name: wanted
-        for name, wanted in given.items()
-        if types[name].kind == "O" and wanted not in (str, "str", object, "object")
+        for name, wanted in given_dtypes.items()
+        if column_types[name].kind == "O" and wanted not in (str, "str", object, "object")
     }
     if conversions:
         frame = frame.astype(conversions)
-    verbatim_types = {name: keep_verbatim(types[name]) for name in names}
+    verbatim_types = {name: keep_verbatim(column_types[name]) for name in names}
     return OpenedTable(frame, parts, partial(csv_files.read_part, types=verbatim_types, attrs={}))
 
 
@@ -299,6 +304,7 @@ class _CsvScan:
 
 
 def _scan_csv_file(whole: csv_files.CsvPart, names: list[str], options: CsvOptions) -> _CsvScan:
+    """Scan one file. Of the columns ``names``, those that it lacks come from its directories."""
     parts, summaries = csv_files.scan_file(whole, options, names)
     for name in names - summaries.keys():
         summaries[name] = _summarize_folder(whole.file, name, options.missing)
@@ -351,6 +357,7 @@ class _ParquetSchema:
 
 
 def _open_parquet(files: Sequence[File]) -> OpenedTable:
+    """Open Parquet files with one common schema. Decimals become floats unless read verbatim."""
     import dask.dataframe as dd
 
     scans = scan_files(scan_parquet, files)
@@ -358,18 +365,18 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     schemas = [schema for _, schema in scans]
     names = _common_columns(files, [schema.columns for schema in schemas])
     exact_schema = _unify_schemas(schemas, files)
-    of_folders = _infer_folder_types(
+    folder_types = _infer_folder_types(
         files, [name for name in names if name not in exact_schema.columns]
     )
-    verbatim = partial(_read_parquet_verbatim, schema=exact_schema, of_folders=of_folders)
+    read_verbatim = partial(_read_parquet_verbatim, schema=exact_schema, of_folders=folder_types)
 
     schema = _with_decimals_as_floats(exact_schema)
     no_rows = replace(parts[0], row_groups=range(0))
-    meta = clear_known_categories(_read_parquet(no_rows, names, schema, of_folders))
+    meta = clear_known_categories(_read_parquet(no_rows, names, schema, folder_types))
     frame = dd.from_map(
-        _read_parquet, parts, columns=names, schema=schema, of_folders=of_folders, meta=meta
+        _read_parquet, parts, columns=names, schema=schema, of_folders=folder_types, meta=meta
     )
-    return OpenedTable(frame, parts, verbatim)
+    return OpenedTable(frame, parts, read_verbatim)
 
 
 def _unify_schemas(schemas: Sequence[_ParquetSchema], files: Sequence[File]) -> _ParquetSchema:
@@ -443,21 +450,21 @@ def _read_parquet(
     ``of_folders`` has the types of the columns that come from Hive partition directories.
     """
     index = schema.index
-    names = [name for name in columns if name not in of_folders]
+    stored_columns = [name for name in columns if name not in of_folders]
     if isinstance(index, str):
-        names.append(index)
+        stored_columns.append(index)
     file = part.file
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
-        table = reader.read_row_groups(part.row_groups, columns=names, use_threads=False)
-    frame = _convert_table(table, names, schema)
+        table = reader.read_row_groups(part.row_groups, columns=stored_columns, use_threads=False)
+    frame = _convert_table(table, stored_columns, schema)
 
     for name in of_folders.keys() & columns:
         text = arrow().repeat(file.folders[name], table.num_rows)
         frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
     if isinstance(index, str):
         frame = frame.set_index(index)
-    elif index is not None:
+    elif index is not None:  # A RangeIndex is stored as a dict, without its values.
         first = index["start"] + part.first_row * index["step"]
         stop = first + len(frame) * index["step"]
         frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
@@ -466,15 +473,19 @@ def _read_parquet(
 
 
 def _convert_table(table: pa.Table, names: list[str], schema: _ParquetSchema) -> pd.DataFrame:
-    """Convert columns to pandas, with the same dtypes whether or not this part contains nulls."""
-    types = arrow("types")
+    """Convert columns to pandas, with the same dtypes whether or not this part contains nulls.
+
+    Integers and booleans get nullable dtypes if any file may have nulls in them. Those columns come
+    last in the result.
+    """
+    arrow_types = arrow("types")
     fields = []
     categorical = {}
     nullable = []
     for field in map(schema.types.field, names):
         dtype = field.type
-        needs_mask = types.is_integer(dtype) or types.is_boolean(dtype)
-        if types.is_dictionary(dtype):
+        needs_mask = arrow_types.is_integer(dtype) or arrow_types.is_boolean(dtype)
+        if arrow_types.is_dictionary(dtype):
             dtype = dtype.value_type
             categorical[field.name] = "category"
         elif needs_mask and field.name in schema.with_nulls:
@@ -521,6 +532,7 @@ def scan_files(scan: Callable[[File], Scan], files: Iterable[File]) -> list[Scan
 
 
 def _plan_scan(file: File, scan: Callable[[], object]) -> Delayed:
+    """Return ``scan()`` as a task whose key names the file, in case it kills its workers."""
     key = key_about("scan", f"file {without_secrets(file.url)}")
     task: Delayed = delayed(scan, pure=False)(dask_key_name=key)
     return task

@@ -292,11 +292,11 @@ def read_rows(
             f"{argument} has shape {blocks.shape}: it needs a column. Only a party's store, which "
             "is written with ids=... and joined to others, may have none"
         )
-    checked = {name: _check_column(column, name, len(blocks)) for name, column in arrays.items()}
+    vectors = {name: _check_column(column, name, len(blocks)) for name, column in arrays.items()}
     return InputRows(
         X=_convert_blocks(blocks, argument, integer_type, are_frames=is_frame(X)),
         names=_choose_names(feature_names, X, blocks.shape[1]),
-        columns=checked,
+        columns=vectors,
         target_name=_get_target_name(given.get("y")),
         is_local=is_local,
     )
@@ -342,7 +342,10 @@ def _get_target_name(y: object) -> str | None:
 
 
 def _cut_local(X: Any, argument: str, chunks: object, layout: Layout) -> da.Array:
-    """Split in-memory features into the blocks of a Dask array."""
+    """Split in-memory features into the blocks of a Dask array.
+
+    The blocks are slices of X, and may not have the declared dtype until `_convert_blocks`.
+    """
     if is_frame(X):
         check_numeric(X)
         dtype = float_type(X.dtypes)
@@ -361,9 +364,11 @@ def _cut_local(X: Any, argument: str, chunks: object, layout: Layout) -> da.Arra
         meta = empty_csr(n_columns, dtype)
         value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / max(n_rows * n_columns, 1)
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
-    sizes = (grid.row_chunks, grid.column_chunks)
-    rows = Sliced(X, dtype)
-    return cast(da.Array, da.from_array(rows, sizes, name=False, asarray=False, meta=meta))
+    dask_chunks = (grid.row_chunks, grid.column_chunks)
+    sliceable = Sliced(X, dtype)
+    return cast(
+        da.Array, da.from_array(sliceable, dask_chunks, name=False, asarray=False, meta=meta)
+    )
 
 
 def _check_shape(X: Any, argument: str) -> None:
@@ -457,6 +462,7 @@ def describe_target(y: da.Array, is_local: bool) -> StoredTarget:
     if kind == "b":
         return StoredTarget.of_labels(np.array([False, True]))
 
+    # Strings and objects remain. Objects may still turn out to be booleans or numbers.
     tasks = [delayed(_distinct_labels)(block, i) for i, block in enumerate(y.to_delayed())]
     labels = pd.unique(np.concatenate(compute_tasks(tasks, is_local)))
     if len(labels) > MAX_LABELS:
@@ -553,8 +559,8 @@ def write_rows(
     set. See `write_dataset` for the other arguments.
     """
     features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
-    n_sample = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
-    row_chunks = _cut_rows(rows, features, grid)
+    n_sampled = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
+    lazy_chunks = _cut_rows(rows, features, grid)
     dtypes = _choose_column_dtypes(rows, target)
     with staged_write(location, overwrite) as group:
         arrays = features.create(group, grid)
@@ -562,14 +568,18 @@ def write_rows(
             arrays[name] = create_array(
                 group, name, shape=(grid.n_rows,), dtype=dtype, chunks=grid.row_chunks[:1]
             )
-        drawn = draw_sample(grid.row_chunks, n_sample, seed)
-        plan = partial(_plan_row_chunk, arrays, grid, features, target, drawn)
-        written = _write_row_chunks(row_chunks, plan, location, rows.is_local)
+        drawn = draw_sample(grid.row_chunks, n_sampled, seed)
+        plan_writes = partial(_plan_row_chunk, arrays, grid, features, target, drawn)
+        written = _write_row_chunks(lazy_chunks, plan_writes, location, rows.is_local)
         check_all_chunks_arrived(arrays, location)
 
         starts = np.cumsum((0, *grid.row_chunks[:-1]))
-        sampled_rows = [start + positions for start, positions in zip(starts, drawn, strict=True)]
-        samples = _write_sample(group, features, np.concatenate(sampled_rows), written)
+        sampled_indices = [
+            start + positions for start, positions in zip(starts, drawn, strict=True)
+        ]
+        sample_array_names = _write_sample(
+            group, features, np.concatenate(sampled_indices), written
+        )
 
         labels = None if target is None else target.labels
         manifest = {
@@ -582,11 +592,11 @@ def write_rows(
             "target": rows.target_name,
             "labels": None if labels is None else labels.dtype.kind,
             "classes": None if target is None else _list_classes(target, written),
-            "sample": {"rows": n_sample, "seed": seed},
+            "sample": {"rows": n_sampled, "seed": seed},
         }
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
-        mark_complete(group, "dataset", [*arrays, *samples], manifest)
+        mark_complete(group, "dataset", [*arrays, *sample_array_names], manifest)
     return open_single_dataset(location)
 
 
@@ -641,7 +651,10 @@ def _list_classes(
 def _plan_features(
     rows: InputRows, chunks: object, layout: Layout
 ) -> tuple[FeatureFormat, BlockGrid, float]:
-    """Return the storage format of the features, their block grid and the mean bytes per value."""
+    """Return the storage format of the features, their block grid and the mean bytes per value.
+
+    Sparse features are computed once, to count their non-zeros.
+    """
     n_rows, n_columns = rows.X.shape
     dtype = rows.X.dtype
     if n_columns == 0:
@@ -659,18 +672,18 @@ def _plan_features(
             )
         blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
         tasks = [delayed(row_counts)(block) for block in blocks]
-        counts = np.concatenate(compute_tasks(tasks, rows.is_local))
-        nbytes = sparse_nbytes(int(counts.sum()), n_rows, dtype)
+        nonzeros_per_row = np.concatenate(compute_tasks(tasks, rows.is_local))
+        nbytes = sparse_nbytes(int(nonzeros_per_row.sum()), n_rows, dtype)
     else:
         nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
-    mean_nbytes = nbytes / (n_rows * n_columns)
-    grid = make_grid(n_rows, n_columns, mean_nbytes, chunks=chunks, layout=layout)
+    value_nbytes = nbytes / (n_rows * n_columns)
+    grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
 
     if is_sparse:
-        return SparseFeatures.of_rows(dtype, counts, grid), grid, mean_nbytes
+        return SparseFeatures.of_rows(dtype, nonzeros_per_row, grid), grid, value_nbytes
     if rows.categories:
-        return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, mean_nbytes
-    return FeatureFormat(dtype), grid, mean_nbytes
+        return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, value_nbytes
+    return FeatureFormat(dtype), grid, value_nbytes
 
 
 def _sample_size(asked: object, n_rows: int, n_columns: int, itemsize: float) -> int:
@@ -695,16 +708,18 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
     else:
         arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
     arrays = {name: array.rechunk({0: grid.row_chunks}) for name, array in arrays.items()}
-    lazy = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
+    delayed_grids = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
     if isinstance(features, CategoricalFeatures):
         join = delayed(CategoricalBlock)
-        pairs = zip(lazy.pop("numbers")[:, 0], lazy.pop("codes")[:, 0], strict=True)
-        blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
+        pairs = zip(
+            delayed_grids.pop("numbers")[:, 0], delayed_grids.pop("codes")[:, 0], strict=True
+        )
+        feature_blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
     else:
-        blocks = lazy.pop("X").tolist()
+        feature_blocks = delayed_grids.pop("X").tolist()
     return [
-        _RowChunk(i, row, columns={name: chunks[i] for name, chunks in lazy.items()})
-        for i, row in enumerate(blocks)
+        _RowChunk(i, blocks, columns={name: vector[i] for name, vector in delayed_grids.items()})
+        for i, blocks in enumerate(feature_blocks)
     ]
 
 
@@ -716,31 +731,32 @@ def _plan_row_chunk(
     drawn: Sequence[NDArray[np.int64]],
     chunk: _RowChunk,
 ) -> list[object]:
-    """Return the tasks that write one row chunk, and compute to the fields of `_WrittenChunk`.
+    """Return tasks that write one row chunk. Their results are the fields of `_WrittenChunk`.
 
     ``drawn`` has, for each row chunk, the positions of the rows that go into the random sample.
     """
     i, blocks, columns = chunk
     task = partial(delayed, pure=False)
     feature_arrays = {name: arrays[name] for name in features.names}
+    # Each write returns the rows that were drawn from its block.
     write = task(features.write)
     sampled_blocks = [
         write(feature_arrays, grid, (i, j), block, rows=drawn[i]) for j, block in enumerate(blocks)
     ]
 
     distinct_integers = []
-    values = {}
+    to_store = {}
     if target is not None:
-        values["y"] = task(target.encode)(columns["y"])
+        to_store["y"] = task(target.encode)(columns["y"])
         if target.is_integer:
-            distinct_integers = task(_distinct_integers)(values["y"])
+            distinct_integers = task(_distinct_integers)(to_store["y"])
     if "sample_weight" in columns:
-        values["sample_weight"] = task(_check_weights)(columns["sample_weight"], i)
+        to_store["sample_weight"] = task(_check_weights)(columns["sample_weight"], i)
     if "ids" in columns:
-        values["ids"] = task(_check_ids)(columns["ids"], i)
+        to_store["ids"] = task(_check_ids)(columns["ids"], i)
     sampled_columns = {
         name: task(write_chunk)(arrays[name], (i,), column, drawn[i])
-        for name, column in values.items()
+        for name, column in to_store.items()
     }
     return [sampled_blocks, sampled_columns, distinct_integers]
 
@@ -748,15 +764,15 @@ def _plan_row_chunk(
 def _write_sample(
     group: Group,
     features: FeatureFormat,
-    numbers: NDArray[np.int64],
+    row_indices: NDArray[np.int64],
     written: Sequence[_WrittenChunk],
 ) -> list[str]:
     """Write the dataset's random sample, and return the names of the Zarr arrays that hold it.
 
-    ``numbers`` holds the indices of the sampled rows in the whole dataset.
+    ``row_indices`` holds the indices of the sampled rows in the whole dataset.
     """
     features.write_sample(group, [chunk.sampled_blocks for chunk in written])
-    sample = {"index": numbers}
+    sample = {"index": row_indices}
     for name in {"y", "sample_weight"} & written[0].sampled_columns.keys():
         sample[name] = np.concatenate([chunk.sampled_columns[name] for chunk in written])
     for name, values in sample.items():

@@ -125,8 +125,12 @@ class OwnedDataset(JoinedDataset):
     def column_block_nbytes(self) -> tuple[float, ...]:
         """The in-memory size of each party's part of each row chunk, in row-major order."""
         datasets = [party.dataset for party in self.owners]
-        row_nbytes = [sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets]
-        return tuple(n_rows * nbytes for n_rows in self.grid.row_chunks for nbytes in row_nbytes)
+        row_nbytes_by_party = [sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets]
+        return tuple(
+            n_rows * row_nbytes
+            for n_rows in self.grid.row_chunks
+            for row_nbytes in row_nbytes_by_party
+        )
 
     def __repr__(self) -> str:
         shape, blocks, target = self._facts().values()
@@ -210,10 +214,10 @@ class JoinedRows(JoinedDataset):
 
         ``X`` holds dense features that were computed from this dataset, such as by a transformer.
         """
-        marked = TransformedRows.wrap(X, placement)
+        transformed = TransformedRows.wrap(X, placement)
         row_chunks = self.grid.row_chunks
         n_columns = X.shape[1]
-        marked.joined = replace(
+        transformed.joined = replace(
             self,
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
@@ -221,7 +225,7 @@ class JoinedRows(JoinedDataset):
             feature_names=default_names(n_columns),
             sample_shape=(n_columns,),
         )
-        return marked
+        return transformed
 
     def __repr__(self) -> str:
         rows = " + ".join(f"{party.dataset.n_rows:,} of {party.name!r}" for party in self.owners)

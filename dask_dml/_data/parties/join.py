@@ -156,29 +156,33 @@ def join_stores(
             f"none of the stores {url} has columns: add the store of a party that holds features"
         )
     ids = _require_ids(datasets)
-    names = _join_feature_names(datasets)
+    feature_names = _join_feature_names(datasets)
     with_target = _select_target_parties(datasets, target)
     target_holder = with_target[0] if with_target else None
-    first = next(iter(datasets)) if target_holder is None else target_holder
+    leader = next(iter(datasets)) if target_holder is None else target_holder
 
-    # Match the rows, in the order of the party `first`.
+    # Match the rows, in the order of the party `leader`.
     id_values = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
-    rows = align(id_values, first)
+    row_indices = align(id_values, leader)
     chunk_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
-    row_chunks = choose_row_chunks(rows[first], datasets[first].grid.row_chunks, chunk_size)
+    row_chunks = choose_row_chunks(
+        row_indices[leader], datasets[leader].grid.row_chunks, chunk_size
+    )
     if len(with_target) > 1:
         digests = {
-            name: reader.run(name, target_digests, datasets[name].y, rows[name], row_chunks)
+            name: reader.run(name, target_digests, datasets[name].y, row_indices[name], row_chunks)
             for name in with_target
         }
         _check_agreement(digests, datasets)
     for name, dataset in datasets.items():
-        if name != first and dataset.sample_weight is not None:
-            logger.warning("sample weights of %r are ignored: those of %r are used", name, first)
+        if name != leader and dataset.sample_weight is not None:
+            logger.warning("sample weights of %r are ignored: those of %r are used", name, leader)
 
     # Put the matched rows of all parties side by side.
-    matched = {name: select_rows(datasets[name], rows[name], row_chunks) for name in datasets}
-    target_rows = matched[first]
+    matched = {
+        name: select_rows(datasets[name], row_indices[name], row_chunks) for name in datasets
+    }
+    leader_rows = matched[leader]
     widths = [dataset.n_columns for dataset in datasets.values()]
     column_ranges = pairwise(np.cumsum([0, *widths]).tolist())
     owners = tuple(
@@ -189,25 +193,25 @@ def join_stores(
     )
     parts = tuple(widen_integers(subset.X) for subset in matched.values())
     row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
-    matched_ids = target_rows.ids if secret is None else None
+    matched_ids = leader_rows.ids if secret is None else None
     if matched_ids is not None and reader.is_pinned:
         # The client has seen these ids, and needs them to tell whose predictions it gets.
-        matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (first,) * len(row_chunks)))
+        matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (leader,) * len(row_chunks)))
     return OwnedDataset(
         X=concatenate_columns(parts),
         owners=owners,
         parts=parts,
-        y=target_rows.y,
-        sample_weight=target_rows.sample_weight,
+        y=leader_rows.y,
+        sample_weight=leader_rows.sample_weight,
         ids=matched_ids,
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
-        feature_names=names,
-        sample_shape=(len(names),),
-        target=target_rows.target,
-        classes=target_rows.classes,
+        feature_names=feature_names,
+        sample_shape=(len(feature_names),),
+        target=leader_rows.target,
+        classes=leader_rows.classes,
         url=url,
-        alignment=_count_matches(datasets, rows),
+        alignment=_count_matches(datasets, row_indices),
     )
 
 
@@ -269,10 +273,13 @@ def _count_matches(
 
 
 def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
-    """Return the column names of all parties. Raises DataError if two parties share a name."""
+    """Return the column names of all parties. Raises DataError if two parties share a name.
+
+    Default names (x0, x1, ...) are renumbered by their position in the joined dataset.
+    """
     joined: list[str] = []
     party_of: dict[str, str] = {}
-    for name, dataset in datasets.items():
+    for party, dataset in datasets.items():
         columns = dataset.feature_names
         if columns == default_names(dataset.n_columns):
             columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
@@ -280,10 +287,10 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
         if twice:
             shown = _list_first(twice)
             raise DataError(
-                f"parties {party_of[twice[0]]!r} and {name!r} both have a column {shown}: write "
+                f"parties {party_of[twice[0]]!r} and {party!r} both have a column {shown}: write "
                 "one of their stores with other feature_names, or without these columns"
             )
-        party_of.update(dict.fromkeys(columns, name))
+        party_of.update(dict.fromkeys(columns, party))
         joined += columns
     return joined
 
@@ -337,12 +344,13 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
     {'bank': [0, 2], 'shop': [2, 1]}
     """
     id_indexes = {name: _index_ids(name, values) for name, values in ids.items()}
+    # For each id of `first`, these are its positions at every party, with -1 if it is absent.
     rows = {name: index.get_indexer(id_indexes[first]) for name, index in id_indexes.items()}
-    is_common = np.all([indices >= 0 for indices in rows.values()], axis=0)
+    is_common = np.all([positions >= 0 for positions in rows.values()], axis=0)
     if not is_common.any():
         details = ", ".join(
-            f"{name!r} has {(indices >= 0).sum():,} of them among {len(ids[name]):,}"
-            for name, indices in rows.items()
+            f"{name!r} has {(positions >= 0).sum():,} of them among {len(ids[name]):,}"
+            for name, positions in rows.items()
             if name != first
         )
         raise DataError(
@@ -350,7 +358,7 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
             "Give ids that identify the same rows at all parties, and the same key if they are "
             "hashed"
         )
-    return {name: indices[is_common] for name, indices in rows.items()}
+    return {name: positions[is_common] for name, positions in rows.items()}
 
 
 def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
@@ -412,12 +420,12 @@ def join_rows(
     for name, store in stores.items():
         dataset = reader.open(name, store, options_of(store, storage_options))
         require_features(dataset)
-        columns = (0, dataset.n_columns)
+        column_range = (0, dataset.n_columns)
         parties.append(
             Party(
                 name,
                 dataset,
-                columns,
+                column_range,
                 holds_target=dataset.y is not None,
                 is_pinned=reader.is_pinned,
             )
@@ -428,17 +436,17 @@ def join_rows(
         _check_formats(first, other)
 
     datasets = [party.dataset for party in parties]
-    names = datasets[0].feature_names
+    feature_names = datasets[0].feature_names
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
     classes = [dataset.classes for dataset in datasets if dataset.classes is not None]
     return JoinedRows(
-        X=da.concatenate([_select_columns(dataset, names) for dataset in datasets]),
+        X=da.concatenate([_select_columns(dataset, feature_names) for dataset in datasets]),
         y=_join_column("y", datasets),
         sample_weight=_join_column("sample_weight", datasets),
         ids=_join_column("ids", datasets),
-        grid=BlockGrid(tuple(row_chunks), (len(names),)),
+        grid=BlockGrid(tuple(row_chunks), (len(feature_names),)),
         block_nbytes=tuple(chain.from_iterable(dataset.block_nbytes for dataset in datasets)),
-        feature_names=names,
+        feature_names=feature_names,
         sample_shape=datasets[0].sample_shape,
         target=datasets[0].target,
         classes=np.unique(np.concatenate(classes)) if len(classes) == len(datasets) else None,
@@ -457,6 +465,7 @@ def _select_columns(dataset: Dataset, names: list[str]) -> da.Array:
 
 
 def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
+    """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
     columns = [getattr(dataset, name) for dataset in datasets]
     return None if any(column is None for column in columns) else da.concatenate(columns)
 

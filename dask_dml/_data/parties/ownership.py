@@ -38,7 +38,8 @@ class Ownership:
     def check_columns(self, dataset: OwnedDataset) -> None:
         """Raise DataError unless each party holds the same range of columns as during the fit.
 
-        Default feature names would match even if the parties were in a different order.
+        Default feature names would match even if the parties were in a different order. A party
+        whose name the fit did not know is not checked.
         """
         for owner in dataset.owners:
             fitted = self.columns.get(owner.name, owner.columns)
@@ -62,17 +63,23 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
     intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
     """
     ownership = model["ownership"]
-    owners = {} if ownership is None else ownership.columns
-    if owner not in owners:
-        had = f"columns of {', '.join(map(repr, owners))}" if owners else "no parties' columns"
+    column_ranges = {} if ownership is None else ownership.columns
+    if owner not in column_ranges:
+        description = (
+            f"columns of {', '.join(map(repr, column_ranges))}"
+            if column_ranges
+            else "no parties' columns"
+        )
         raise IncompatibleError(
-            f"{model['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
+            f"{model['estimator']}.save(owner={owner!r}): the fit had {description}; name one "
             "of those parties, or leave owner out to save the whole model"
         )
-    start, stop = owners[owner]
+    start, stop = column_ranges[owner]
     names = model["feature_names"]
-    is_target = owner == ownership.target
-    visible = {key: value if is_target or key in _SHARED else None for key, value in model.items()}
+    holds_target = owner == ownership.target
+    visible = {
+        key: value if holds_target or key in _SHARED else None for key, value in model.items()
+    }
     return visible | {
         "kind": SLICE,
         "owner": owner,

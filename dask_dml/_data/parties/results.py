@@ -56,9 +56,12 @@ class Placement:
         return self._sum((values.T * weight).T) / self._sum(weight)
 
     def _sum(self, values: da.Array) -> NDArray[np.float64]:
-        chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
-        sums = values.map_blocks(np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=chunks)
-        total: NDArray[np.float64] = np.asarray(PartyArray.wrap(sums, self)).sum(axis=0)
+        """Sum the rows of each chunk at its party, and add up those sums in this process."""
+        one_row_chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
+        chunk_sums = values.map_blocks(
+            np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=one_row_chunks
+        )
+        total: NDArray[np.float64] = np.asarray(PartyArray.wrap(chunk_sums, self)).sum(axis=0)
         return total
 
 
@@ -97,19 +100,22 @@ class PartyArray(da.Array):
         return rebuild_wrapped, ()
 
     def __getitem__(self, index: Any) -> Any:
-        """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties."""
+        """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties.
+
+        Any other selection of rows gives an ordinary dask array.
+        """
         selected = super().__getitem__(index)
         index_by_axis = replace_ellipsis(self.ndim, np.index_exp[index])
-        rows = index_by_axis[0] if index_by_axis else None
-        if selected is self or not isinstance(rows, slice):
+        row_index = index_by_axis[0] if index_by_axis else None
+        if selected is self or not isinstance(row_index, slice):
             return selected
         if 0 in selected.chunks[0]:  # An empty chunk has no row that would tell us its party.
             return selected
         # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
-        positions = range(len(self))[rows]
+        positions = range(len(self))[row_index]
         last_rows = [positions[end - 1] for end in np.cumsum(selected.chunks[0])]
-        origins = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
-        parties = tuple(self.placement.chunk_parties[chunk] for chunk in origins)
+        source_chunks = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
+        parties = tuple(self.placement.chunk_parties[chunk] for chunk in source_chunks)
         placement = Placement(self.placement.reader, parties)
         selected = with_whole_samples(selected)
         if is_held_by_parties(self):  # Otherwise any worker could fetch the chunks to slice them.

@@ -68,6 +68,7 @@ def unseal(value: object) -> Any:
 
 
 def _call_and_reveal(packed: bytes, values: Sequence[object]) -> object:
+    """Make a packed call with access to the party's data, and leave its result unsealed."""
     with granting_access(get_worker()):
         return call_packed(packed, [unseal(value) for value in values])
 
@@ -113,7 +114,8 @@ class PartyGraph:
     def seal(self, renamed: Mapping[Key, Key], revealed: Collection[Key] = ()) -> dict[Key, Task]:
         """Return the tasks that ``renamed`` lists, with all results sealed except ``revealed``.
 
-        The tasks need new keys, or Dask would hand their results to anyone who computes the chunks.
+        ``renamed`` maps old keys to new ones, and ``revealed`` holds old keys. Without new keys,
+        Dask would hand the results to anyone who computes the chunks.
         """
         return {
             new_key: pack_node(

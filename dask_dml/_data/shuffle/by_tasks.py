@@ -29,19 +29,19 @@ _MAX_PIECES = 32
 
 
 def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
-    """Return a source whose chunks must be computed together, since each depends on all rows."""
+    """Return the shuffled source. Compute its chunks together, since each depends on all rows."""
     chunks = source.chunks()
     graph = _ShuffleGraph(plan, merge_graphs(chunks))
-    dealt: dict[Key, float] = {}  # the number of rows in the result of each task
+    n_rows_by_task: dict[Key, float] = {}
     for group in plan.group_chunks(source.parts[0].chunks[0]):
         inputs = []
         for number in group.numbers:
-            references = [TaskRef(part.key) for part in chunks[number]]
+            references = [TaskRef(value.key) for value in chunks[number]]
             inputs.append(List(*references))
         key = graph.add("deal", plan.deal, group, *inputs)
-        dealt[key] = sum(group.lengths)
-    keys = list(graph.route(dealt, range(plan.n_blocks)))
-    return make_shuffled_source(source, plan, graph.tasks, keys)
+        n_rows_by_task[key] = sum(group.lengths)
+    block_keys = list(graph.route(n_rows_by_task, range(plan.n_blocks)))
+    return make_shuffled_source(source, plan, graph.tasks, block_keys)
 
 
 class _ShuffleGraph:
@@ -68,21 +68,24 @@ class _ShuffleGraph:
             yield self.add("assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs))
             return
         n_stages = math.ceil(math.log(len(blocks), _MAX_PIECES))
-        # Every stage gets the same number of ranges, the `n_stages`-th root of that of the blocks.
-        width = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
-        for first in range(0, len(blocks), width):
-            targets = blocks[first : first + width]
-            fraction = len(targets) / len(blocks)
+        # All stages divide by the same factor: 100 blocks in 2 stages give 10 ranges of 10.
+        blocks_per_range = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
+        for first in range(0, len(blocks), blocks_per_range):
+            block_range = blocks[first : first + blocks_per_range]
+            fraction = len(block_range) / len(blocks)
             pieces = {}
             for key, n_rows in inputs.items():
-                piece_key = self.add("select", DealtRows.select, TaskRef(key), targets)
+                piece_key = self.add("select", DealtRows.select, TaskRef(key), block_range)
                 pieces[piece_key] = fraction * n_rows
-            if len(targets) > 1:
+            if len(block_range) > 1:
                 pieces = self._merge(pieces)
-            yield from self.route(pieces, targets)
+            yield from self.route(pieces, block_range)
 
     def _merge(self, pieces: Mapping[Key, float]) -> dict[Key, float]:
-        """Join neighboring pieces up to the length of a block."""
+        """Add tasks that join neighboring pieces, up to the length of a block.
+
+        Both ``pieces`` and the result map the keys of tasks to their expected numbers of rows.
+        """
         keys = list(pieces)
         lengths = list(pieces.values())
         merged = {}
@@ -93,8 +96,8 @@ class _ShuffleGraph:
 
 
 def _merge(*pieces: DealtRows) -> DealtRows:
-    rows, blocks = zip(*pieces, strict=True)
-    return DealtRows(stack_blocks(rows), np.concatenate(blocks))
+    rows, destinations = zip(*pieces, strict=True)
+    return DealtRows(stack_blocks(rows), np.concatenate(destinations))
 
 
 def _assemble(plan: ShufflePlan, block: int, *pieces: DealtRows) -> RawBlock:

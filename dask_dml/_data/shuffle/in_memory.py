@@ -11,7 +11,10 @@ from dask_dml._matrix.operations import matrix_nbytes
 
 
 def shuffle_in_memory(source: Source, plan: ShufflePlan) -> ArraySource:
-    """Return a source whose blocks are copied from this one's when they are loaded."""
+    """Return the shuffled source, which copies the rows of a block only when it is loaded.
+
+    A lazy source is first read into memory as a whole.
+    """
     if isinstance(source, ArraySource):
         rows = RawBlock(source.X, source.y, source.sample_weight)
         whole = check_chunk(rows, number=0, n_rows=plan.n_rows)

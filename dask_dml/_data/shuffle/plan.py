@@ -35,7 +35,9 @@ _PERMUTATION_STREAM = 1
 def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
     """Return the number of blocks to shuffle a source into.
 
-    A round takes as long as its largest block, so blocks need not get shorter than that one.
+    This is the smallest multiple of ``n_usual`` that keeps blocks within `BLOCK_BYTES`. It is
+    capped at the number of blocks that the rows fill at the length of the source's largest block: a
+    round takes as long as its largest block, so shorter ones are not needed.
     """
     n_for_memory = max(math.ceil(sum(source.block_nbytes) / BLOCK_BYTES), 1)
     n_at_largest_length = math.ceil(sum(source.row_chunks) / max(source.row_chunks) - _SPARE_BLOCK)
@@ -49,9 +51,9 @@ class DealtRows(NamedTuple):
     rows: RawBlock
     blocks: NDArray[np.int32]
 
-    def select(self, blocks: range) -> DealtRows:
-        """Return the rows that go to some blocks."""
-        chosen = np.flatnonzero((self.blocks >= blocks.start) & (self.blocks < blocks.stop))
+    def select(self, wanted: range) -> DealtRows:
+        """Return the rows whose destination is among the ``wanted`` blocks."""
+        chosen = np.flatnonzero((self.blocks >= wanted.start) & (self.blocks < wanted.stop))
         return DealtRows(take_block_rows(self.rows, chosen), self.blocks[chosen])
 
 
@@ -77,7 +79,11 @@ class ShufflePlan:
         return split_evenly(self.n_rows, self.n_blocks)
 
     def assign(self, start: int, stop: int) -> NDArray[np.int32]:
-        """Return the block that each of the rows from ``start`` up to ``stop`` goes to."""
+        """Return the block that each of the rows from ``start`` up to ``stop`` goes to.
+
+        Each *run* of ``n_blocks`` consecutive rows gives one row to every block, starting with a
+        random one.
+        """
         runs, positions = np.divmod(np.arange(start, stop), self.n_blocks)
         shift_of_run = self._draw_shifts(runs[0], runs[-1] + 1)
         shifts = shift_of_run[runs - runs[0]]
@@ -85,20 +91,24 @@ class ShufflePlan:
 
     def list_rows(self, block: int) -> NDArray[np.intp]:
         """Return the rows that `assign` gives to a block, in their stored order."""
-        n_runs = self.row_chunks[block]
+        n_runs = self.row_chunks[block]  # It gets one row from each run of `n_blocks` rows.
         positions = (block - self._draw_shifts(0, n_runs)) % self.n_blocks
         return np.asarray(np.arange(n_runs) * self.n_blocks + positions, np.intp)
 
     def _draw_shifts(self, first_run: int, stop_run: int) -> NDArray[np.int64]:
-        """Return the block that gets the first row of each of some runs, modulo `n_blocks`."""
+        """Return a random shift for each run from ``first_run`` up to ``stop_run``.
+
+        A run is ``n_blocks`` consecutive rows. Its i-th row goes to the block ``(i + shift) %
+        n_blocks``.
+        """
         # Each batch of runs has its own generator, so that any range can be drawn by itself.
-        draws = range(first_run // _RUNS_PER_DRAW, ceil_divide(stop_run, _RUNS_PER_DRAW))
-        generators = [np.random.default_rng([self.seed, _SHIFT_STREAM, draw]) for draw in draws]
-        drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
+        batches = range(first_run // _RUNS_PER_DRAW, ceil_divide(stop_run, _RUNS_PER_DRAW))
+        generators = [np.random.default_rng([self.seed, _SHIFT_STREAM, batch]) for batch in batches]
+        shifts = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
         runs = np.arange(first_run, stop_run)
         # The last run may be incomplete, and then goes to the first blocks.
         is_incomplete = runs == self.n_rows // self.n_blocks
-        return np.where(is_incomplete, 0, drawn[runs - draws.start * _RUNS_PER_DRAW])
+        return np.where(is_incomplete, 0, shifts[runs - batches.start * _RUNS_PER_DRAW])
 
     def permute(self, block: int) -> NDArray[np.intp]:
         """Return the order in which a block holds the rows that it is dealt."""
@@ -116,7 +126,10 @@ class ShufflePlan:
         ]
 
     def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
-        """Deal a group of chunks, each of which is given as for `make_raw_block`."""
+        """Stack the chunks of a group, and determine the block that each row goes to.
+
+        Each chunk is given as (X, y) or (X, y, sample_weight).
+        """
         loaded = [
             check_chunk(make_raw_block(chunk), number, n_rows)
             for chunk, number, n_rows in zip(chunks, group.numbers, group.lengths, strict=True)
@@ -126,7 +139,10 @@ class ShufflePlan:
 
 
 def group_neighbors(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
-    """Yield runs of items whose sizes add up to at most ``max_size``, or which have one item."""
+    """Yield slices of consecutive items whose sizes add up to at most ``max_size``.
+
+    An item that is larger than that gets a slice of its own.
+    """
     start = 0
     total = 0.0
     for index, size in enumerate(sizes):

@@ -29,7 +29,10 @@ from dask_dml._data.shuffle.plan import ChunkGroup, ShufflePlan, stack_blocks, t
 def shuffle_through_cache(
     source: DaskSource, plan: ShufflePlan, get_store: GetStore, n_machines: int
 ) -> DaskSource:
-    """Return a source whose chunks can be computed one by one. It must not be on a cluster."""
+    """Return the shuffled source, whose chunks can be computed one by one.
+
+    ``source`` must not depend on data that is persisted on a cluster.
+    """
     loaders = make_graph_loaders(source.chunks())
     shared = select_shared_tasks(loaders)
     reader = _ShuffleReader(
@@ -41,15 +44,17 @@ def shuffle_through_cache(
     token = uuid4().hex
     reader_key = f"shuffle-reader-{token}"
     tasks: dict[Key, Any] = {**shared.graph, reader_key: Task(reader_key, _identity, reader)}
-    keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
-    for block, key in enumerate(keys):
-        inputs = map(TaskRef, shared.keys)
-        tasks[key] = Task(key, _ShuffleReader.load, TaskRef(reader_key), block, get_store, *inputs)
+    block_keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
+    for block, key in enumerate(block_keys):
+        shared_results = map(TaskRef, shared.keys)
+        tasks[key] = Task(
+            key, _ShuffleReader.load, TaskRef(reader_key), block, get_store, *shared_results
+        )
     row_nbytes = sum(source.block_nbytes) / plan.n_rows
-    largest_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
-    shuffled = make_shuffled_source(source, plan, tasks, keys)
+    largest_group_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
+    shuffled = make_shuffled_source(source, plan, tasks, block_keys)
     # A task holds the pieces of its block while it reads a group.
-    read_nbytes = max(source.read_nbytes, largest_nbytes) + max(shuffled.block_nbytes)
+    read_nbytes = max(source.read_nbytes, largest_group_nbytes) + max(shuffled.block_nbytes)
     return replace(shuffled, read_nbytes=read_nbytes)
 
 
@@ -66,39 +71,46 @@ class _ShuffleReader:
     blocks_per_machine: int
 
     def load(self, block: int, get_store: GetStore, *inputs: object) -> RawBlock:
-        """Return a shuffled block, given the results of the tasks that all chunks share."""
+        """Return a shuffled block, given the results of the tasks that all chunks share.
+
+        The block has one *piece* from each group of chunks. A group is read only if its piece is
+        not in the cache.
+        """
         store = get_store()
         n_groups = len(self.groups)
         # Workers that share a disk start at different groups, and so share the reading.
-        first = block * n_groups // self.plan.n_blocks
+        first_group = block * n_groups // self.plan.n_blocks
         pieces: dict[int, RawBlock] = {}
-        for number in (*range(first, n_groups), *range(first)):
-            with store.get_lock(f"group-{number}"):
-                values = store.peek(_name_piece(number, block))
-                if values is not None:
+        for group in (*range(first_group, n_groups), *range(first_group)):
+            with store.get_lock(f"group-{group}"):
+                cached = store.peek(_name_piece(group, block))
+                if cached is not None:
                     # The values would otherwise tie up one of the store's large buffers each.
-                    pieces[number] = RawBlock(*deepcopy(values))
+                    pieces[group] = RawBlock(*deepcopy(cached))
                 else:
-                    pieces[number] = self._cut_group(number, block, store, inputs)
-        rows = stack_blocks([pieces.pop(number) for number in range(n_groups)])
+                    pieces[group] = self._cut_group(group, block, store, inputs)
+        rows = stack_blocks([pieces.pop(group) for group in range(n_groups)])
         shuffled = take_block_rows(rows, self.plan.permute(block))
-        # Until now, a duplicate of this task on a neighboring worker could use the pieces too.
-        for number in range(n_groups):
-            store.release(_name_piece(number, block))
+        # We release the pieces last, since a duplicate of this task on a neighbor may use them too.
+        for group in range(n_groups):
+            store.release(_name_piece(group, block))
         return shuffled
 
     def _cut_group(
-        self, number: int, block: int, store: BlockStore, inputs: Sequence[object]
+        self, group_index: int, block: int, store: BlockStore, inputs: Sequence[object]
     ) -> RawBlock:
         """Read a group, return a block's piece of it, and cache those of the block's neighbors."""
-        group = self.groups[number]
+        group = self.groups[group_index]
         loaders = [replace(self.loaders[chunk], inputs=inputs) for chunk in group.numbers]
         dealt = self.plan.deal(group, *(loader.run_tasks() for loader in loaders))
-        first = block - block % self.blocks_per_machine
-        stop = min(first + self.blocks_per_machine, self.plan.n_blocks)
-        for other in range(first, stop):
-            if other != block:
-                store.hold(_name_piece(number, other), dealt.select(range(other, other + 1)).rows)
+        first_neighbor = block - block % self.blocks_per_machine
+        stop = min(first_neighbor + self.blocks_per_machine, self.plan.n_blocks)
+        for neighbor in range(first_neighbor, stop):
+            if neighbor != block:
+                store.hold(
+                    _name_piece(group_index, neighbor),
+                    dealt.select(range(neighbor, neighbor + 1)).rows,
+                )
         return dealt.select(range(block, block + 1)).rows
 
 

@@ -83,12 +83,16 @@ def open_model(store: Any, storage_options: Options = None) -> StoreLocation:
 
 
 def _as_location(files: Mapping[str, bytes], url: str) -> StoreLocation:
+    """Present unpacked files as a store in memory, which messages call ``url``."""
     store = MemoryStore({name: Buffer.from_bytes(content) for name, content in files.items()})
     return StoreLocation(RemoteStore(store, RetryingAccess(url)))
 
 
 def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
-    """Unpack the manifest of a model or of a job's model, and the arrays that it lists."""
+    """Unpack the manifest of a model or of a job's model, and the arrays that it lists.
+
+    Returns the content of all members by name. Those that were not unpacked are empty.
+    """
     unpacker = Unpacker(content)
     unpacker.unpack(lambda name: name == METADATA_FILE)
     root = ""
@@ -112,7 +116,7 @@ def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
 
 
 def _unpack_metadata(content: bytes) -> dict[str, bytes]:
-    """Unpack what tells whose archive this is, even if it is damaged."""
+    """Unpack the JSON members, even of a damaged archive. They tell whether we wrote it."""
     unpacker = Unpacker(content)
     try:
         unpacker.unpack(is_json)
@@ -135,6 +139,8 @@ def check_model_free(store: Any, overwrite: bool, storage_options: Options = Non
     if not is_archive(store):
         check_free(resolve_location(store, storage_options), overwrite, "model")
         return
+
+    # An existing archive is judged like a store, by the metadata that it holds.
     url = os.fspath(store)
     location = resolve_location(url, storage_options)
     content = _read_file(str(location.folder or url), storage_options)

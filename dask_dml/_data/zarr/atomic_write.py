@@ -107,9 +107,10 @@ def save_arrays(
             # Models are uncompressed so that other languages can read them without Blosc.
             write_whole(group, name, values, compress=False)
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
-        sums = {name: _checksum(values) for name, values in plain.items()}
+        checksums = {name: _checksum(values) for name, values in plain.items()}
+        # A finished checkpoint is marked as a model too, which is what `load_arrays` opens.
         mark_complete(
-            group, "model", plain, {"dtypes": dtypes, "sums": sums, "attributes": attributes}
+            group, "model", plain, {"dtypes": dtypes, "sums": checksums, "attributes": attributes}
         )
 
 
@@ -146,6 +147,7 @@ def load_arrays(
 
 
 def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
+    """Return text as an object array, and numbers in native byte order, or raise DataError."""
     kind = values.dtype.kind
     is_text = kind in "UT" or (kind == "O" and all(isinstance(item, str) for item in values.flat))
     if is_text:
@@ -208,14 +210,14 @@ def staged_write(
                     _mark_abandoned(staging.location)
             raise
         is_subgroup = written != location  # Otherwise the renaming has committed the store.
-        replaced = _commit_version(location, written) if is_subgroup else None
+        replaced_version = _commit_version(location, written) if is_subgroup else None
     finally:
         _WRITING.discard(uid)
 
     try:
         if is_subgroup:
             _drop_writer(written)
-        _clean_up(location, written, replaced)
+        _clean_up(location, written, replaced_version)
     except Exception as error:  # noqa: BLE001 - the store is complete in any case
         logger.warning(
             "%s is complete, but what it replaces could not be removed: %s", location.url, error
@@ -268,7 +270,11 @@ class StagingCopy:
 
     @property
     def is_being_written(self) -> bool:
-        """Whether the writing process may still be running."""
+        """Whether the writing process may still be running.
+
+        The manifest's entry "writer" describes that process. It is removed when the copy is
+        finished, and set to None when the writer gives up.
+        """
         is_finished = "writer" not in self.manifest
         if is_finished:
             return self._is_being_renamed
@@ -311,7 +317,10 @@ def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
 def _get_resumable_copy(
     location: StoreLocation, job: dict[str, Any], overwrite: bool
 ) -> StagingCopy | None:
-    """Return the unfinished store that an interrupted run of the same ``job`` left, or None."""
+    """Return the unfinished store that an interrupted run of the same ``job`` left, or None.
+
+    Raises StoreExistsError if only a different job has left one, unless ``overwrite`` is set.
+    """
     abandoned = [
         staging for staging in _list_staging_copies(location) if not staging.is_being_written
     ]
@@ -336,6 +345,8 @@ def _move_into_place(
     A local folder is renamed to ``location``. If a store already exists there, the folder becomes
     a ``version-...`` subgroup of that store instead. If ``written`` is already such a subgroup, it
     is not moved.
+
+    Without ``overwrite``, a store that has appeared in the meantime raises StoreExistsError.
     """
     if written.folder is None or is_version(written.name):
         if not overwrite and read_manifest(location):
@@ -367,23 +378,26 @@ def _rename_to_free_folder(written: StoreLocation, folder: Path) -> bool:
         folder.rmdir()  # Windows does not rename onto an empty folder.
     if (folder / METADATA_FILE).exists():
         return False
-    # After the renaming, a change of the manifest could undo the commit of another writer.
+    # We edit the manifest now, since after the renaming that could undo another writer's commit.
     _drop_writer(written)
     try:
         retry_if_locked(written.folder.rename, folder)
     except OSError:
         if not folder.exists():
             raise
+        # The folder is taken, so this remains a staging copy and needs its writer back.
         _claim(written, read_manifest(written))
         return False
     return True
 
 
 def _claim(staging: StoreLocation, manifest: dict[str, Any]) -> None:
+    """Record this process as the writer of a staging copy, so that others do not remove it."""
     write_manifest(staging.store, manifest | {"writer": describe_this_process()})
 
 
 def _drop_writer(written: StoreLocation) -> None:
+    """Remove the description of the writing process from the manifest of a finished store."""
     manifest = read_manifest(written)
     if manifest.pop("writer", None) is not None:
         write_manifest(written.store, manifest)
@@ -411,7 +425,11 @@ def _mark_abandoned(staging: StoreLocation) -> None:
 
 
 def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
-    """Remove the replaced store's data, and any unfinished copies whose writers have stopped."""
+    """Remove the replaced store's data, and any unfinished copies whose writers have stopped.
+
+    ``written`` is where the new arrays are, and ``replaced`` names the previous version's subgroup,
+    if there was one.
+    """
     for staging in _list_staging_copies(location):
         if staging.location.name == replaced or not staging.is_being_written:
             remove(staging.location)
@@ -446,15 +464,16 @@ def _this_machine() -> str:
 def is_running(writer: dict[str, Any], now_s: float) -> bool:
     """Whether the process described by ``writer`` may still be running.
 
-    ``writer`` is the dict that `describe_this_process` returned in that process.
+    ``writer`` is the dict that `describe_this_process` returned in that process. A process on
+    another machine cannot be checked, and counts as running for `_ABANDONED_AFTER_S`.
     """
     if writer["machine"] != _this_machine():
         return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S
     try:
-        started_s = psutil.Process(writer["pid"]).create_time()
+        process_start_s = psutil.Process(writer["pid"]).create_time()
     except psutil.NoSuchProcess:
         return False
     except psutil.AccessDenied:
         return True
     # A process that started later has merely been given the same PID.
-    return started_s < float(writer["began_s"]) + _CLOCK_STEP_S
+    return process_start_s < float(writer["began_s"]) + _CLOCK_STEP_S

@@ -122,8 +122,13 @@ class FeatureFormat:
 
         ``row_blocks[i][j]`` holds the rows that were sampled from block (i, j).
         """
-        rows = stack_rows([np.hstack(row) if len(row) > 1 else row[0] for row in row_blocks])
-        for name, part in zip(self.names, self.divide(rows), strict=True):
+        sample = stack_rows(
+            [
+                np.hstack(side_by_side) if len(side_by_side) > 1 else side_by_side[0]
+                for side_by_side in row_blocks
+            ]
+        )
+        for name, part in zip(self.names, self.divide(sample), strict=True):
             dtype = cast(ZarrArray, group[name]).dtype
             write_whole(group, f"sample/{name}", part.astype(dtype, copy=False))
 
@@ -168,14 +173,14 @@ class SparseFeatures(FeatureFormat):
         cls, dtype: np.dtype[Any], counts: NDArray[np.int64], grid: BlockGrid
     ) -> SparseFeatures:
         """Create the format for the blocks of ``grid``, given the number of non-zeros per row."""
-        blocks = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
-        values = tuple(int(block.sum()) for block in blocks)
-        if max(values) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
+        counts_by_block = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
+        totals = tuple(int(block_counts.sum()) for block_counts in counts_by_block)
+        if max(totals) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
             raise DataError(
-                f"a block has {max(values):,} values, and at most 2 GB can be compressed: use "
+                f"a block has {max(totals):,} values, and at most 2 GB can be compressed: use "
                 "smaller chunks"
             )
-        return cls(dtype, values)
+        return cls(dtype, totals)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -212,6 +217,7 @@ class SparseFeatures(FeatureFormat):
         block: Csr,
         rows: slice | NDArray[np.int64] = slice(0),
     ) -> Csr:
+        """Write each CSR array of a block as one padded row, and return the sampled ``rows``."""
         i = block_id[0]
         expected = (grid.row_chunks[i], grid.n_columns)
         if block.shape != expected or block.nnz != self.values[i]:
@@ -221,6 +227,7 @@ class SparseFeatures(FeatureFormat):
                 "the second time"
             )
         for name, part in zip(self.names, self.divide(block), strict=True):
+            # Repeating the last entry of `indptr` amounts to appending empty rows.
             padding = block.nnz if name == "X/indptr" else 0
             chunk = np.full((1, arrays[name].shape[1]), padding, dtype=arrays[name].dtype)
             chunk[0, : len(part)] = part
@@ -228,6 +235,7 @@ class SparseFeatures(FeatureFormat):
         return block[rows]
 
     def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Csr:
+        """Read one block and strip its padding; ``shape`` is that of the whole matrix."""
         n_rows, n_columns = shape
         data, indices, indptr = (read_chunk(arrays[name], block_id)[0] for name in self.names)
         rows_per_block = len(indptr) - 1

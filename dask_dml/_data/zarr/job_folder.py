@@ -52,7 +52,10 @@ def has_model(location: StoreLocation) -> bool:
 
 
 def locate_model(location: StoreLocation) -> StoreLocation:
-    """Return the model's store if a location is a job's folder, and otherwise the location."""
+    """Return the model's store if a location is a job's folder, and otherwise the location.
+
+    Raises StoreFormatError if the job is unfinished and has no model yet.
+    """
     if read_manifest(location):
         return location
     job = read_stored_job(location)

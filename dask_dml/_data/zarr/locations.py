@@ -126,10 +126,13 @@ class RetryingAccess:
 
     def _note_outage(self, failure: Exception, request_start_s: float) -> float:
         """Return when the current outage began, and log it if it is new."""
-        start_s = self._outage_start_s
+        previous_outage_s = self._outage_start_s
         # A request that started long after the previous outage began counts as a new outage.
-        if start_s is not None and request_start_s <= start_s + 2.0 * self._wait_s:
-            return start_s
+        if (
+            previous_outage_s is not None
+            and request_start_s <= previous_outage_s + 2.0 * self._wait_s
+        ):
+            return previous_outage_s
         self._outage_start_s = time.monotonic()
         problem = f"{self.url} is not responding ({self._describe(failure)})"
         logger.warning("%s: waiting for it, up to %g s", problem, self._wait_s)
@@ -282,7 +285,7 @@ class RemoteStore(Store):
         # First come the folders above the underlying store, and then those within it.
         if isinstance(self.whole, FsspecStore):
             for path in reversed(PurePosixPath(self.whole.path).parents):
-                if path.name:
+                if path.name:  # This skips the root of the filesystem.
                     url = without_secrets(_filesystem(self.whole).unstrip_protocol(str(path)))
                     parent = copy(self.whole)
                     parent.path = str(path)
@@ -383,7 +386,7 @@ class FolderStore(LocalStore):
                 if not is_locked(error):
                     raise
                 await asyncio.sleep(pause_s)
-        return await super().set(key, value)
+        return await super().set(key, value)  # The last attempt raises any error.
 
 
 def _filesystem(store: FsspecStore) -> AbstractFileSystem:
@@ -443,9 +446,9 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
     check_options(storage_options, store, "store")
     if isinstance(store, StoreLocation):
         return store
-    path = ""
+    inner_path = ""
     if isinstance(store, StorePath):
-        path = store.path
+        inner_path = store.path
         store = store.store
     if is_remote_url(store):
         access = RetryingAccess(_normalize(store), storage_options)
@@ -458,20 +461,21 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         folder = as_local_path(store) or Path(store)
         return _locate_folder(folder)
     if isinstance(store, LocalStore):
-        return _locate_folder(store.root / path)
+        return _locate_folder(store.root / inner_path)
     if not isinstance(store, Store):
         raise StoreError(f"a store is a path, a URL or a zarr store, found {type(store).__name__}")
     url = str(store)
     if isinstance(store, FsspecStore):
         filesystem = _filesystem(store)
         if isinstance(filesystem, LocalFileSystem):
-            return _locate_folder(Path(store.path, path))
+            return _locate_folder(Path(store.path, inner_path))
         url = _normalize(str(filesystem.unstrip_protocol(store.path)))
-    return StoreLocation(RemoteStore(store, RetryingAccess(url), path))
+    return StoreLocation(RemoteStore(store, RetryingAccess(url), inner_path))
 
 
 def _locate_folder(folder: Path) -> StoreLocation:
-    # "absent/../store" looks empty, but names an existing store once a writer has made its parents.
+    # We resolve "..", because "absent/../store" would seem not to exist. Once a writer had created
+    # the folder "absent", the same path would lead into an existing store.
     absolute = folder.resolve() if ".." in folder.parts else folder.absolute()
     return StoreLocation(FolderStore(absolute))
 

@@ -131,7 +131,11 @@ def _describe_obstacle(location: StoreLocation, kind: str) -> str | None:
 
 
 def is_our_store(location: StoreLocation) -> bool:
-    """Whether a folder is recognizably a store that we wrote, even if damaged or half written."""
+    """Whether a folder is recognizably a store that we wrote, even if damaged or half written.
+
+    Intact root metadata decides by its attributes. Otherwise we look for remains of a manifest in
+    its text, and last at the other files.
+    """
     content = _read(location, METADATA_FILE)
     root = _parse(content)
     is_root_intact = "node_type" in root
@@ -144,7 +148,10 @@ def is_our_store(location: StoreLocation) -> bool:
 
 
 def _has_our_files(location: StoreLocation) -> bool:
-    """Whether a folder that has lost its manifest holds files like those that we write."""
+    """Whether a folder that has lost its manifest holds files like those that we write.
+
+    That is a version's subgroup, or nothing but Zarr files with at least one array in our format.
+    """
     if any(map(is_version, list_names(location))):
         return True
     keys = []
@@ -196,15 +203,17 @@ def _infer_kind(location: StoreLocation, keys: Collection[str]) -> str | None:
 def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) -> Iterator[str]:
     """Yield the keys in one of our stores that others wrote, and that replacing would lose."""
     manifest = _read(location, METADATA_FILE)
-    store_names = _collect_store_names(keys)
+    zarr_children = _collect_store_names(keys)
     for key in keys:
-        if _get_top_name(key) not in store_names:
+        if _get_top_name(key) not in zarr_children:
             continue  # Unrelated files are kept when the store is replaced.
-        path = _get_node_path(key)
-        has_foreign_name = kind == "dataset" and path and _get_top_name(path) not in _DATASET_NAMES
+        node_path = _get_node_path(key)  # "" for a file of the root group
+        has_foreign_name = (
+            kind == "dataset" and node_path and _get_top_name(node_path) not in _DATASET_NAMES
+        )
         if has_foreign_name or not _OWN_KEY.fullmatch(key):
             yield key
-        elif path and _is_metadata(key):
+        elif node_path and _is_metadata(key):
             metadata = _parse(_read(location, key))
             if _is_foreign_node(key, metadata, manifest):
                 yield key
@@ -220,6 +229,7 @@ def _is_foreign_node(key: str, metadata: dict[str, Any], manifest: bytes) -> boo
     # The manifest maps the paths of its arrays to checksums.
     quoted_path = json.dumps(_get_node_path(key)).encode()
     is_listed = re.search(re.escape(quoted_path) + rb": \d+", manifest)
+    # We never name dimensions, whereas xarray does.
     is_ours_but_damaged = is_listed and not metadata.get("dimension_names")
     return not is_ours_but_damaged
 
@@ -237,6 +247,7 @@ def _is_own_array(key: str, metadata: dict[str, Any]) -> bool:
         case [{"name": "bytes" | "vlen-utf8"}, {"name": "crc32c"}]:
             return True
         case [_, {"name": "blosc", "configuration": {"cname": "lz4"}}, {"name": "crc32c"}]:
+            # We compress only the arrays of datasets.
             return _get_top_name(_without_version(key)) in _DATASET_NAMES
         case _:
             return False

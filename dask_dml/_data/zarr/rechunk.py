@@ -85,8 +85,8 @@ class Stored:
         """In-memory size of the largest block of features, or of ids if there are no features."""
         if self.grid.n_columns == 0:
             return _ID_BYTES * max(self.grid.row_chunks)
-        rows_bytes = max(self.features.block_nbytes(self.grid))
-        return ceil_divide(rows_bytes * max(self.grid.column_chunks), self.grid.n_columns)
+        full_width_bytes = max(self.features.block_nbytes(self.grid))
+        return ceil_divide(full_width_bytes * max(self.grid.column_chunks), self.grid.n_columns)
 
 
 def repartition(
@@ -101,28 +101,28 @@ def repartition(
 ) -> None:
     """Copy a dataset to ``location``, with the blocks of ``grid``; see `Dataset.repartition`."""
     stores = [location.store, *(array.store for array in source.arrays.values())]
-    in_process = any(map(is_process_local, stores))
-    job = {
+    has_store_in_memory = any(map(is_process_local, stores))
+    resume_key = {
         "source": manifest["uid"],
         "layout": layout,
         "block": [grid.row_chunks[0], grid.column_chunks[0]],
     }
-    with nullcontext() if in_process else using_cluster():
+    with nullcontext() if has_store_in_memory else using_cluster():
         features = source.features
         if isinstance(features, SparseFeatures):
             features = _count_values(source, grid)
         target = Stored(features, grid, arrays={})
         workers = current_workers()
-        is_local = in_process or not is_cluster(workers)
+        is_local = has_store_in_memory or not is_cluster(workers)
         chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
-        n_tasks, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
-        n_batch = n_tasks if is_local else _BATCH_PER_THREAD * n_tasks
+        n_at_once, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
+        batch_size = n_at_once if is_local else _BATCH_PER_THREAD * n_at_once
 
         try:
-            with staged_write(location, overwrite, job=job) as group:
+            with staged_write(location, overwrite, job=resume_key) as group:
                 _create_target_arrays(group, source, target)
-                tasks = _plan_tasks(source, target, n_tasks, window_bytes)
-                _run(tasks, n_batch, is_local, callbacks)
+                tasks = _plan_tasks(source, target, n_at_once, window_bytes)
+                _run(tasks, batch_size, is_local, callbacks)
                 check_all_chunks_arrived(target.arrays, location)
                 for name, array in source.arrays.items():
                     if name.startswith("sample/"):
@@ -207,9 +207,12 @@ class CopyTask(NamedTuple):
 
 
 def _run(
-    tasks: Sequence[CopyTask], n_batch: int, is_local: bool, callbacks: Sequence[ProgressCallback]
+    tasks: Sequence[CopyTask],
+    batch_size: int,
+    is_local: bool,
+    callbacks: Sequence[ProgressCallback],
 ) -> None:
-    """Run the remaining tasks in batches of ``n_batch``, and report progress."""
+    """Run the remaining tasks in batches of ``batch_size``, and report progress."""
     remaining = [task for task in tasks if not task.is_done]
     if not remaining:
         return
@@ -234,29 +237,32 @@ def _run(
 
     with bar:
         report(0)
-        for start in range(0, len(remaining), n_batch):
-            batch = remaining[start : start + n_batch]
+        for start in range(0, len(remaining), batch_size):
+            batch = remaining[start : start + batch_size]
             calls = [delayed(task.call, pure=False, traverse=False)() for task in batch]
             compute_tasks(calls, is_local)
             report(sum(task.nbytes for task in batch))
 
 
-def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int) -> list[CopyTask]:
+def _plan_tasks(
+    source: Stored, target: Stored, n_at_once: int, window_bytes: int
+) -> list[CopyTask]:
     """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
     features = target.features
     # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
-    window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_tasks)
+    window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_at_once)
     tasks = []
-    names = list(target.arrays)
+    dense_names = list(target.arrays)
     if isinstance(features, SparseFeatures):
         tasks += _plan_sparse_tasks(source, target, window_bytes)
-        names = [name for name in names if name not in features.names]
-    for name in names:
+        dense_names = [name for name in dense_names if name not in features.names]
+    for name in dense_names:
         tasks += _plan_array_tasks(source.arrays[name], target.arrays[name], window_bytes)
     return tasks
 
 
 def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[CopyTask]:
+    """Create a task for each window of a dense array, marked as done if all its chunks exist."""
     itemsize = _ID_BYTES if source.dtype.kind == "T" else source.dtype.itemsize
     written = written_chunks(target)
     windows = plan_windows(
@@ -274,8 +280,8 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
 
 def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[CopyTask]:
     """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
-    by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
-    written = {(i,) for i, _ in set.intersection(*by_array)}
+    written_by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
+    complete_blocks = {(i,) for i, _ in set.intersection(*written_by_array)}
     height = target.grid.row_chunks[0]
     # The size per row is doubled, because concatenating the source blocks copies their rows.
     row_bytes = ceil_divide(2 * max(target.features.block_nbytes(target.grid)), height)
@@ -290,7 +296,7 @@ def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> lis
         CopyTask(
             call=partial(_copy_sparse_rows, source, target, window),
             nbytes=row_bytes * _count_elements(window),
-            is_done=written.issuperset(chunks_within((height,), window)),
+            is_done=complete_blocks.issuperset(chunks_within((height,), window)),
         )
         for window in windows
     ]
@@ -307,6 +313,7 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
     for index in chunks_within(source.chunks, window):
         region = chunk_region(source.shape, source.chunks, index)
         chunk = read_chunk(source, index)
+        # Both sides select the same elements, each relative to its own corner.
         values[overlap(window, region)] = chunk[overlap(region, window)]
     for index in chunks_within(target.chunks, window):
         region = chunk_region(target.shape, target.chunks, index)
@@ -337,22 +344,26 @@ def plan_windows(
     source chunks, so we choose the smallest shape whose number of reads is close to the minimum.
     The windows are returned in row-major order.
     """
-    sizes = []
-    for length, chunk in zip(shape, target_chunks, strict=True):
-        n_chunks = ceil_divide(length, chunk)
+    candidates_by_axis = []
+    for axis_length, chunk_length in zip(shape, target_chunks, strict=True):
+        n_chunks = ceil_divide(axis_length, chunk_length)
         # List the window lengths that split this axis into 1, 2, 3, ... nearly equal parts. Each
         # length is a whole number of chunks.
-        sizes.append(sorted({ceil_divide(n_chunks, n) * chunk for n in range(1, n_chunks + 1)}))
+        candidates_by_axis.append(
+            sorted({ceil_divide(n_chunks, n) * chunk_length for n in range(1, n_chunks + 1)})
+        )
     n_reads = {
-        window: math.prod(map(_count_reads, shape, source_chunks, window))
-        for window in product(*sizes)
-        if math.prod(window) * itemsize <= window_bytes or window == target_chunks
+        window_shape: math.prod(map(_count_reads, shape, source_chunks, window_shape))
+        for window_shape in product(*candidates_by_axis)
+        if math.prod(window_shape) * itemsize <= window_bytes or window_shape == target_chunks
     }
     max_reads = _MAX_READ_RATIO * min(n_reads.values())
-    economical = [window for window, count in n_reads.items() if count <= max_reads]
-    window = min(economical, key=math.prod)
-    whole = tuple((0, length) for length in shape)
-    return [chunk_region(shape, window, index) for index in chunks_within(window, whole)]
+    economical = [window_shape for window_shape, count in n_reads.items() if count <= max_reads]
+    window_shape = min(economical, key=math.prod)
+    whole = tuple((0, axis_length) for axis_length in shape)
+    return [
+        chunk_region(shape, window_shape, index) for index in chunks_within(window_shape, whole)
+    ]
 
 
 def _count_reads(length: int, chunk: int, window: int) -> int:

@@ -98,7 +98,8 @@ def read_store(
         try:
             return read(_open_arrays(location, manifest), manifest)
         except StoreError:
-            if read_manifest(location).get("uid") == manifest.get("uid"):
+            was_overwritten = read_manifest(location).get("uid") != manifest.get("uid")
+            if not was_overwritten:
                 raise
         except MALFORMED_CONTENT_ERRORS as error:
             raise StoreFormatError(
@@ -107,6 +108,7 @@ def read_store(
 
 
 def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
+    """Return the manifest of a complete store of this ``kind``, or raise a StoreError."""
     try:
         manifest = _parse_manifest(read_file(location.store, METADATA_FILE), location.url)
     except FileNotFoundError as error:
@@ -158,7 +160,8 @@ def _check_array_format(metadata: dict[str, Any], name: str, url: str) -> None:
             f"array {name!r} of {url} was not written by dask_dml, and is not read: "
             f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
         )
-    # Zarr would allocate a fill value of any width, and other keys let arrays share chunks.
+    # A type with parameters could make Zarr allocate a fill value of any size. Another encoding of
+    # the chunk keys could let several arrays share their chunks.
     has_plain_type = isinstance(metadata["data_type"], str)
     has_own_chunks = metadata["chunk_key_encoding"]["name"] == "default"
     if not (has_plain_type and has_own_chunks):
@@ -186,11 +189,13 @@ def _explain_absence(location: StoreLocation) -> str:
 def _explain_foreign_store(location: StoreLocation) -> str:
     """Return an error message that lists the arrays of a store, and shows how to pass one."""
     paths = list(islice(iter_array_paths(location), _MAX_LISTED_ARRAYS + 1))
-    opener = f"X = zarr.open_array({location.url!r}"
+    call_start = f"X = zarr.open_array({location.url!r}"
     if not paths:
         advice = "No arrays were found in it"
     elif paths == [""]:
-        advice = f"It is a single array. Open it, and pass it as in fit(X, y): {opener}, mode='r')"
+        advice = (
+            f"It is a single array. Open it, and pass it as in fit(X, y): {call_start}, mode='r')"
+        )
     else:
         listed = ", ".join(map(repr, paths[:_MAX_LISTED_ARRAYS]))
         if len(paths) > _MAX_LISTED_ARRAYS:
@@ -198,7 +203,7 @@ def _explain_foreign_store(location: StoreLocation) -> str:
         group, _, name = paths[0].rpartition("/")
         group_argument = f", group={group!r}" if group else ""
         advice = (
-            f"Its arrays are {listed}. Open one, and pass it as in fit(X, y): {opener}, "
+            f"Its arrays are {listed}. Open one, and pass it as in fit(X, y): {call_start}, "
             f"path={paths[0]!r}, mode='r'), or if xarray wrote it, "
             f"X = xarray.open_zarr({location.url!r}{group_argument})[{name!r}]"
         )
@@ -217,7 +222,10 @@ def read_manifest(location: StoreLocation) -> dict[str, Any]:
 
 
 def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
-    """Extract the manifest from the root group's metadata. Returns {} if there is none."""
+    """Extract the manifest from the root group's metadata. Returns {} if there is none.
+
+    Raises StoreVersionError for another version of our format, and StoreFormatError for damage.
+    """
     try:
         metadata = json.loads(bytes(content))
         manifest = metadata.get("attributes", {}).get(_KEY)
@@ -341,26 +349,26 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
         raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
 
     is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
-    nbytes = len(content)
+    decoded_bytes = len(content)
     if is_compressed:
         # The Blosc header holds the uncompressed size and the compressed size.
-        nbytes = _read_uint32(content, offset=4)
-        n_encoded = _read_uint32(content, offset=12)
-        if n_encoded != len(content):
-            raise ValueError(f"it has {len(content)} bytes, and {n_encoded} were compressed")
+        decoded_bytes = _read_uint32(content, offset=4)
+        compressed_bytes = _read_uint32(content, offset=12)
+        if compressed_bytes != len(content):
+            raise ValueError(f"it has {len(content)} bytes, and {compressed_bytes} were compressed")
 
     if array.dtype.kind == "T":
         texts = blosc.decompress(content) if is_compressed else content
         # The count comes first, and each string begins with four bytes for its length.
         n_texts = _read_uint32(texts, offset=0)
-        if _UINT32_BYTES * n_texts > nbytes:
-            raise ValueError(f"it holds {nbytes} bytes, too few for {n_texts} strings")
+        if _UINT32_BYTES * n_texts > decoded_bytes:
+            raise ValueError(f"it holds {decoded_bytes} bytes, too few for {n_texts} strings")
         return np.reshape(VLenUTF8().decode(texts), array.chunks)
 
     dtype = array.dtype.newbyteorder("<")
     expected_bytes = math.prod(array.chunks) * dtype.itemsize
-    if nbytes != expected_bytes:
-        raise ValueError(f"it holds {nbytes} bytes, not {expected_bytes}")
+    if decoded_bytes != expected_bytes:
+        raise ValueError(f"it holds {decoded_bytes} bytes, not {expected_bytes}")
     if not is_compressed:
         return np.frombuffer(content, dtype).reshape(array.chunks)
     # We allocate the output ourselves, because NumPy requests huge memory pages for large arrays.
@@ -438,7 +446,7 @@ def create_array(
 
 
 def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = True) -> None:
-    """Create an array and write all of its values."""
+    """Create an array and write all of its values, in one chunk unless that would be too large."""
     chunks = tuple(max(1, size) for size in values.shape)
     if values.ndim > 0:
         n_rows, *widths = chunks

@@ -53,7 +53,10 @@ class Unpacker:
                     self._keep(member.filename, stream.read(member.file_size))
 
     def salvage(self, is_needed: Callable[[str], bool]) -> None:
-        """Unpack as much as possible, even without the index that `zipfile` needs."""
+        """Unpack as much as possible, even without the index that `zipfile` needs.
+
+        We walk from one member's header to the next, and stop at the first damaged one.
+        """
         stream = io.BytesIO(self._content)
         while True:
             header = stream.read(_MEMBER_HEADER.size)
@@ -71,7 +74,10 @@ class Unpacker:
             self._keep(name, data)
 
     def _inflate(self, deflated: bytes) -> bytes:
-        """Inflate a member, but stop one byte past the limit, so that `_reserve` refuses it."""
+        """Inflate a member, but stop one byte past the limit, so that `_reserve` refuses it.
+
+        Damaged data gives b"".
+        """
         too_many_bytes = self._limit_bytes - self._used_bytes + 1
         try:
             return zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, too_many_bytes)
@@ -79,6 +85,7 @@ class Unpacker:
             return b""
 
     def _keep(self, name: str, data: bytes) -> None:
+        """Add a member to ``files``. For JSON, also reserve the memory that parsing will take."""
         if is_json(name):
             self._reserve(name, _estimate_parsed_bytes(data))
         self.files[name] = data
@@ -93,16 +100,20 @@ class Unpacker:
 
 
 def pack_folder(folder: Path, path: Path) -> None:
-    """Write the files in a folder to an archive that is large enough for `Unpacker` to accept."""
+    """Write the files in a folder to a ZIP archive.
+
+    `Unpacker` refuses archives that inflate too much, so one that compresses extremely well is
+    padded with uncompressed zeros.
+    """
     files = sorted(filter(Path.is_file, folder.rglob("*")))
-    needed_bytes = _estimate_unpacked_bytes(files)
+    unpacked_bytes = _estimate_unpacked_bytes(files)
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
         for file in files:
             archive.write(file, file.relative_to(folder))
         packed_bytes = sum(member.compress_size for member in archive.infolist())
-        missing_bytes = math.ceil(needed_bytes / _MAX_INFLATION) - packed_bytes
-        if needed_bytes > _MIN_LIMIT_BYTES and missing_bytes > 0:
-            archive.writestr(zipfile.ZipInfo(PADDING_MEMBER), bytes(missing_bytes))
+        padding_bytes = math.ceil(unpacked_bytes / _MAX_INFLATION) - packed_bytes
+        if unpacked_bytes > _MIN_LIMIT_BYTES and padding_bytes > 0:
+            archive.writestr(zipfile.ZipInfo(PADDING_MEMBER), bytes(padding_bytes))
 
 
 def _estimate_unpacked_bytes(files: Iterable[Path]) -> int:
