@@ -109,7 +109,7 @@ def slice_block(block: RawBlock, rows: RowRange) -> RawBlock:
 
 
 @dataclass(frozen=True, slots=True)
-class PartLoader:
+class SliceLoader:
     """Loads a block that is a slice of a chunk. Slices of the same chunk can share one read."""
 
     whole: BlockLoader
@@ -121,14 +121,14 @@ class PartLoader:
 
 def slice_loader(whole: BlockLoader, chunk_slice: ChunkSlice) -> BlockLoader:
     """Return the loader of a block, given that of its chunk."""
-    return whole if chunk_slice.rows == WHOLE else PartLoader(whole, chunk_slice)
+    return whole if chunk_slice.rows == WHOLE else SliceLoader(whole, chunk_slice)
 
 
 def shares_chunk(block: object, other: object) -> bool:
     """Whether two loaders read from the same dask chunk, so that one read can serve both."""
     return (
-        isinstance(block, PartLoader)
-        and isinstance(other, PartLoader)
+        isinstance(block, SliceLoader)
+        and isinstance(other, SliceLoader)
         and block.chunk_slice.chunk == other.chunk_slice.chunk
     )
 
@@ -576,7 +576,7 @@ def dask_source(
         if values.ndim != 1 and not is_multi_output:
             raise DataError(f"{name} must have 1 dimension, found {values.ndim}: {values.shape}")
 
-    sized = with_known_chunks(*map(_check_matrix, parts), *per_row.values())
+    sized = with_known_chunks(*map(_as_numeric_matrix, parts), *per_row.values())
     parts = tuple(sized[: len(parts)])
     per_row = dict(zip(per_row, sized[len(parts) :], strict=True))
     aligned = align_row_chunks(parts[0], **per_row)
@@ -592,7 +592,7 @@ def dask_source(
     return DaskSource(parts, aligned["y"], weight, names, offset=aligned.get("offset"))
 
 
-def _check_matrix(X: da.Array) -> da.Array:
+def _as_numeric_matrix(X: da.Array) -> da.Array:
     """Check that X is a numeric matrix, and convert sparse blocks to CSR."""
     if X.ndim != 2:
         raise DataError(f"X must have 2 dimensions, found {X.ndim}: shape {X.shape}")
@@ -625,18 +625,18 @@ def read_ahead(
             reading = None
             if not isinstance(block, tuple):
                 while pending and n_ahead == 0:
-                    yield from _take_read(*pending.popleft())
-                loader = block.whole if isinstance(block, PartLoader) else block
+                    yield from _iter_loaded(*pending.popleft())
+                loader = block.whole if isinstance(block, SliceLoader) else block
                 # The loader runs in this task's context because user code may call `get_worker`.
                 reading = readers.submit(copy_context().run, loader)
             if len(pending) >= max(n_ahead, 1):
-                yield from _take_read(*pending.popleft())
+                yield from _iter_loaded(*pending.popleft())
             pending.append((same_chunk, reading))
         while pending:
-            yield from _take_read(*pending.popleft())
+            yield from _iter_loaded(*pending.popleft())
 
 
-def _take_read(
+def _iter_loaded(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
     """Yield the blocks of one chunk, waiting for ``reading`` and slicing its result if need be.
@@ -647,5 +647,5 @@ def _take_read(
         if isinstance(block, tuple):
             yield block
         elif reading is not None:
-            rows = block.chunk_slice.rows if isinstance(block, PartLoader) else WHOLE
+            rows = block.chunk_slice.rows if isinstance(block, SliceLoader) else WHOLE
             yield slice_block(reading.result(), rows)

@@ -102,7 +102,7 @@ def map_partitions(
     else:
         mapped = frame.map_partitions(function, meta=meta)
     # The token reveals later whether the frame was modified in place.
-    mapped._lengths = (tokenize(mapped), lengths or _known_partitions(frame))
+    mapped._lengths = (tokenize(mapped), lengths or _get_stored_lengths(frame))
     return mapped
 
 
@@ -127,7 +127,7 @@ def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other
     return first.map_partitions(function, second, meta=meta, align_dataframes=False)
 
 
-def _known_partitions(frame: DaskFrame) -> tuple[int, ...] | None:
+def _get_stored_lengths(frame: DaskFrame) -> tuple[int, ...] | None:
     """Return the partition lengths that `map_partitions` stored on a frame, if any."""
     token, lengths = vars(frame).get("_lengths", ("", None))
     # The stored lengths are stale if the frame was modified in place, which changes its token.
@@ -447,7 +447,7 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
     sparse = is_sparse(dtypes)
     meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
     converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
-    return FramePartitions(frame, converter, meta, _known_partitions(frame))
+    return FramePartitions(frame, converter, meta, _get_stored_lengths(frame))
 
 
 def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Array]:

@@ -16,8 +16,8 @@ from dask_dml._data.block_source import (
     BlockLoader,
     DaskSource,
     GraphLoader,
-    PartLoader,
     RawBlock,
+    SliceLoader,
     Source,
     make_graph_loaders,
 )
@@ -61,7 +61,7 @@ def cache_loaders(loaders: Sequence[BlockLoader], get_store: GetStore) -> list[B
     """Make the loaders of all blocks use the cache. The blocks of a chunk still share one read."""
     cached: list[BlockLoader] = []
     for number, loader in enumerate(loaders):
-        if not isinstance(loader, PartLoader):
+        if not isinstance(loader, SliceLoader):
             cached.append(CachedLoader(loader, get_store, number))
             continue
         if loader.chunk_slice.rows.start == 0:

@@ -206,7 +206,9 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
         root = root.parent
     if not paths:
         raise IngestError(f"no file matches {url}")
-    return [File(filesystem, name, f"{prefix}{name}", _folders(name, root)) for name in paths]
+    return [
+        File(filesystem, name, f"{prefix}{name}", _parse_hive_folders(name, root)) for name in paths
+    ]
 
 
 def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
@@ -237,7 +239,7 @@ def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list
     return selected
 
 
-def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
+def _parse_hive_folders(path: str, root: PurePosixPath) -> dict[str, str]:
     """Return the Hive partition columns and their values from a file's path below ``root``."""
     folders = PurePosixPath(path).parent
     depth = len(root.parts)

@@ -281,7 +281,7 @@ def _ingest_frame(
             f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "
             "cuts them: use layout='horizontal', or one_hot=[...]"
         )
-    frame, names, index = _split_columns(frame, label)
+    frame, names, index = _move_index_to_columns(frame, label)
     roles = _assign_roles(names, index, columns)
     non_features = {
         "y" if key == "target" else key: name for key, name in roles.non_features.items()
@@ -291,7 +291,7 @@ def _ingest_frame(
 
     # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
-    table = _in_parts(frame) if is_local else frame
+    table = _as_dask_frame(frame) if is_local else frame
     target = roles.non_features.get("target")
     counted = {name for name in (*roles.encoded, target) if name}
     summary = summarize_table(table, SummaryOptions(counted), is_local=is_local)
@@ -336,7 +336,7 @@ def _ingest_frame(
         raise IngestError(f"{label}: {error}") from error
 
 
-def _in_parts(frame: pd.DataFrame) -> Any:
+def _as_dask_frame(frame: pd.DataFrame) -> Any:
     """Wrap an in-memory DataFrame as a Dask DataFrame, without copying it."""
     import dask.dataframe as dd
 
@@ -365,7 +365,7 @@ class ColumnRoles:
         return self.one_hot | frozenset(self.categorical)
 
 
-def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
+def _move_index_to_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
     """Turn a DataFrame's named index levels into columns, as they would appear in a file.
 
     Returns the new DataFrame and two lists of column names. The first lists the regular columns.

@@ -292,7 +292,7 @@ def read_rows(
             f"{argument} has shape {blocks.shape}: it needs a column. Only a party's store, which "
             "is written with ids=... and joined to others, may have none"
         )
-    vectors = {name: _check_column(column, name, len(blocks)) for name, column in arrays.items()}
+    vectors = {name: _as_vector(column, name, len(blocks)) for name, column in arrays.items()}
     return InputRows(
         X=_convert_blocks(blocks, argument, integer_type, are_frames=is_frame(X)),
         names=_choose_names(feature_names, X, blocks.shape[1]),
@@ -302,7 +302,7 @@ def read_rows(
     )
 
 
-def _check_column(column: da.Array, name: str, n_rows: int) -> da.Array:
+def _as_vector(column: da.Array, name: str, n_rows: int) -> da.Array:
     """Return y, weights or ids with shape (n_rows,), or raise DataError."""
     if column.ndim == 2 and column.shape[1] == 1:
         column = column[:, 0]

@@ -140,7 +140,7 @@ def join_stores(
       agree on its values, and the first such party provides it. That party sets the order of the
       rows; if no party has a y, the first one does.
     """
-    secret = None if key is None else _check_key(key)
+    secret = None if key is None else _encode_key(key)
     if target is not None and target not in stores:
         raise IncompatibleError(
             f"target={target!r} is not one of the parties: use one of "
@@ -215,7 +215,7 @@ def join_stores(
     )
 
 
-def _check_key(key: object) -> bytes:
+def _encode_key(key: object) -> bytes:
     """Return the secret for hashing ids as bytes, or raise DataError if it is unsuitable."""
     secret = key.encode() if isinstance(key, str) else key
     if not (isinstance(secret, bytes) and 1 <= len(secret) <= _MAX_KEY_BYTES):

@@ -110,7 +110,7 @@ def repartition(
     with nullcontext() if has_store_in_memory else using_cluster():
         features = source.features
         if isinstance(features, SparseFeatures):
-            features = _count_values(source, grid)
+            features = _plan_sparse_format(source, grid)
         target = Stored(features, grid, arrays={})
         workers = current_workers()
         is_local = has_store_in_memory or not is_cluster(workers)
@@ -150,7 +150,7 @@ def _create_target_arrays(group: Group, source: Stored, target: Stored) -> None:
             )
 
 
-def _count_values(source: Stored, grid: BlockGrid) -> SparseFeatures:
+def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:
     """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
     counts = []
     for i, n_rows in enumerate(source.grid.row_chunks):
@@ -272,7 +272,7 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
         CopyTask(
             call=partial(_copy_window, source, target, window),
             nbytes=itemsize * _count_elements(window),
-            is_done=written.issuperset(chunks_within(target.chunks, window)),
+            is_done=written.issuperset(chunks_overlapping(target.chunks, window)),
         )
         for window in windows
     ]
@@ -296,7 +296,7 @@ def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> lis
         CopyTask(
             call=partial(_copy_sparse_rows, source, target, window),
             nbytes=row_bytes * _count_elements(window),
-            is_done=complete_blocks.issuperset(chunks_within((height,), window)),
+            is_done=complete_blocks.issuperset(chunks_overlapping((height,), window)),
         )
         for window in windows
     ]
@@ -310,12 +310,12 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
     """Copy the region ``window``, which consists of whole target chunks, from source to target."""
     shape = [stop - start for start, stop in window]
     values = np.empty(shape, object if source.dtype.kind == "T" else source.dtype)
-    for index in chunks_within(source.chunks, window):
+    for index in chunks_overlapping(source.chunks, window):
         region = chunk_region(source.shape, source.chunks, index)
         chunk = read_chunk(source, index)
         # Both sides select the same elements, each relative to its own corner.
         values[overlap(window, region)] = chunk[overlap(region, window)]
-    for index in chunks_within(target.chunks, window):
+    for index in chunks_overlapping(target.chunks, window):
         region = chunk_region(target.shape, target.chunks, index)
         write_chunk(target, index, values[overlap(window, region)])
 
@@ -324,12 +324,12 @@ def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
     """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
     shape = target.grid.n_rows, target.grid.n_columns
     parts = []
-    for (i,) in chunks_within(source.grid.row_chunks[:1], window):
+    for (i,) in chunks_overlapping(source.grid.row_chunks[:1], window):
         block = source.features.read(source.arrays, shape, (i, 0))
         (in_window,) = overlap((source.grid.row_bounds(i),), window)
         parts.append(block[in_window])
     rows = stack_rows(parts)
-    for (i,) in chunks_within(target.grid.row_chunks[:1], window):
+    for (i,) in chunks_overlapping(target.grid.row_chunks[:1], window):
         (in_block,) = overlap(window, (target.grid.row_bounds(i),))
         target.features.write(target.arrays, target.grid, (i, 0), rows[in_block])
 
@@ -362,7 +362,8 @@ def plan_windows(
     window_shape = min(economical, key=math.prod)
     whole = tuple((0, axis_length) for axis_length in shape)
     return [
-        chunk_region(shape, window_shape, index) for index in chunks_within(window_shape, whole)
+        chunk_region(shape, window_shape, index)
+        for index in chunks_overlapping(window_shape, whole)
     ]
 
 
@@ -377,7 +378,7 @@ def _chunk_range(start: int, stop: int, chunk: int) -> range:
     return range(start // chunk, ceil_divide(stop, chunk))
 
 
-def chunks_within(chunks: Shape, region: Region) -> list[tuple[int, ...]]:
+def chunks_overlapping(chunks: Shape, region: Region) -> list[tuple[int, ...]]:
     """Return the indices of all chunks that overlap a region, in row-major order."""
     by_axis = [
         _chunk_range(start, stop, chunk)

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._data.chunking import chunk_region
-from dask_dml._data.zarr.rechunk import chunks_within, overlap, plan_windows
+from dask_dml._data.zarr.rechunk import chunks_overlapping, overlap, plan_windows
 
 SIDES = st.tuples(st.integers(1, 30), st.integers(1, 20))
 
 
 def count_reads(windows, chunks) -> int:
-    return sum(len(chunks_within(chunks, window)) for window in windows)
+    return sum(len(chunks_overlapping(chunks, window)) for window in windows)
 
 
 @given(SIDES, SIDES, SIDES, st.integers(1, 5_000))
@@ -26,7 +26,7 @@ def test_windows_of_whole_chunks_cover_the_array_and_fit(shape, source, target, 
         covered[tuple(slice(*bounds) for bounds in window)] += 1
         sides = [stop - start for start, stop in window]
         assert all(start % size == 0 for (start, _), size in zip(window, target, strict=True))
-        assert math.prod(sides) * 8 <= window_bytes or len(chunks_within(target, window)) == 1
+        assert math.prod(sides) * 8 <= window_bytes or len(chunks_overlapping(target, window)) == 1
     assert (covered == 1).all()
 
 
@@ -35,7 +35,7 @@ def test_overlaps_put_an_array_together(shape, chunks, other):
     X = np.arange(math.prod(shape)).reshape(shape)
     for window in plan_windows(shape, chunks, tuple(map(min, other, shape)), 8, 500):
         values = np.full([stop - start for start, stop in window], -1)
-        for index in chunks_within(chunks, window):
+        for index in chunks_overlapping(chunks, window):
             region = chunk_region(shape, chunks, index)
             chunk = X[tuple(slice(*bounds) for bounds in region)]
             values[overlap(window, region)] = chunk[overlap(region, window)]
