@@ -350,12 +350,8 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     if block_info:  # Dask's map_blocks supplies this argument, with an entry for each input.
         info = block_info[0]
         of_block = f" of block {info['chunk-location'][0]}"
-        block_start, _ = info["array-location"][0]
-        first_row = (
-            f"{bad_rows[0]} of the block"
-            if np.isnan(block_start)
-            else f"{block_start + bad_rows[0]}"
-        )
+        start, _ = info["array-location"][0]
+        first_row = f"{bad_rows[0]} of the block" if np.isnan(start) else f"{start + bad_rows[0]}"
     raise DataError(
         f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
         f"{len(bad_rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "

@@ -17,18 +17,17 @@ _MAX_RESULTS = 16
 
 
 def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
-    """Return a loader for the tasks that all chunks have in common, or else an empty loader.
+    """Return a loader for the tasks that all chunks have in common; see `GraphLoader.without`.
 
-    It computes the results that the chunks' own tasks need; see `GraphLoader.without`. It is also
-    empty if the common tasks seem to hold the data itself: if one of them is the output of a
-    loader, or if they have many results.
+    The loader is empty if these tasks seem to hold the data itself: if one of them is the output of
+    a chunk, or if the other tasks need many of their results.
     """
     first, *others = loaders
     common_keys = set(first.graph).intersection(*(loader.graph for loader in others))
     # The shared tasks that the other tasks use directly. The dict serves as an ordered set.
     result_keys: dict[Key, None] = {}
     for loader in loaders:
-        own_keys = loader.graph.keys() - common_keys
+        own_keys = loader.graph.keys() - common_keys  # the tasks that not every chunk has
         for key in own_keys:
             for dependency in get_task_dependencies(loader.graph, key):
                 if dependency in common_keys:
