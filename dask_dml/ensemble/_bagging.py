@@ -108,7 +108,7 @@ class OutOfBagSums(SumRecord):
 
     @property
     def r2(self) -> float:
-        """The R2 of a regressor."""
+        """The R2 of a regressor; 1 minus the mean squared error if the target is constant."""
         scatter = self.squares - self.targets**2 / max(self.n_samples, 1)
         return 1.0 - (self.loss / scatter if scatter > 0.0 else self.mean_loss)
 
@@ -130,6 +130,7 @@ class ForestBlockState(TreeBlockState):
     def _add_trees(
         self, bins: BlockMatrix, trees: Trees, first: int, objective: ForestObjective
     ) -> None:
+        """Add each tree from index ``first`` onwards to the samples that were not drawn for it."""
         for tree in range(first, len(trees)):
             (n_draws,) = self._draw(objective._replace(n_trees=1), n_finished=tree)
             out_of_bag = np.flatnonzero(n_draws == 0)
@@ -165,6 +166,7 @@ class ForestBlockState(TreeBlockState):
         return self._score_out_of_bag(settings), self._contributions > 0
 
     def _score_out_of_bag(self, settings: ImpuritySettings) -> OutOfBagSums:
+        """Sum the errors of the samples that at least one tree was not trained on."""
         n_votes = self.raw_predictions[-1]
         is_scored = (n_votes > 0.0) & self.samples.is_training
         predictions = self.out_of_bag_predictions[is_scored]
@@ -184,7 +186,11 @@ class ForestBlockState(TreeBlockState):
         )
 
     def _convert_to_integers(self, settings: ImpuritySettings) -> NDArray[np.int64]:
-        """Return each sample's weight, and its class or weighted target, as integers (n, 2)."""
+        """Return each sample's weight, and its class or weighted target, as integers (n, 2).
+
+        They count multiples of the units in ``settings``, and a weight is at least one unit. With
+        bootstrapping, every weight is 1, because the number of draws already reflects it.
+        """
         samples = self.samples
         weight = samples.is_training.astype(np.float64)
         if settings.has_rounded_weights and samples.weight is not None:
@@ -193,8 +199,8 @@ class ForestBlockState(TreeBlockState):
         if not settings.n_classes:
             shifted = np.where(weight > 0.0, target - settings.origin, 0.0)
             target = np.rint(weight * shifted / settings.target_unit)
-        units = np.maximum(np.rint(weight / settings.weight_unit), 1.0)
-        return np.column_stack([units.astype(np.int64), target.astype(np.int64)])
+        weight_in_units = np.maximum(np.rint(weight / settings.weight_unit), 1.0)
+        return np.column_stack([weight_in_units.astype(np.int64), target.astype(np.int64)])
 
     @property
     def out_of_bag_predictions(self) -> Array:
@@ -214,6 +220,7 @@ def predict_out_of_bag(
     """Return the out-of-bag predictions of a fitted forest for one block of its training data."""
     state = init_step(Block(number, bins, y, weight))
     assert isinstance(state, ForestBlockState)
+    # This adds all finished trees to the new state's predictions.
     state.start(bins, query)
     return state.out_of_bag_predictions
 
@@ -273,6 +280,7 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
 
+        # Summing the (start, stop) pairs over the blocks also sums their lengths.
         spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
         n_samples = np.diff(spans)[:, 0]  # of each node, in these blocks
         max_cells = layout.max_bins << objective.cell_format.class_bits
@@ -355,19 +363,25 @@ class ForestSolver(EnsembleSolver):
         return self._objective._replace(n_trees=n_trees)
 
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
+        """Ask for as many of the pending nodes as fit in one request, and for at least one."""
         nodes = grower.table.nodes
         pending = grower.pending
         # A node that is examined again has asked for more than the usual number of features.
         n_features = np.maximum(nodes["n_features"][pending], self._n_features)
         nodes["n_features"][pending] = n_features
         n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._max_cells)
-        n_fitting = np.searchsorted(_CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)
-        n_built = max(int(n_fitting), 1)
+        n_within_limit = np.searchsorted(
+            _CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES
+        )
+        n_requested = max(int(n_within_limit), 1)
         paths = nodes["path"][pending].view(np.int64)
-        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])[:n_built]
+        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])[
+            :n_requested
+        ]
         return BuildSparseHistograms(start, grower.splits, grower.n_known, request)
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
+        """Start a batch given `OutOfBagSums`, or split its nodes given `SparseHistograms`."""
         if isinstance(result, OutOfBagSums):
             return self._start_trees(state, result)
         grower = self._grower
@@ -379,8 +393,8 @@ class ForestSolver(EnsembleSolver):
         children = with_siblings(grower.split(len(examined)))
         # An examined node can still be split only if it has to draw more features.
         candidates = np.concatenate([examined, children])
-        new = candidates[grower.table.nodes["can_split"][candidates]]
-        grower.pending = np.concatenate([grower.pending, new])
+        to_examine = candidates[grower.table.nodes["can_split"][candidates]]
+        grower.pending = np.concatenate([grower.pending, to_examine])
         if len(grower.pending):
             return state if state.is_between else replace(state, is_between=True)
         trees, grown = grower.finish(outputs=np.zeros(grower.n_trees, np.int64))
@@ -391,16 +405,16 @@ class ForestSolver(EnsembleSolver):
         n_iter = len(state.trees)
         if n_iter == len(self._initial.trees):
             self.initial_sums = sums
-        n_trees = self._get_objective(state).n_trees
-        if n_trees:
+        n_next_trees = self._get_objective(state).n_trees
+        if n_next_trees:
             self._grower = self._make_grower(
                 state.trees,
-                n_trees,
+                n_next_trees,
                 final_fraction=0.0,
                 n_values=len(self._prior),
                 max_value=math.inf,
             )
-            self._grower.table.values[:n_trees] = self._prior
+            self._grower.table.values[:n_next_trees] = self._prior  # the roots
         return replace(
             state,
             sums=np.array(astuple(sums), np.float64),
@@ -413,19 +427,22 @@ class ForestSolver(EnsembleSolver):
     def _find_best_splits(
         self, grower: TreeGrower, examined: NDArray[np.int64], histograms: SparseHistograms
     ) -> None:
+        """Write the best split of each ``examined`` node, and its children, to the node table."""
         first_child = grower.reserve(2 * len(examined))
-        starts = histograms.starts
+        cell_starts = histograms.starts
         # Divide the nodes into tasks with about the same number of cells.
-        first_nodes = np.searchsorted(starts[:-1], np.arange(0, starts[-1] + 1, _TASK_CELLS))
-        edges = sorted({*first_nodes.tolist(), len(examined)})
+        task_starts = np.searchsorted(
+            cell_starts[:-1], np.arange(0, cell_starts[-1] + 1, _TASK_CELLS)
+        )
+        task_bounds = sorted({*task_starts.tolist(), len(examined)})
 
         def search(task: int) -> None:
-            first, stop = edges[task : task + 2]
+            first_node, stop_node = task_bounds[task : task + 2]
             find_purest_splits(
                 histograms.cells,
-                starts=starts[first : stop + 1],
-                examined=examined[first:stop],
-                first_child=first_child + 2 * first,
+                starts=cell_starts[first_node : stop_node + 1],
+                examined=examined[first_node:stop_node],
+                first_child=first_child + 2 * first_node,
                 table=grower.table,
                 features=self._features,
                 feature_of_bin=self._feature_of_bin,
@@ -433,7 +450,7 @@ class ForestSolver(EnsembleSolver):
                 settings=self._objective.settings,
             )
 
-        self._helpers.run(search, range(len(edges) - 1))
+        self._helpers.run(search, range(len(task_bounds) - 1))
 
     def describe_difference(self, state: EnsembleState, result: OutOfBagSums) -> str:
         if np.array_equal(result.mean_loss, state.value, equal_nan=True):

@@ -238,21 +238,21 @@ class TreeEstimator(RunParameters, Estimator):
         """Grow the trees, and set the fitted attributes that all ensembles share."""
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
-            random = check_random_state(self.random_state or 0)
-            seed = int(random.randint(np.iinfo(np.int32).max // 2))
-            table = get_table_meta(rows.X)
+            random_state = check_random_state(self.random_state or 0)
+            seed = int(random_state.randint(np.iinfo(np.int32).max // 2))
+            table_meta = get_table_meta(rows.X)
             previous = self._get_warm_start_ensemble()
-            raw = self._encode_categories(rows, table, previous)
+            raw = self._encode_categories(rows, table_meta, previous)
 
             # The data is read twice: to learn the bins, and then to apply them.
             cache = resources.enter_context(closing(self._runtime()._create_cache(raw)))
             to_sample, to_bin = tee_source(raw, cache)
             binner = self._learn_bins(to_sample, seed)
-            initial = self._get_initial_ensemble(rows, table, previous, binner)
+            initial = self._get_initial_ensemble(rows, table_meta, previous, binner)
             self._has_offset = rows.offset is not None
             binned = bin_source(to_bin, initial.binner)
 
-            schema_rows = Rows(table, coordinates=self._coordinates)
+            schema_rows = Rows(table_meta, coordinates=self._coordinates)
             with (
                 self._open_run(schema_rows, source=binned, cache=cache) as run,
                 closing(HelperThreads()) as helpers,
@@ -278,11 +278,16 @@ class TreeEstimator(RunParameters, Estimator):
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
         if to_bin is not raw:
-            binned = bin_source(raw, initial.binner)  # Lazy attributes outlive the cache.
+            # `to_bin` reads from the cache, which is closed now, but lazy attributes need the data.
+            binned = bin_source(raw, initial.binner)
         return TrainedEnsemble(solver, state, binned)
 
     def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
-        """Return the data with codes for its categories; ``previous`` is that of a warm start."""
+        """Return the data with integer codes in place of its categories.
+
+        A first fit learns the categories. A warm start, which has a ``previous`` ensemble, keeps
+        the old ones and checks that the features are the same.
+        """
         if previous is None:
             self.is_categorical_ = detect_categorical_features(
                 rows.X, rows.names, self.categorical_features
@@ -291,24 +296,28 @@ class TreeEstimator(RunParameters, Estimator):
         else:
             self._feature_schema.check_names(table)
             self._check_offset(rows.offset, "fit with warm_start=True")
-        raw = replace(rows, X=self._categories.encode(rows.X)).source(self)
+        source = replace(rows, X=self._categories.encode(rows.X)).source(self)
         if previous is not None:
-            self._feature_schema.check_width(len(raw.feature_names))
-        return raw
+            self._feature_schema.check_width(len(source.feature_names))
+        return source
 
     def _get_initial_ensemble(
         self, rows: Rows, table: Any, previous: Ensemble | None, binner: Binner
     ) -> Ensemble:
-        """Return the ensemble to add trees to, given the bins of the data of this fit."""
+        """Return the ensemble to add trees to: ``previous`` in a warm start, else an empty one.
+
+        ``binner`` was learned from the data of this fit. A warm start keeps its old bins, and only
+        compares them with these. A first fit also records the schema of the features.
+        """
         if previous is not None:
             self._warn_of_new_values(table, previous.binner, binner)
             return previous
         self._feature_schema.record(Rows(table, coordinates=rows.coordinates), binner.n_features)
         return Ensemble(binner, Trees.none(), np.empty(0))
 
-    def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
+    def _warn_of_new_values(self, table: Any, old_binner: Binner, new_binner: Binner) -> None:
         """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
-        columns = set(binner.find_new_values(fresh).tolist())
+        columns = set(old_binner.find_new_values(new_binner).tolist())
         old_categories = self._categories.names
         new_categories = FrameCategories.learn(table, self.is_categorical_).names
         for column, categories in new_categories.items():
@@ -345,6 +354,7 @@ class TreeEstimator(RunParameters, Estimator):
         return self._ensemble
 
     def _learn_bins(self, source: Source, seed: int) -> Binner:
+        """Learn the bin thresholds from a subsample, which takes one pass over the data."""
         parties = ", ".join(repr(party) for party in source.columns.all_parties if party)
         if parties:
             raise IncompatibleError(
@@ -356,7 +366,7 @@ class TreeEstimator(RunParameters, Estimator):
         n_rows = sum(source.row_chunks)
         query = SampleRows(row_chunks=(n_rows,), categories=categories, seed=seed)
         sample: BinningSample
-        if isinstance(source, ArraySource):
+        if isinstance(source, ArraySource):  # Data in memory is sampled as a single block.
             sample = query(Block(0, source.X, y=None, sample_weight=source.sample_weight))
         else:
             with self._open_pass(source) as run:
@@ -391,11 +401,13 @@ class TreeEstimator(RunParameters, Estimator):
         """Raise an error if the target is not valid for this estimator."""
 
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
+        """Open the input of a fitted model, and replace its categories with their codes."""
         if isinstance(X, Rows):
             return X  # The input has already been opened.
         if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
             check_is_fitted(self)
         check_coordinates(self, X)
+        # A short DataFrame of floats and categoricals takes a shortcut. Other input gives None.
         encoded = self._categories.encode_few_rows(X)
         if encoded is not None:
             self._feature_schema.check_names(X)
@@ -479,6 +491,7 @@ class TreeEstimator(RunParameters, Estimator):
         return score_predictions(self, y, predict(Rows(X)), weight)
 
     def _check_offset(self, offset: object, action: str) -> None:
+        """Raise an error if a needed offset is missing, or if a multiclass model is given one."""
         if self._has_offset and offset is None:
             raise IncompatibleError(
                 f"{type(self).__name__} was fitted with an offset, and needs one to {action}: pass "
@@ -498,27 +511,30 @@ class TreeEstimator(RunParameters, Estimator):
         """Compute the raw predictions for X, add the offset if there is one, and transform them."""
         self._check_offset(offset, "predict")
         function, dtype, width = output
-        apply = partial(_apply, function, self._ensemble)
+        predict = partial(_apply, function, self._ensemble)
         if offset is None:
-            return self._map_rows(apply, X, dtype, width)
+            return self._map_rows(predict, X, dtype, width)
 
         rows = self._open_rows(X)
         offset = unwrap_array(offset, "offset")
-        shape = np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))
-        self._feature_schema.check_width(shape[1])
+        X_shape = np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))
+        self._feature_schema.check_width(X_shape[1])
+
+        # A dask DataFrame whose partitions match the offset's carries it as one more column.
         joined = map_paired_partitions(_append_offset, rows.X, offset)
         if joined is not None:
-            # As a column of the frame, the offset stays with its rows, and so does the result.
             columns = range(width) if width else None
-            return map_frame(partial(_apply_with_last_column, apply), joined, dtype, columns)
+            return map_frame(partial(_apply_with_last_column, predict), joined, dtype, columns)
         if not rows.is_lazy:
-            return apply(rows.features(self), offset)
+            return predict(rows.features(self), offset)
+
+        # Other lazy data becomes a dask array, with the same row chunks as the offset.
         if np.ndim(offset) != 1:
             raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
         features = rows.X if rows.dataset is None else rows.features(self)
-        lazy = align_row_chunks(**lazy_arrays(X=features, offset=offset))
+        aligned = align_row_chunks(**lazy_arrays(X=features, offset=offset))
         return map_row_blocks(
-            apply, with_whole_samples(lazy["X"]), dtype, width, column=lazy["offset"]
+            predict, with_whole_samples(aligned["X"]), dtype, width, column=aligned["offset"]
         )
 
 
@@ -553,6 +569,7 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
         return OutputTransform(to_labels, dtype=self.classes_.dtype)
 
     def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
+        """Set `classes_`, and return the encoder for y and the weighted class frequencies."""
         weighted, encoder = self._encode_target(summary)
         classes = np.asarray(summary.classes)
         is_warm_start = self._get_warm_start_ensemble() is not None
@@ -586,6 +603,7 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
 def _apply(
     function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: Any = None
 ) -> NDArray[Any]:
+    """Apply ``function`` to the ensemble's raw predictions for X, plus the offset if any."""
     raw_predictions = ensemble.raw_predict(X)
     if offset is not None:
         raw_predictions += check_offset(offset, X.shape[0])[:, None]
@@ -597,11 +615,13 @@ def _append_offset(part: Any, offset: Any) -> Any:
 
 
 def _apply_with_last_column(apply: Callable[[Any, Any], Any], X: BlockMatrix) -> Any:
+    """Call ``apply(features, offset)`` for a block to which `_append_offset` added a column."""
     offset = as_dense(X[:, [-1]])[:, 0]
     return apply(X[:, :-1], offset)
 
 
 def _predict_probabilities(loss: Loss, n_classes: int, raw_predictions: Array) -> Array:
+    """Return the class probabilities; one column of ones if `fit` saw only one class."""
     if n_classes > 1:
         return loss.inverse_link(raw_predictions)
     return np.ones((len(raw_predictions), 1))

@@ -76,6 +76,7 @@ class BinningSample:
     n_rows: int  # number of samples with a positive weight, whether drawn or not
 
     def __add__(self, other: Self) -> Self:
+        # Like NaN, malformed rows spread to the total, where `SampleRows.finish` reports them.
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
         parts = [self.rows, other.rows]
@@ -112,14 +113,14 @@ class SampleRows(Query[BinningSample]):
         max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_columns))
         if is_csr(X):
             max_rows = max(max_rows, _MIN_SPARSE_SAMPLE_ROWS)
-        first = sum(self.row_chunks[: block.number])
-        total = sum(self.row_chunks)
-        is_drawn = is_sampled(first, n_rows, max_rows / total, self.seed)
+        first_row = sum(self.row_chunks[: block.number])
+        n_total_rows = sum(self.row_chunks)
+        is_drawn = is_sampled(first_row, n_rows, max_rows / n_total_rows, self.seed)
         # Invalid weights are reported later, by the data summary.
         has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
-        categories = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
-        rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
-        return BinningSample(rows, categories, int(np.count_nonzero(has_weight)))
+        seen_values = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
+        drawn_rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
+        return BinningSample(drawn_rows, seen_values, int(np.count_nonzero(has_weight)))
 
     def finish(self, total: BinningSample) -> BinningSample:
         check_sampled_rows(total.rows)
@@ -152,6 +153,7 @@ def as_floats(X: BlockMatrix) -> Array:
     """Convert a block of any format to a dense float64 matrix."""
     if isinstance(X, np.ndarray):
         return np.ascontiguousarray(X, np.float64)
+    # Each part is copied, because `design_blocks` reuses its buffer.
     parts = (part.copy() for part in design_blocks(X, X.shape[1], center=None))
     return np.concatenate([np.empty((0, X.shape[1])), *parts])  # The block may be empty.
 
@@ -190,6 +192,7 @@ class BinLayout:
         """
         if isinstance(bins, np.ndarray):
             return bins
+        # Sparse data stores each bin XOR its feature's zero bin, which is undone here.
         return np.asarray(bins.toarray() ^ self.zero_bins[columns].astype(np.uint8))
 
 
@@ -224,9 +227,9 @@ class Binner:
     ) -> Self:
         """Compute bin thresholds such that each bin holds about the same number of samples.
 
-        A fraction of the thresholds can instead be spaced evenly, which resolves long tails. The
-        features listed in ``categories`` get one bin per category. Raises DataError if one of them
-        has too many categories.
+        A fraction of the thresholds can instead be spaced evenly, which resolves long tails.
+        ``categories`` has the indices of the categorical features, and ``sample.categories`` their
+        values, each of which gets a bin. Raises DataError if a feature has too many of them.
         """
         thresholds = _learn_numeric_thresholds(
             sample, max_bins, min_samples_leaf, equal_width_fraction
@@ -248,7 +251,7 @@ class Binner:
         # one bin per category. Both have an additional bin for missing values.
         n_thresholds = np.array([len(thresholds[column]) for column in columns.tolist()], np.int64)
         sizes = n_thresholds + np.where(is_category, 1, 2)
-        order = np.argsort(sizes > _NARROW_BINS, kind="stable")
+        order = np.argsort(sizes > _NARROW_BINS, kind="stable")  # one-byte features first
         padded = [_pad_thresholds(thresholds[column]) for column in columns[order].tolist()]
         return cls(
             columns=columns[order],
@@ -271,6 +274,7 @@ class Binner:
         require(p > 0 and len(np.unique(columns)) == p, "columns")
         require(columns.min() >= 0 and columns.max() < self.n_features, "columns")
 
+        # A numeric feature has two bins more than thresholds, and a categorical one has one more.
         n_thresholds = sizes - 2 + self.is_category
         is_wide = sizes > _NARROW_BINS
         require(self.is_category.max() <= 1 and sizes.max() <= _MAX_CATEGORIES + 1, "sizes")
@@ -280,10 +284,10 @@ class Binner:
 
         # The thresholds must be padded as by `_pad_thresholds`.
         _, bit_lengths = np.frexp(n_thresholds)
-        lengths = (1 << bit_lengths.astype(np.int64)) - 1
-        require(np.array_equal(starts, np.append(0, lengths.cumsum())), "starts")
+        n_padded = (1 << bit_lengths.astype(np.int64)) - 1
+        require(np.array_equal(starts, np.append(0, n_padded.cumsum())), "starts")
         check_arrays(np.float64, (starts[-1],), edges=self.edges)
-        is_padding = np.arange(starts[-1]) >= np.repeat(starts[:-1] + n_thresholds, lengths)
+        is_padding = np.arange(starts[-1]) >= np.repeat(starts[:-1] + n_thresholds, n_padded)
         require(np.array_equal(np.isnan(self.edges), is_padding), "edges")
 
     @cached_property
@@ -293,6 +297,7 @@ class Binner:
         feature_of_edge = np.repeat(np.arange(p), np.diff(self.starts))
         n_negative = np.bincount(feature_of_edge[self.edges < 0], minlength=p)
         n_zero = np.bincount(feature_of_edge[self.edges == 0], minlength=p)
+        # The bin of the value 0 follows the bin of missing values and those of negative thresholds.
         # If 0 is not among a feature's categories, it counts as missing.
         is_zero_missing = (self.is_category > 0) & (n_zero == 0)
         zero_bins = np.where(is_zero_missing, 0, n_negative + 1)
@@ -302,11 +307,11 @@ class Binner:
 
     @property
     def width(self) -> int:
-        """Number of bytes per binned sample."""
+        """Number of bytes per binned sample: two per feature, or one if it has up to 256 bins."""
         return 2 * len(self.columns) - self.layout.n_narrow
 
     def keeps_sparse(self, X: BlockMatrix) -> bool:
-        """Whether the binned form of X is sparse."""
+        """Whether X is sparse and stays so when binned, which needs one byte per feature."""
         return is_csr(X) and self.width == len(self.columns)
 
     def __call__(self, X: BlockMatrix, n_threads: int = 1) -> Any:
@@ -322,8 +327,8 @@ class Binner:
         n_narrow = self.layout.n_narrow
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
-        def fill(first: int) -> None:
-            batch = slice(first, first + batch_size)
+        def fill(first_row: int) -> None:
+            batch = slice(first_row, first_row + batch_size)
             map_to_bins(
                 as_floats(X[batch]),
                 columns=self.columns,
@@ -334,13 +339,13 @@ class Binner:
                 bins=bins[batch],
             )
 
-        starts = range(0, len(bins), batch_size)
-        if min(n_threads, len(starts)) > 1:
+        first_rows = range(0, len(bins), batch_size)
+        if min(n_threads, len(first_rows)) > 1:
             with ThreadPoolExecutor(n_threads) as pool:
-                list(pool.map(fill, starts))  # Reading the results raises the threads' errors.
+                list(pool.map(fill, first_rows))  # Reading the results raises the threads' errors.
         else:
-            for start in starts:
-                fill(start)
+            for first_row in first_rows:
+                fill(first_row)
         return bins
 
     def _bin_sparse(self, X: Csr) -> Csr:
@@ -368,16 +373,16 @@ class Binner:
         # A threshold is new if it is outside the range of this binner's thresholds for its column.
         lowest = np.full(self.n_features, np.inf)
         highest = np.full(self.n_features, -np.inf)
-        columns = np.repeat(self.columns, np.diff(self.starts))
-        np.fmin.at(lowest, columns, self.edges)
-        np.fmax.at(highest, columns, self.edges)
+        our_columns = np.repeat(self.columns, np.diff(self.starts))
+        np.fmin.at(lowest, our_columns, self.edges)
+        np.fmax.at(highest, our_columns, self.edges)
         other_columns = np.repeat(other.columns, np.diff(other.starts))
         is_new = (other.edges < lowest[other_columns]) | (other.edges > highest[other_columns])
 
         # A category is new if this binner lacks it.
         for j in np.flatnonzero(other.is_category):
             span = slice(other.starts[j], other.starts[j] + other.sizes[j] - 1)
-            is_new[span] = ~np.isin(other.edges[span], self.edges[columns == other.columns[j]])
+            is_new[span] = ~np.isin(other.edges[span], self.edges[our_columns == other.columns[j]])
 
         n_new = np.bincount(other_columns, weights=is_new, minlength=self.n_features)
         n_all = np.bincount(
@@ -419,6 +424,7 @@ def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
 
 
 def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> Source:
+    """Return a source that bins each chunk when it is read, with estimates of its memory use."""
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
     (X,) = source.parts
@@ -456,12 +462,16 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
 
 
 def _join_offset(offset: NDArray[Any], weight: NDArray[Any] | None) -> Array:
+    """Return the weights (ones if None) and the offset as the two columns of one array."""
     weight = np.ones(len(offset)) if weight is None else weight
     return np.column_stack([weight, check_offset(offset, len(weight))])
 
 
 def split_offset(columns: NDArray[Any] | None) -> tuple[Any, Array | None]:
-    """Return the weights and the offset of a binned block, given its ``sample_weight``."""
+    """Return the weights and the offset of a binned block, given its ``sample_weight``.
+
+    That array has a second column only if there is an offset. Either result may be None.
+    """
     if columns is None or columns.ndim == 1:
         return columns, None
     return columns[:, 0], np.array(columns[:, 1])
@@ -475,6 +485,7 @@ class BinnedSummaryQuery(DataSummaryQuery):
         X = as_csr(block.X) if is_csr(block.X) else block.X
         weight, _ = split_offset(block.sample_weight)
         plain = block._replace(X=X, sample_weight=weight)
+        # A bare `super()` does not work in a dataclass with slots.
         return DataSummaryQuery.__call__(self, plain)
 
 
@@ -482,24 +493,24 @@ def _learn_numeric_thresholds(
     sample: BinningSample, max_bins: int, min_samples_leaf: int, equal_width_fraction: float
 ) -> dict[int, Array]:
     """Return the bin thresholds of each column that a tree could split."""
-    n_rows = sample.rows.shape[0]
+    n_drawn = sample.rows.shape[0]
     # This is `min_samples_leaf`, scaled from the whole dataset to the subsample.
-    min_samples = max(min_samples_leaf * n_rows // max(sample.n_rows, 1), 1)
-    columns = _list_columns(sample.rows, min_samples)
+    min_samples = max(min_samples_leaf * n_drawn // max(sample.n_rows, 1), 1)
+    values_by_column = _list_columns(sample.rows, min_samples)
     compute_thresholds = partial(
         _compute_bin_thresholds,
-        n_rows=n_rows,
+        n_rows=n_drawn,
         max_bins=max_bins,
         min_samples=min_samples,
         equal_width_fraction=equal_width_fraction,
     )
     # For short columns, threads would spend their time waiting for the GIL.
-    if n_rows >= _THREADED_ROWS and not is_csr(sample.rows):
+    if n_drawn >= _THREADED_ROWS and not is_csr(sample.rows):
         with ThreadPoolExecutor(n_cores()) as pool:
-            results = list(pool.map(compute_thresholds, columns.values()))
+            results = list(pool.map(compute_thresholds, values_by_column.values()))
     else:
-        results = [compute_thresholds(values) for values in columns.values()]
-    pairs = zip(columns, results, strict=True)
+        results = [compute_thresholds(values) for values in values_by_column.values()]
+    pairs = zip(values_by_column, results, strict=True)
     return {column: thresholds for column, thresholds in pairs if thresholds is not None}
 
 
@@ -551,7 +562,10 @@ def _compute_bin_thresholds(
 def _count_distinct(
     values: Array, n_rows: int, n_zeros: int
 ) -> tuple[Array, NDArray[np.intp], int]:
-    """Return a feature's sorted distinct values, the count of each, and the count of NaN."""
+    """Return a feature's sorted distinct values, the count of each, and the count of NaN.
+
+    The feature has ``n_zeros`` zeros among ``n_rows`` samples, including any that ``values`` omits.
+    """
     if len(values) < n_rows:  # One zero stands in for those that a sparse column does not store.
         values = np.append(values, values.dtype.type(0))
     ordered = np.sort(values)
@@ -576,7 +590,10 @@ def _divide_by_width(distinct: Array, n_thresholds: int) -> NDArray[np.intp]:
 
 
 def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.intp]:
-    """Return the index of the last distinct value in every bin but the last."""
+    """Group sorted distinct values, given the count of each, into bins of about equal size.
+
+    Returns the indices of the values after which a new bin begins.
+    """
     top_counts = np.sort(counts)[::-1][:n_bins]
     # `sizes[k]` is the mean number of samples in the remaining bins, if each of the k most frequent
     # values gets a bin to itself.

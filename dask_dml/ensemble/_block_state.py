@@ -138,6 +138,7 @@ class StartTrees(Query[Any]):
 
     @property
     def delta(self) -> Self:
+        """The query without the trees and splits that an up-to-date block already has."""
         last = self.last
         if last is not None:
             last = last._replace(splits=last.splits.after(last.n_known))
@@ -180,6 +181,7 @@ class HistogramQuery(Query[A]):
 
     @property
     def delta(self) -> Self:
+        """The query without the trees and splits that an up-to-date block already has."""
         start = replace(self.start, trees=None, last=None)
         return replace(self, start=start, splits=self.splits.after(self.n_known))
 
@@ -190,22 +192,24 @@ class HistogramQuery(Query[A]):
         """Accumulate the blocks that are in memory together into one set of histograms."""
         watch = Stopwatch()
         histograms: Any = None
-        numbers: list[int] = []
+        block_numbers: list[int] = []
         remaining = iter(blocks)
         while batch := sorted(take_batch(remaining), key=lambda block: block.number):
             built = self._evaluate(batch)
             histograms = built if histograms is None else histograms + built
-            numbers += [block.number for block in batch]
+            block_numbers += [block.number for block in batch]
             del batch, built  # free the memory before the next batch is read
 
         # The sum expects a term for each block, so the first gets everything and the others zero.
-        first, *others = sorted(numbers)
+        # The key of a single block's term is (level 0, block number).
+        first, *others = sorted(block_numbers)
         total = TreeSum[A](n_blocks)
         total.add((0, first), histograms)
         total.update(((0, number), histograms.zero) for number in others)
         return ShardResult(total.nodes, watch.seconds, worker)
 
     def _evaluate(self, blocks: Sequence[Block]) -> A:
+        """Lock the blocks, bring them up to date, and build one set of histograms for all."""
         states: list[TreeBlockState] = [block.kept[BLOCK_STATE] for block in blocks]
         with ExitStack() as locked:
             for state, block in zip(states, blocks, strict=True):
@@ -222,9 +226,10 @@ class HistogramQuery(Query[A]):
 def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArray[Any]:
     """Move each block's samples into the children of the splits that it has not applied yet.
 
-    Returns the `BlockAddresses` of the blocks.
+    Returns the `BlockAddresses` of the blocks. Raises StaleBlockError if a block has missed a split
+    that comes before the given ones.
     """
-    n_done = [state.n_splits - splits.first for state in states]
+    n_done = [state.n_splits - splits.first for state in states]  # of the given splits
     if min(n_done) < 0:
         raise StaleBlockError
     addresses = np.array([state.locate(splits.n_nodes) for state in states], BLOCK_ADDRESSES)
@@ -314,7 +319,8 @@ class TreeBlockState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The raw predictions are kept when the block is spilled or moved, because recomputing them
-        # requires all trees. Dask pickles on the worker's event loop, so we must not wait for them.
+        # requires all trees. Dask pickles on the worker's event loop, so we must not wait for the
+        # lock: predictions that are being updated are left out.
         kept = {}
         if self._predictions_lock.acquire(blocking=False):
             try:
@@ -356,7 +362,7 @@ class TreeBlockState:
         if self._data is None or self._data.bins is not bins:
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
             self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
-        result, is_drawn = self._begin_trees(query.objective, query.n_finished)
+        loss_sums, is_drawn = self._begin_trees(query.objective, query.n_finished)
         n_trees = len(self._contributions)
         shape = n_trees, len(self.samples.target)
         if self.sample_indices.shape != shape:
@@ -365,7 +371,7 @@ class TreeBlockState:
         init_sample_indices(is_drawn, self.sample_indices, self.spans)
         self.n_splits = 0
         self._addresses = None
-        return result
+        return loss_sums
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
         """Fill ``_contributions``, with one row for each of the next trees.
@@ -416,11 +422,15 @@ class TreeBlockState:
         return lacks_only_last_trees and has_earlier_splits
 
     def _count_applied_trees(self, query: StartTrees) -> int:
-        """Return how many trees the raw predictions include, or `_INVALID`."""
+        """Return how many trees the raw predictions include, or `_INVALID` if they are unusable.
+
+        Predictions that started from another baseline than the query's are unusable too.
+        """
         has_same_baseline = self._baseline.tobytes() == query.objective.baseline.tobytes()
         return self._n_finished if has_same_baseline else _INVALID
 
     def _add_leaves(self, grown: GrownTrees) -> None:
+        """Add the value of each leaf to the raw predictions of the samples that are in it."""
         spans = np.ascontiguousarray(self.spans[grown.leaves, self._updated_groups])
         add_leaf_values(
             self.sample_indices.ravel(),
@@ -431,6 +441,7 @@ class TreeBlockState:
         )
 
     def _reserve_nodes(self, n_nodes: int) -> None:
+        """Enlarge ``spans`` to at least ``n_nodes`` rows, which invalidates its address."""
         if n_nodes > len(self.spans):
             spans = np.empty((max(2 * n_nodes, _MIN_NODES), 2, 2), np.int64)
             spans[: len(self.spans)] = self.spans

@@ -162,28 +162,34 @@ class BoostingSolver(EnsembleSolver):
         return self._objective._replace(baseline=state.baseline)
 
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
+        """Ask for the gradients of pending nodes or, in a quantile search, for leaf residuals."""
         make_query: Callable[..., BuildHistograms]
         if self._quantile_search is None:
             node_bytes = 3 * self._n_bins * self._dtype.itemsize
             max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)
-            built = grower.pending[:max_nodes]
+            node_ids = grower.pending[:max_nodes]
             make_query = BuildHistograms
         else:
-            built = self._quantile_search.leaves
+            node_ids = self._quantile_search.leaves
             make_query = partial(BuildResidualHistograms, upper=self._quantile_search.upper)
-        nodes = np.empty((len(built), 2), np.int64)
-        nodes[:, 0] = built
-        nodes[:, 1] = grower.table.nodes["tree"][built]
+        request = np.empty((len(node_ids), 2), np.int64)
+        request[:, 0] = node_ids
+        request[:, 1] = grower.table.nodes["tree"][node_ids]
         return make_query(
             start=start,
             splits=grower.splits,
             n_known=grower.n_known,
-            nodes=nodes,
+            nodes=request,
             scales=self._scales,
             dtype=self._dtype,
         )
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
+        """Start a batch given `BoostingSums`, or go on with it given `Histograms`.
+
+        Histograms of gradients yield the next splits. With a quantile loss, histograms of residuals
+        then yield the leaf values.
+        """
         if isinstance(result, BoostingSums):
             return self._start_trees(state, self._add_validation_set(query, result))
         grower = self._grower
@@ -191,11 +197,11 @@ class BoostingSolver(EnsembleSolver):
         if self._quantile_search is not None:
             # The hessians of a pinball loss are 1, so their sums are the sample weights.
             self._quantile_search.narrow(result.sums[:, HESSIANS])
-            values = self._quantile_search.values
-            return state if values is None else self._use_quantiles(state, grower, values)
+            quantiles = self._quantile_search.values
+            return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         self._find_best_splits(grower, result.sums)
-        smaller = grower.split(len(result.sums))
-        grower.pending = np.concatenate([grower.pending, smaller])
+        smaller_children = grower.split(len(result.sums))
+        grower.pending = np.concatenate([grower.pending, smaller_children])
         if not len(grower.pending):
             if self._quantile is None:
                 return self._finish_trees(state, grower)
@@ -203,6 +209,7 @@ class BoostingSolver(EnsembleSolver):
         return state if state.is_between else replace(state, is_between=True)
 
     def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
+        """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
         for block in self._validation_blocks:
             # Validation samples must not influence the quantization of the gradients.
             sums += replace(query(block), magnitudes=sums.magnitudes[:0])
@@ -222,6 +229,7 @@ class BoostingSolver(EnsembleSolver):
 
         if len(state.trees) > 0:  # The fit may have resumed from a checkpoint.
             self._has_baseline = True
+        # Most losses find their baseline by Newton's method, which ends when it no longer moves.
         if not self._has_baseline and self._quantile is None:
             baseline = self._baseline_search.improve(float(state.baseline[0]), sums.stats[0])
             if baseline != state.baseline[0]:
@@ -229,13 +237,14 @@ class BoostingSolver(EnsembleSolver):
             self._has_baseline = True
 
         self._grower = self._prepare_growth(state, sums)
+        # A quantile loss finds it from the residuals in the root, the only pending node so far.
         if not self._has_baseline and self._quantile is not None:
             self._quantile_search = QuantileSearch(self._quantile, self._grower.pending)
             return replace(state, is_between=True)
         return self._record_iteration(state, sums)
 
     def _prepare_growth(self, state: EnsembleState, sums: BoostingSums) -> TreeGrower:
-        """Reset the split settings and the pool for the next trees, and return their grower."""
+        """Reset the split settings and the stored histograms, and return the next grower."""
         if self._objective.loss.has_relative_hessian:
             mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
             min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
@@ -318,10 +327,10 @@ class BoostingSolver(EnsembleSolver):
 
     def _reserve_histograms(self, n: int) -> int:
         """Make room for ``n`` more histograms in the pool, and return the index of the first."""
-        first = self._n_pooled
-        pool = self._pool
+        n_used = self._n_pooled
+        old_pool = self._pool
         self._n_pooled += n
-        if self._n_pooled > len(pool) or pool.dtype != self._dtype:
+        if self._n_pooled > len(old_pool) or old_pool.dtype != self._dtype:
             capacity = self._n_pooled * 3 // 2 + 8
             shape = (capacity, 3, self._n_bins)
             wanted_bytes = self._dtype.itemsize * math.prod(shape)
@@ -332,8 +341,8 @@ class BoostingSolver(EnsembleSolver):
                     "features"
                 )
             self._pool = np.empty(shape, self._dtype)
-            self._pool[:first] = pool[:first]
-        return first
+            self._pool[:n_used] = old_pool[:n_used]
+        return n_used
 
     def _select_features(self, grower: TreeGrower, built: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return which features each built node and its sibling may split on, shape (2 m, p).
@@ -344,12 +353,13 @@ class BoostingSolver(EnsembleSolver):
         nodes = grower.table.nodes
         n_columns = len(self._features.is_category)
         groups = settings.interaction_groups
-        samples_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
-        if not groups and not samples_features:
+        draws_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
+        if not groups and not draws_features:
             return np.empty((0, n_columns), np.bool_)
         node_ids = with_siblings(built)
         is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
         # A tree's seed is its root's path, inverted so that it differs from the root's own seed.
+        # The root of tree t is node t, and a node's path is a hash; see `Node`.
         tree_seeds = ~nodes["path"][nodes["tree"][node_ids]]
         is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
         if groups:

@@ -104,7 +104,10 @@ class BlockScorer:
 
     @classmethod
     def create(cls, scorer: Any, loss: Loss, classes: NDArray[Any] | None) -> Self:
-        """Try the scorer on a few made-up samples, which raises if it does not suit the model."""
+        """Wrap a scorer for a classifier of ``classes``, or for a regressor if they are None.
+
+        The scorer is tried on a few made-up samples, which raises if it does not suit the model.
+        """
         if classes is None:
             model: _RawRegressor | _RawClassifier = _RawRegressor(loss)
             y = np.array([0.5, 1.5, 2.5])
@@ -117,13 +120,18 @@ class BlockScorer:
         function: Any = get_metric(scorer)
         if not is_standard_scorer(scorer):
             return cls(scorer, model, reduction=None, sign=sign)
-        function = getattr(sklearn.metrics, function.__name__, function)  # Ours wrap these.
+        # A metric of this package is replaced with the one of scikit-learn that it wraps.
+        function = getattr(sklearn.metrics, function.__name__, function)
         data_names = list(inspect.signature(function).parameters)[:2]  # such as y_true and y_pred
         metric = Metric(function, data_names, options)
         return cls(scorer, model, SinglePass.of(metric, examples), sign)
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
-        """Summarize a block's training and validation samples. Add these by `add_summaries`."""
+        """Summarize a block's samples, under the keys `TRAINING` and `VALIDATION`.
+
+        A set that has no samples here has no entry. Without a ``reduction``, a summary is a list
+        that holds the samples themselves. Use `add_summaries` to combine the results of blocks.
+        """
         summaries: dict[int, Any] = {}
         for part, indices in enumerate(select_scored_rows(samples)):
             if not len(indices):
@@ -141,7 +149,10 @@ class BlockScorer:
         return summaries
 
     def finish(self, summary: Any) -> float:
-        """Return the score of the training or the validation set, from the sum of its summaries."""
+        """Return the score of the training or the validation set, from the sum of its summaries.
+
+        The score is NaN if the set is empty, in which case ``summary`` is None.
+        """
         if summary is None:
             return math.nan
         if self.reduction is not None:
@@ -187,7 +198,11 @@ class EarlyStopping:
     score_model: Callable[[Trees, Array], tuple[float, ...]] | None = None
 
     def evaluate(self, losses: Array, summaries: Any, trees: Trees, baseline: Array) -> Array:
-        """Return the next row of the curve. ``summaries`` is the total of `BlockScorer`'s."""
+        """Return the next row of the curve: the training and validation losses, then the scores.
+
+        Without a scorer, the scores are the negative losses. ``summaries`` is the sum of
+        `BlockScorer.summarize` over the blocks.
+        """
         scores: Any = -losses
         if self.block_scorer is not None:
             scores = [self.block_scorer.finish(summaries.get(n)) for n in (TRAINING, VALIDATION)]
@@ -196,13 +211,16 @@ class EarlyStopping:
         return np.concatenate([losses, scores])
 
     def _get_monitored(self, curve: Array) -> Array:
-        """Return the scores that count, from the start of this fit; NaN is the worst score."""
+        """Return the scores that guide stopping, from the start of this fit; NaN becomes -inf."""
         part = VALIDATION if self.has_validation_set else TRAINING
         scores = curve[len(self.initial_curve) :, SCORES][:, part]
         return np.asarray(np.where(np.isnan(scores), -np.inf, scores))
 
     def measure_progress(self, curve: Array) -> float:
-        """Return by how much the last ``patience`` iterations improved on the score before them."""
+        """Return by how much the last ``patience`` iterations improved on the score before them.
+
+        The result is infinite if early stopping is off, or if there are too few iterations to tell.
+        """
         n_scores = len(curve) - len(self.initial_curve)
         if not self.patience or n_scores <= self.patience:
             return math.inf
@@ -210,7 +228,10 @@ class EarlyStopping:
         return float(max(recent) - before)
 
     def find_best_iteration(self, curve: Array) -> int:
-        """Return the number of iterations to keep, which is at least one."""
+        """Return the number of iterations to keep, which is at least one.
+
+        All are kept if early stopping is off, or if every score is NaN.
+        """
         n_initial = len(self.initial_curve)
         scores = self._get_monitored(curve)
         first = 0 if n_initial else 1  # Without a warm start, the first row has no trees.
@@ -219,7 +240,10 @@ class EarlyStopping:
         return n_initial + first + int(scores[first:].argmax())
 
     def describe_problem(self, curve: Array) -> str:
-        """Say why the scores could not guide early stopping, or return "" if they could."""
+        """Say why the scores could not guide early stopping, or return "" if they could.
+
+        The text continues a sentence that begins with "the score".
+        """
         scores = self._get_monitored(curve)
         if self.patience and np.isneginf(scores).all():
             return (

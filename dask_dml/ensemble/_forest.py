@@ -189,16 +189,17 @@ class BaseForest(TreeEstimator):
         binner = initial.binner
         if len(initial.trees):
             # This undoes the division by the number of trees at the end of the previous fit.
-            summed = replace(initial.trees, values=initial.trees.values * self.n_iter_)
-            setup = setup._replace(initial=replace(initial, trees=summed))
+            unscaled = replace(initial.trees, values=initial.trees.values * self.n_iter_)
+            setup = setup._replace(initial=replace(initial, trees=unscaled))
         target_range = self._learn_target_range(setup)
         min_samples_split = self._count_samples("min_samples_split", summary.n_rows)
         parameters = self._tree_parameters(setup, min_samples_split)
         objective = self._make_objective(setup, parameters, encoder, target_range)
         init_step = InitBlockState(ForestBlockState, encoder, binner.layout, summary.row_chunks)
-        # Constant features have been left out, so we draw the same fraction of the others.
+        # Constant features have been left out, so we draw the same fraction of the others. The
+        # small term keeps a product such as 7.000000000000001 from being rounded up.
         fraction = self._count_features(binner.n_features) / binner.n_features
-        n_features = math.ceil(fraction * len(binner.columns) - 1e-9)
+        n_drawn_features = math.ceil(fraction * len(binner.columns) - 1e-9)
         # Of two classes, only the second has an output.
         prior = round_mantissa(mean[-n_outputs:])
         return ForestSolver(
@@ -207,12 +208,15 @@ class BaseForest(TreeEstimator):
             init_step=init_step,
             max_iter=self._max_iter,
             objective=objective,
-            n_features=n_features,
+            n_features=n_drawn_features,
             prior=prior,
         )
 
     def _learn_target_range(self, setup: TrainingSetup) -> TargetRange:
-        """Return the range of a regressor's target in this fit, and record that of all its fits."""
+        """Return the range of the target in this fit; a classifier gets a placeholder.
+
+        A regressor also records the range, which in a warm start includes that of the earlier fits.
+        """
         if is_classifier(self):
             return TargetRange(lowest=0.0, highest=0.0)
         target_range = setup.executor.run_round(FindTargetRange()).total
@@ -273,7 +277,10 @@ class BaseForest(TreeEstimator):
         )
 
     def _keep_out_of_bag_predictions(self, training: TrainedEnsemble) -> None:
-        """Set the attribute with the out-of-bag predictions, which is lazy for lazy data."""
+        """Set the attribute with the out-of-bag predictions, which is lazy for lazy data.
+
+        If `oob_score` is a function, it is applied to them, and its result replaces `oob_score_`.
+        """
         raw = _predict_raw_out_of_bag(training)
         output = self._probabilities() if is_classifier(self) else self._prediction()
         predictions = map_row_blocks(output.function, raw, np.float64, output.width)
@@ -286,11 +293,11 @@ class BaseForest(TreeEstimator):
             )
         if callable(self.oob_score):
             assert isinstance(training.source, ArraySource | DaskSource)
-            y, predicted = compute(training.source.y, predictions)
-            has_votes = ~np.isnan(predicted.reshape(len(y), -1)[:, 0])
+            y, y_pred = compute(training.source.y, predictions)
+            has_votes = ~np.isnan(y_pred.reshape(len(y), -1)[:, 0])
             if is_classifier(self):
-                predicted = self.classes_[predicted.argmax(axis=1)]
-            self.oob_score_ = float(self.oob_score(y[has_votes], predicted[has_votes]))
+                y_pred = self.classes_[y_pred.argmax(axis=1)]
+            self.oob_score_ = float(self.oob_score(y[has_votes], y_pred[has_votes]))
 
     def _check_warm_start_rows(self, training: TrainedEnsemble) -> None:
         """Warn if the earlier trees had other rows, which shows in their out-of-bag loss."""
@@ -311,14 +318,14 @@ class BaseForest(TreeEstimator):
         trees = training.state.trees
         n_rows = sum(training.source.row_chunks)
         last_root = trees.roots[-1, 0]
-        n_drawn = float(trees.weights[last_root])
+        n_distinct = float(trees.weights[last_root])  # A node's "weight" is its number of samples.
         has_weights = getattr(training.source, "sample_weight", None) is not None
         if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):
             return
         n_expected = n_rows * min(self.max_samples or 1.0, 1.0)
-        if n_drawn < math.sqrt(n_expected) - _FEW_SAMPLES:
+        if n_distinct < math.sqrt(n_expected) - _FEW_SAMPLES:
             warn_at_call_site(
-                f"a bootstrap sample has only {n_drawn:.0f} distinct samples out of {n_rows:,}, "
+                f"a bootstrap sample has only {n_distinct:.0f} distinct samples out of {n_rows:,}, "
                 "because sample_weight is so uneven, or max_samples is a fraction of a small total "
                 "weight: limit the weights, give max_samples as a number, or set bootstrap=False",
                 UserWarning,
@@ -402,7 +409,10 @@ class BaseForest(TreeEstimator):
 
 
 def _choose_unit(total: float) -> float:
-    """Return the power of two in whose multiples a sum of this size is counted."""
+    """Return a power of two such that ``total`` is less than `_MAX_TOTAL` times it.
+
+    Values are rounded to multiples of this unit, so that they can be summed as integers.
+    """
     _, exponent = math.frexp(total / _MAX_TOTAL)
     return math.ldexp(1.0, max(exponent, _MIN_UNIT_EXPONENT))
 
@@ -410,6 +420,7 @@ def _choose_unit(total: float) -> float:
 def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
     """Return the raw out-of-bag predictions of the training data, (n, K); lazy if the data is."""
     solver, state, source = training
+    # With this query, a new block state predicts with all the finished trees.
     query = replace(solver.recall(state), last=None)
     if isinstance(source, ArraySource):
         return predict_out_of_bag(

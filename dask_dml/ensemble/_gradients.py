@@ -109,6 +109,7 @@ class BoostingSums:
 
 
 def _get_typical(sizes: NDArray[np.float32]) -> float:
+    """Return the `_TYPICAL_QUANTILE` of the positive sizes, or 0 if there are none."""
     positive = np.sort(sizes[sizes > 0.0])
     if not len(positive):
         return 0.0
@@ -116,6 +117,7 @@ def _get_typical(sizes: NDArray[np.float32]) -> float:
 
 
 def _transpose_for_kernel(values: Array | None) -> Array:
+    """Return a contiguous transpose. None becomes an empty array, since the kernel needs one."""
     return np.empty((0, 0)) if values is None else np.ascontiguousarray(values.T)
 
 
@@ -147,13 +149,14 @@ class BoostingBlockState(TreeBlockState):
         n_trees = len(objective.baseline)
         n_rows = len(samples.target)
         iteration = n_finished // n_trees
-        seed = objective.seed + 1 + iteration
-        is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, seed)
+        subsample_seed = objective.seed + 1 + iteration
+        is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, subsample_seed)
         is_drawn = samples.is_training & is_in_subsample
         if self._contributions.shape != (n_trees, 2 * n_rows):
             self._contributions = np.empty((n_trees, 2 * n_rows), np.int32)
         self._is_quantized = False
         self._seed = objective.seed + n_finished
+        # The mask has a single row, because all trees of an iteration share the subsample.
         return self._compute_gradients(objective, is_drawn), is_drawn[None]
 
     def _compute_gradients(
@@ -207,7 +210,10 @@ class BoostingBlockState(TreeBlockState):
         )
 
     def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:
-        """Return the sizes of the gradients and hessians of evenly spaced samples."""
+        """Return the absolute gradients and hessians of evenly spaced samples, shape (m, 2).
+
+        For a classifier, these are upper bounds given the weights, and m is 0 without weights.
+        """
         samples: BlockSamples = self.samples
         # We take the samples whose index in the whole dataset is a multiple of an odd step.
         step = max(samples.n_total // _N_MAGNITUDES, 1) | 1
@@ -221,7 +227,10 @@ class BoostingBlockState(TreeBlockState):
         return np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
 
     def quantize(self, scales: NDArray[Any]) -> None:
-        """Pack the gradients, unless that has been done or ``scales`` are for unpacked ones."""
+        """Convert the gradients and hessians to packed integers in place, once per batch.
+
+        They stay floats if ``scales`` come from `GradientScale.unpacked`.
+        """
         is_packed = scales[0]["hessian_bits"] > 0
         if is_packed and not self._is_quantized:
             quantize_gradients(self._contributions, self.samples.first, self._seed, scales)
@@ -230,7 +239,11 @@ class BoostingBlockState(TreeBlockState):
     def bin_residuals(
         self, leaves: NDArray[np.int64], upper: NDArray[np.int64]
     ) -> NDArray[np.uint8]:
-        """Return a histogram bin for each sample's residual; see `BuildResidualHistograms`."""
+        """Return a histogram bin for each sample's residual; see `BuildResidualHistograms`.
+
+        A residual is encoded as two digits. If ``upper`` is empty, the upper digit is binned.
+        Otherwise, ``upper`` has that digit for each of the ``leaves``, and the lower one is binned.
+        """
         ranks = rank_residuals(self.samples.target - self.raw_predictions[0])
         if not len(upper):
             return bin_digits(ranks)
@@ -282,11 +295,12 @@ class BuildHistograms(HistogramQuery[Histograms]):
         n_narrow: int,
         offsets: NDArray[np.int64],
     ) -> Histograms:
+        """Build the histograms. ``n_narrow`` and ``offsets`` are as in `BinLayout`."""
         for state in states:
             state.quantize(self.scales)
         sums = states[0].buffer_pool.empty((len(self.nodes), 3, int(offsets[-1])), self.dtype)
         is_packed = self.scales[0]["hessian_bits"] > 0
-        is_dense = not np.count_nonzero(addresses["row_starts"])
+        is_dense = not np.count_nonzero(addresses["row_starts"])  # Only sparse blocks have these.
         build: Callable[..., None]
         if is_packed and is_dense:
             build = build_packed_histograms

@@ -101,6 +101,7 @@ class _FlatTrees(NamedTuple):
 
     @property
     def is_leaf(self) -> NDArray[np.bool_]:
+        """Which nodes are leaves. A leaf is marked by being its own child."""
         return np.asarray(self.children == np.arange(len(self.children)))
 
 
@@ -181,6 +182,7 @@ class TreeGrower:
         self.pending = self.pending[n_examined:]
         self.n_known = self._n_splits
         smaller = np.empty(self._n_nodes // 2, np.int64)
+        # The kernel appends to `_splits` and to `smaller`, and updates their lengths in `counts`.
         counts = np.array([self._n_splits, 0])
         split_best_nodes(
             self.table,
@@ -200,6 +202,7 @@ class TreeGrower:
         """Lay out the selected splits of the trees; see `flatten_trees`."""
         layout = self._parameters.layout
         n_splits = self._n_splits
+        # The kernel fills these arrays, and reports in `counts` how much of them it has used.
         roots = np.empty(self.n_trees, np.int64)
         counts = np.zeros(2, np.int64)
         flat = np.empty((4, self.n_trees + 2 * n_splits), np.int64)
@@ -213,7 +216,7 @@ class TreeGrower:
             words=words,
             counts=counts,
         )
-        n_nodes, n_words = counts
+        n_nodes, n_used_words = counts
         node_ids, columns, children, rules = flat[:, :n_nodes]
         return _FlatTrees(
             roots=roots,
@@ -221,7 +224,7 @@ class TreeGrower:
             columns=columns,
             children=children,
             rules=rules,
-            words=words[:n_words],
+            words=words[:n_used_words],
         )
 
     @property
@@ -240,6 +243,8 @@ class TreeGrower:
         monotonic_cst = self._parameters.monotonic_cst
         if not monotonic_cst.any():
             return
+
+        # Give each parent the mean of its children, then enforce the constraints from the top down.
         flat = self._flatten()
         parents = flat.node_ids[~flat.is_leaf].tolist()
         for parent in reversed(parents):  # Reverse order visits children before their parents.
@@ -252,7 +257,7 @@ class TreeGrower:
     def finish(
         self, outputs: NDArray[np.int64], shrinkage: float = 1.0
     ) -> tuple[Trees, GrownTrees]:
-        """Return the finished trees in two forms, given the first output of each.
+        """Return the finished trees in two forms. Tree t adds to output ``outputs[t]`` onwards.
 
         `Trees` is used for prediction, and `GrownTrees` is sent to the blocks. Splits that were
         made early but later displaced by better ones are pruned.

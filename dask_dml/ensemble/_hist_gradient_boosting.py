@@ -240,6 +240,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         return self
 
     def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:
+        """Open ``X_val`` and the arguments that go with it, or return None if it is not given."""
         given = {"y_val": y, "sample_weight_val": sample_weight, "offset_val": offset}
         if X is None:
             for name, value in given.items():
@@ -287,7 +288,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         summary = setup.summary
         initial = setup.initial
         seed = setup.seed
-        encoder, mean = self._encode(summary)
+        encoder, target_mean = self._encode(summary)
         binner = initial.binner
         loss = self._get_loss()
         self._check_offset(rows.offset, "fit")
@@ -296,20 +297,22 @@ class BaseHistGradientBoosting(TreeEstimator):
         self.do_early_stopping_ = self._decide_early_stopping(
             summary.n_rows, has_validation_set=validation is not None
         )
-        fraction = 0.0
+        validation_fraction = 0.0
         if self.do_early_stopping_ and validation is None and self.validation_fraction is not None:
-            fraction = _compute_exact_fraction(summary.n_rows, self.validation_fraction, seed)
+            validation_fraction = _compute_exact_fraction(
+                summary.n_rows, self.validation_fraction, seed
+            )
         init_step = InitBlockState(
             BoostingBlockState,
             encoder=encoder,
             layout=binner.layout,
             row_chunks=summary.row_chunks,
-            validation_fraction=fraction,
+            validation_fraction=validation_fraction,
             seed=seed,
         )
-        blocks = tuple[Block, ...]()
+        validation_blocks = tuple[Block, ...]()
         if validation is not None:
-            blocks = self._load_validation_set(validation, binner, encoder, summary)
+            validation_blocks = self._load_validation_set(validation, binner, encoder, summary)
 
         has_weights = encoder.class_weight is not None
         for data in (rows, validation):
@@ -318,7 +321,7 @@ class BaseHistGradientBoosting(TreeEstimator):
                 has_weights |= weight is not None
         stopping = self._make_early_stopping(
             n_initial=len(initial.trees) // loss.n_outputs,
-            has_validation_set=len(blocks) > 0 or fraction > 0.0,
+            has_validation_set=len(validation_blocks) > 0 or validation_fraction > 0.0,
             has_weights=has_weights,
         )
         scorer_needs_model = stopping.score_name != "" and stopping.block_scorer is None
@@ -327,7 +330,9 @@ class BaseHistGradientBoosting(TreeEstimator):
             stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
 
         is_warm_start = len(initial.trees) > 0
-        baseline = initial.baseline if is_warm_start else round_mantissa(loss.best_constant(mean))
+        baseline = (
+            initial.baseline if is_warm_start else round_mantissa(loss.best_constant(target_mean))
+        )
         settings = self._make_settings(loss, binner)
         objective = BoostingObjective(
             loss, baseline, subsample=self.subsample, seed=seed, scorer=stopping.block_scorer
@@ -340,7 +345,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             objective=objective,
             settings=settings,
             stopping=stopping,
-            validation_blocks=blocks,
+            validation_blocks=validation_blocks,
         )
 
     def _make_settings(self, loss: Loss, binner: Binner) -> BoostingSettings:
@@ -362,12 +367,13 @@ class BaseHistGradientBoosting(TreeEstimator):
         )
 
     def _decide_early_stopping(self, n_rows: int, has_validation_set: bool) -> bool:
-        is_wanted = has_validation_set or self.early_stopping not in ("auto", False)
+        """Return whether to use early stopping. Raise if it is requested but has no score."""
+        is_requested = has_validation_set or self.early_stopping not in ("auto", False)
         has_score = self._get_loss().has_value or self._get_scorer() is not None
         if has_score:
             is_automatic = self.early_stopping == "auto" and n_rows > _AUTO_EARLY_STOPPING_ROWS
-            return is_wanted or is_automatic
-        if is_wanted:
+            return is_requested or is_automatic
+        if is_requested:
             raise IncompatibleError(
                 f"{type(self).__name__}(loss=<function>) gives only gradients and hessians, so "
                 "early stopping cannot use scoring='loss': set scoring to a metric, such as "
@@ -378,6 +384,10 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _make_early_stopping(
         self, n_initial: int, has_validation_set: bool, has_weights: bool
     ) -> EarlyStopping:
+        """Return the `EarlyStopping` of a fit that starts with ``n_initial`` iterations.
+
+        One is needed even if early stopping is off, because it also records and logs the losses.
+        """
         # A model that was loaded from disk has no curve.
         curve = getattr(self, "_curve", np.full((n_initial, SCORES.stop), np.nan))[:n_initial]
         patience = self.n_iter_no_change if self.do_early_stopping_ else 0
@@ -428,7 +438,10 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _select_scored_parts(
         self, rows: Rows, validation: Rows | None, init_step: InitBlockState
     ) -> list[Rows | None]:
-        """Return the training and the validation samples for a scorer that takes the model."""
+        """Return the training and the validation samples for a scorer that takes the model.
+
+        Either is None if it is not available: no samples are taken from lazy ``rows``.
+        """
         parts: list[Rows | None] = [None, validation]
         if rows.is_lazy:
             return parts
@@ -448,7 +461,10 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _score_trees(
         self, binner: Binner, parts: list[Rows | None], trees: Trees, baseline: Array
     ) -> tuple[float, ...]:
-        """Call the user's scorer on a copy of this model that has the trees so far."""
+        """Call the user's scorer on a copy of this model that has the trees so far.
+
+        Returns one score for each of the ``parts``, which is NaN for a part that is None.
+        """
         model = copy(self)
         model._ensemble = Ensemble(binner, trees, baseline)
         model.n_iter_ = len(trees) // len(baseline)
@@ -462,7 +478,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         return tuple(scores)
 
     def _load_validation_set(
-        self, rows: Rows, binner: Binner, encoder: EncodeTarget, summary: DataSummary
+        self, rows: Rows, binner: Binner, encoder: EncodeTarget, training_summary: DataSummary
     ) -> tuple[Block, ...]:
         """Load and check the validation set, keeping only the binned form of its features."""
         rows.require_poolable("X_val")
@@ -486,7 +502,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         val_summary = reduce(add, map(summarize, blocks))
         if val_summary.weight <= 0.0:
             raise DataError("sample_weight_val is zero in every row: give some a positive weight")
-        unknown = sorted(set(val_summary.classes.tolist()) - set(summary.classes.tolist()))
+        unknown = sorted(set(val_summary.classes.tolist()) - set(training_summary.classes.tolist()))
         if unknown:
             raise DataError(
                 f"y_val has the classes {unknown}, which do not occur in y: add samples of these "
@@ -600,18 +616,20 @@ class BaseHistGradientBoosting(TreeEstimator):
         rows = self._open_rows(X)
         ensemble = self._ensemble
         n_outputs = self.n_trees_per_iteration_
-        if rows.is_lazy:
+        if rows.is_lazy:  # Each stage is a separate lazy prediction, from the first tree on.
             for n_iter in range(1, self.n_iter_ + 1):
                 shorter = copy(self)
                 shorter._ensemble = self._truncate(n_iter)
                 yield shorter._map_raw_predictions(rows, output, offset)
             return
+
+        # Data in memory is binned once, and each stage adds only its own trees.
         bins = self._map_rows(ensemble.binner, rows, np.uint8)
         n_rows = bins.shape[0]
-        start = np.zeros(n_rows) if offset is None else check_offset(offset, n_rows)
-        raw_predictions = ensemble.baseline[:, None] + start
-        for first in range(0, len(ensemble.trees), n_outputs):
-            trees = ensemble.trees.take(first, first + n_outputs)
+        row_offsets = np.zeros(n_rows) if offset is None else check_offset(offset, n_rows)
+        raw_predictions = ensemble.baseline[:, None] + row_offsets
+        for first_tree in range(0, len(ensemble.trees), n_outputs):
+            trees = ensemble.trees.take(first_tree, first_tree + n_outputs)
             trees.add_predictions(bins, ensemble.binner.layout, raw_predictions)
             yield np.array(output.function(raw_predictions.T))
 
@@ -621,21 +639,21 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
 
     `is_sampled` selects a row if its hash, scaled to [0, 1), is below the fraction. We therefore
     pick a fraction that lies between two of the sorted hashes. ``wanted`` is either a fraction or a
-    number of samples.
+    number of samples. Above `_MAX_EXACT_SPLIT_ROWS` rows, the size is only approximate.
     """
     is_count = wanted >= 1.0
     fraction = wanted / n_rows if is_count else wanted
-    n_ranked = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
-    n_drawn = math.ceil(round(fraction * n_ranked, 6))
-    if n_drawn >= n_ranked:
+    n_hashed = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
+    n_drawn = math.ceil(round(fraction * n_hashed, 6))
+    if n_drawn >= n_hashed:
         raise DataError(
             f"validation_fraction={wanted:g} leaves no rows for training, as there are only "
             f"{n_rows}: use more rows or a smaller fraction, or set early_stopping=False"
         )
-    if n_ranked < n_rows and is_count:
+    if n_hashed < n_rows and is_count:
         return fraction
-    ranks = np.sort(rank_rows(np.arange(n_ranked), seed)).astype(np.float64)
-    return float(ranks[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
+    hashes = np.sort(rank_rows(np.arange(n_hashed), seed)).astype(np.float64)
+    return float(hashes[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
 
 
 @constructor_explains_foreign_names
@@ -683,6 +701,7 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
         return self._map_raw_predictions(X, self._decisions(), offset)
 
     def _decisions(self) -> OutputTransform:
+        """Return how raw predictions become the result of `decision_function`."""
         if len(self.classes_) <= 2:
             return OutputTransform(partial(np.squeeze, axis=1))
         return OutputTransform(np.asarray, width=len(self.classes_))

@@ -17,7 +17,7 @@ _DIGIT_BITS = 10
 _DROPPED_BITS = 12
 _WITHOUT_SIGN = 0x7FFFFFFF
 _ZERO = 1 << (2 * _DIGIT_BITS - 1)  # the integer that `rank_residuals` maps a residual of 0 to
-# The first bin and the number of bins in a histogram of one digit, laid out like `Binner.offsets`.
+# The first bin and the number of bins in a histogram of one digit, as in `BinLayout.offsets`.
 # There is one bin per value of the digit, plus bin 0 for the samples that are left out.
 OFFSETS = np.array([0, 1 + (1 << _DIGIT_BITS)])
 
@@ -29,8 +29,8 @@ def rank_residuals(residuals: Array) -> NDArray[np.int32]:
         bits = residuals.astype(np.float32).view(np.int32)
     # Without the sign, the bits of floats sort like their magnitudes. We round off the last ones.
     half = 1 << (_DROPPED_BITS - 1)
-    size = ((bits & _WITHOUT_SIGN) + half) >> _DROPPED_BITS
-    return np.where(bits < 0, _ZERO - size, _ZERO + size)
+    magnitude = ((bits & _WITHOUT_SIGN) + half) >> _DROPPED_BITS
+    return np.where(bits < 0, _ZERO - magnitude, _ZERO + magnitude)
 
 
 def bin_digits(
@@ -81,8 +81,10 @@ class QuantileSearch:
             return
 
         # Both digits are known, so invert `rank_residuals`.
-        ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
-        sizes = (np.abs(ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
+        signed_ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
+        magnitudes = (np.abs(signed_ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
         # A leaf with zero weight, which can only be the root, gets the value 0.
         has_weight = cumulative[:, -1] > 0
-        self.values = np.where(has_weight, np.sign(ranks) * sizes.astype(np.float64), 0.0)
+        self.values = np.where(
+            has_weight, np.sign(signed_ranks) * magnitudes.astype(np.float64), 0.0
+        )

@@ -105,7 +105,10 @@ class Trees:
         )
 
     def _locate(self, tree: int) -> tuple[int, int]:
-        """Return where a tree's nodes and words start; for ``len(self)``, where the last end."""
+        """Return the index of a tree's first node, and where its bitsets start in ``words``.
+
+        For the index past the last tree, these are the total numbers of nodes and of words.
+        """
         if tree == len(self):
             return len(self.columns), len(self.words)
         starts = np.append(self.roots[:, 0], len(self.columns))
@@ -134,9 +137,12 @@ class Trees:
         is_multi_output = self.values.ndim > 1
         check_arrays(np.float64, (m, n_outputs) if is_multi_output else (m,), values=self.values)
 
-        roots, outputs = self.roots.T
-        require(len(roots) and roots[0] == 0 and (np.diff(roots, append=m) > 0).all(), "roots")
-        require(roots.min() >= 0 and outputs.min() >= 0, "roots")
+        root_nodes, outputs = self.roots.T
+        require(
+            len(root_nodes) and root_nodes[0] == 0 and (np.diff(root_nodes, append=m) > 0).all(),
+            "roots",
+        )
+        require(root_nodes.min() >= 0 and outputs.min() >= 0, "roots")
         require(outputs.max() < (1 if is_multi_output else n_outputs), "roots")
         require(columns.min() >= 0 and columns.max() < len(layout.n_words), "columns")
         self._check_children()
@@ -145,11 +151,11 @@ class Trees:
     def _check_children(self) -> None:
         """Require breadth-first order: a tree's split i has the children 2 i + 1 and 2 i + 2."""
         is_split = self.is_split
-        trees = self.tree_of_node
-        n_splits = np.bincount(trees, weights=is_split)
-        require(np.array_equal(np.bincount(trees), 2 * n_splits + 1), "children")
+        tree_of_node = self.tree_of_node
+        n_splits = np.bincount(tree_of_node, weights=is_split)
+        require(np.array_equal(np.bincount(tree_of_node), 2 * n_splits + 1), "children")
 
-        root_of_node = self.roots[trees, 0]
+        root_of_node = self.roots[tree_of_node, 0]
         n_earlier_splits = is_split.cumsum() - is_split
         split_in_tree = n_earlier_splits - n_earlier_splits[root_of_node]
         expected = root_of_node + 2 * split_in_tree + 1
@@ -160,12 +166,12 @@ class Trees:
     def _check_bitsets(self, layout: BinLayout) -> None:
         """Require that each tree has a dummy bitset for its leaves, and then one for each split."""
         is_split = self.is_split
-        trees = self.tree_of_node
+        tree_of_node = self.tree_of_node
         dummy_length = layout.n_words[0]
         lengths = np.where(is_split, layout.n_words[self.columns], 0)
-        starts = lengths.cumsum() - lengths + (trees + 1) * dummy_length
+        starts = lengths.cumsum() - lengths + (tree_of_node + 1) * dummy_length
         dummy_starts = starts[self.roots[:, 0]] - dummy_length
-        expected = np.where(is_split, starts, dummy_starts[trees])
+        expected = np.where(is_split, starts, dummy_starts[tree_of_node])
         require(np.array_equal(self.rules, expected), "rules")
         check_arrays(np.uint64, (starts[-1] + lengths[-1],), words=self.words)
 
@@ -186,6 +192,8 @@ class Trees:
                 raw_predictions=raw_predictions,
             )
             return
+
+        # The kernel needs dense data, so convert the features in use, one batch of rows at a time.
         used_features, trees = self._renumbered
         bins = bins[:, used_features]
         batch_rows = max(_DENSE_BATCH_VALUES // len(used_features), 1)
@@ -239,19 +247,20 @@ class Trees:
         from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, MoveTable, build_moves
 
         # The splits' bitsets are stored end to end, so each ends where the next one starts.
-        firsts = np.append(np.unique(self.rules), len(self.words))
-        ends = firsts[np.searchsorted(firsts, self.rules, side="right")]
+        # `rules` has the start of each node's bitset in `words`.
+        boundaries = np.append(np.unique(self.rules), len(self.words))
+        ends = boundaries[np.searchsorted(boundaries, self.rules, side="right")]
         # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
         run_starts = self.words & ~(self.words << np.uint64(1))
         n_runs_before = np.append(0, np.cumsum(np.bitwise_count(run_starts), dtype=np.int64))
         n_runs = n_runs_before[ends] - n_runs_before[self.rules]
-        moves = MoveTable(
+        table = MoveTable(
             moves=np.empty(n_runs[self.is_split].sum(), MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
         )
-        build_moves(self.kernel_arrays, ends, moves)
-        return moves
+        build_moves(self.kernel_arrays, ends, table)
+        return table
 
 
 @dataclass(frozen=True)

@@ -26,10 +26,11 @@ def compute_expected_value(ensemble: Ensemble) -> Array:
     roots, outputs = trees.roots.T
     values = trees.kernel_arrays.values
     # On a very small dataset, a tree's bootstrap sample may be empty.
-    weights = np.maximum(trees.weights, 1.0)
-    leaf_fractions = np.where(trees.is_split, 0.0, weights / weights[roots][trees.tree_of_node])
+    n_samples = np.maximum(trees.weights, 1.0)
+    leaf_fractions = np.where(trees.is_split, 0.0, n_samples / n_samples[roots][trees.tree_of_node])
     tree_means = np.add.reduceat(leaf_fractions[:, None] * values, roots)
     expected = ensemble.baseline.copy()
+    # Tree t adds to consecutive outputs, starting at `outputs[t]`.
     np.add.at(expected, outputs[:, None] + np.arange(values.shape[1]), tree_means)
     return expected
 
@@ -64,8 +65,8 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     # is less than the number of distinct features on a path from the root to a leaf.
     max_features = int(paths.counts.max(initial=0))
     n_points = max(math.ceil(max_features / (2 * LANES)), 1) * LANES
-    abscissas, weights = np.polynomial.legendre.leggauss(n_points)
-    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])  # moved from [-1, 1] to [0, 1]
+    abscissas, point_weights = np.polynomial.legendre.leggauss(n_points)
+    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * point_weights])  # moved from [-1, 1] to [0, 1]
 
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner.layout.densify(binner(X))

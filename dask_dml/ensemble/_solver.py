@@ -81,8 +81,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     def restore(self, stored: Encoded) -> EnsembleState:
         classes = {cls.__name__: cls for cls in (EnsembleState, Trees)}
         state: EnsembleState = decode(stored, classes.__getitem__)
-        expected = self.start()
-        if state.baseline.shape != expected.baseline.shape:
+        initial = self.start()
+        if state.baseline.shape != initial.baseline.shape:
             raise ValueError(f"the baseline has shape {state.baseline.shape}")
         state.trees.check(self._parameters.layout, len(state.baseline))
         return state
@@ -91,9 +91,11 @@ class EnsembleSolver(Solver[EnsembleState]):
         return [self.init_step]
 
     def recall(self, state: EnsembleState) -> StartTrees:
+        """Return the query that brings the blocks up to ``state``, and starts the next batch."""
         return StartTrees(self._get_objective(state), len(state.trees), state.trees, self._last)
 
     def ask(self, state: EnsembleState) -> Query[Any]:
+        """Ask to start a batch of trees or, while one is growing, for its next histograms."""
         if self._grower is None or self._start is None:
             self._start = self.recall(state)
             return self._start
@@ -111,8 +113,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     ) -> TreeGrower:
         """Create the grower of the ``n_trees`` trees that follow ``trees``; see `TreeGrower`."""
         limits = self._parameters.get_limits(_GAIN_DECAY * trees.last_min_gain, final_fraction)
-        paths = rank_rows(np.arange(len(trees), len(trees) + n_trees), self._seed)
-        return TreeGrower(self._parameters, limits, paths, n_values=n_values, max_value=max_value)
+        seeds = rank_rows(np.arange(len(trees), len(trees) + n_trees), self._seed)
+        return TreeGrower(self._parameters, limits, seeds, n_values=n_values, max_value=max_value)
 
     def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
         """Add finished trees. The next query tells the blocks about them, and ends the round."""

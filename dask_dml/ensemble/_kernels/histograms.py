@@ -107,20 +107,25 @@ class GradientScale(NamedTuple):
     @classmethod
     def unpacked(cls, stats: GradientStats) -> Self:
         """Return the finest scale at which the sums over all samples fit in 64 bits."""
-        gradient = _compute_power_of_two(stats.total_gradient / 2.0**61)
-        hessian = _compute_power_of_two(stats.total_hessian / 2.0**61)
-        return cls(gradient, hessian, hessian_bits=0, min_hessian=_MIN_QUANTIZATION_STEPS / hessian)
+        gradient_scale = _compute_power_of_two(stats.total_gradient / 2.0**61)
+        hessian_scale = _compute_power_of_two(stats.total_hessian / 2.0**61)
+        return cls(
+            gradient_scale,
+            hessian_scale,
+            hessian_bits=0,
+            min_hessian=_MIN_QUANTIZATION_STEPS / hessian_scale,
+        )
 
-    def resolves(self, gradient: float, hessian: float) -> bool:
+    def resolves(self, typical_gradient: float, typical_hessian: float) -> bool:
         """Whether this scale is fine enough for a gradient and a hessian of these sizes.
 
         Each must come to at least `_MIN_TYPICAL_STEPS` integer steps, unless it is represented
         exactly. That is the case for zeros, and for hessians that are all small integers.
         """
-        if 0.0 < gradient * self.gradient < _MIN_TYPICAL_STEPS:
+        if 0.0 < typical_gradient * self.gradient < _MIN_TYPICAL_STEPS:
             return False
         has_exact_hessians = self.hessian_bits < _HESSIAN_BITS
-        is_hessian_coarse = 0.0 < hessian * self.hessian < _MIN_TYPICAL_STEPS
+        is_hessian_coarse = 0.0 < typical_hessian * self.hessian < _MIN_TYPICAL_STEPS
         return has_exact_hessians or not is_hessian_coarse
 
     @classmethod
@@ -141,7 +146,7 @@ class GradientScale(NamedTuple):
             # Integer hessians are represented exactly, so any positive sum of them is meaningful.
             return cls(gradient, hessian=1.0, hessian_bits=n_bits, min_hessian=0.5)
 
-        # Gradients and hessians compete for bits. We take the division that is best for the
+        # Gradients and hessians compete for bits. We take the allocation that is best for the
         # coarser of the two.
         choices = []
         for n_bits in range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1):
@@ -207,9 +212,8 @@ def quantize_gradients(
         shift = scales[t].hessian_bits + 1
         first_seed = mix_bits(seed + np.uint64(t)) + np.uint64(first)
         for i in range(len(packed) // 2):
-            draw = mix_bits(
-                first_seed + np.uint64(i)
-            )  # Its halves serve as independent random numbers.
+            # The two halves of the hash serve as independent random numbers.
+            draw = mix_bits(first_seed + np.uint64(i))
             gradient_noise = np.int64(draw >> np.uint64(32)) * _TO_UNIFORM
             hessian_noise = np.int64(draw & np.uint64(0xFFFFFFFF)) * _TO_UNIFORM
             gradient = np.floor(np.float64(derivatives[2 * i]) * gradient_scale + gradient_noise)
@@ -218,10 +222,11 @@ def quantize_gradients(
 
 
 def _histogram_arguments(dtype: np.dtype[Any]) -> tuple[Any, ...]:
+    """Return the numba types of the arguments of `build_packed_histograms`."""
     blocks = read_only(1, BLOCK_ADDRESSES)
     scales = read_only(1, GRADIENT_SCALE)
-    indices = read_only(1, np.int64)
-    return blocks, types.int64, indices, scales, read_only(2, np.int64), writable(3, dtype)
+    offsets = read_only(1, np.int64)
+    return blocks, types.int64, offsets, scales, read_only(2, np.int64), writable(3, dtype)
 
 
 @lazy_jit_by_dtype("histograms", _histogram_arguments)
@@ -258,7 +263,7 @@ def build_packed_histograms(
         tree = nodes[s, 1]
         hessian_bits = scales[tree].hessian_bits
         histograms[s] = 0
-        n_added = 0
+        n_unflushed = 0
         for block in blocks:
             row_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
             packed = carray(as_pointer(block.contributions), UNBOUNDED, np.int32)
@@ -268,10 +273,10 @@ def build_packed_histograms(
             first = spans[node, IN_BAG, 0]
             stop = spans[node, IN_BAG, 1]
             while first < stop:
-                if n_added == _FLUSH_SAMPLES:
+                if n_unflushed == _FLUSH_SAMPLES:
                     _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
-                    n_added = 0
-                last = min(first + _FLUSH_SAMPLES - n_added, stop)
+                    n_unflushed = 0
+                batch_stop = min(first + _FLUSH_SAMPLES - n_unflushed, stop)
                 _add_samples(
                     row_bins,
                     width=width,
@@ -279,12 +284,12 @@ def build_packed_histograms(
                     n_unrolled=n_unrolled,
                     packed=packed,
                     hessian_bits=hessian_bits,
-                    rows=sample_indices[first:last],
+                    rows=sample_indices[first:batch_stop],
                     starts=starts,
                     scratch=scratch,
                 )
-                n_added += last - first
-                first = last
+                n_unflushed += batch_stop - first
+                first = batch_stop
         _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
 
 
@@ -341,6 +346,7 @@ def _add_samples(
 def _prefetch_sample(
     row_bins: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int
 ) -> None:
+    """Start loading sample i into the CPU cache: its gradient, and both ends of its bins."""
     prefetch(packed, i)
     prefetch(row_bins, i * width)
     prefetch(row_bins, i * width + width - 1)
@@ -367,7 +373,10 @@ def _unpack(
     hessian_bits: int,
     histogram: Integers,
 ) -> None:
-    """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
+    """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them.
+
+    Feature c begins at ``starts[c]`` in ``scratch``, and at ``offsets[c]`` in the histogram.
+    """
     gradient_shift = hessian_bits + 1 + 2 * _COUNT_BITS
     hessian_mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
     sum_gradients = histogram[GRADIENTS]
@@ -418,7 +427,8 @@ def build_histograms(
         shift = scale.hessian_bits + 1
         for block in blocks:
             is_sparse = block.row_starts != 0
-            # A tree has 8 bytes for each sample. Of each pair of views, only one is used.
+            # A tree has 8 bytes for each sample, which are either `packed` or `floats`. Likewise,
+            # the bins are either `dense` or, in a sparse block, `stored`.
             address = block.contributions + 8 * tree * block.n_samples
             packed = carray(as_pointer(address), UNBOUNDED, np.int32)
             floats = carray(as_pointer(address), UNBOUNDED, np.float32)
@@ -447,7 +457,7 @@ def build_histograms(
                 at = np.uint64(i * width)
                 for c in range(n_columns):
                     b = np.uint64(offsets[c]) + np.uint64(dense[at])
-                    if c >= n_narrow:
+                    if c >= n_narrow:  # The bin has a second byte.
                         at += _ONE
                         b += _BINS * np.uint64(dense[at])
                     gradients[b] += g

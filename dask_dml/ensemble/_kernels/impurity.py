@@ -149,9 +149,9 @@ def find_purest_splits(
 
         # 2. Scan the bins of each drawn feature, in one or more orders.
         best_gain = 0.0
-        best_rank = np.uint64(0)
+        best_tiebreak = np.uint64(0)
         # A plain 0 would make numba compile the helpers once more, for that constant.
-        n_best = np.int64(0)
+        n_best_bins = np.int64(0)
         n_best_left = np.int64(0)
         has_varied = False
         while at < stop:
@@ -174,9 +174,9 @@ def find_purest_splits(
             for variant in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
                 is_missing_last = has_missing and variant == 0 and not is_category
-                shift = 1 if is_missing_last else 0
+                rotation = 1 if is_missing_last else 0
                 for i in range(n_groups):
-                    order[i] = i + shift if i + shift < n_groups else 0
+                    order[i] = i + rotation if i + rotation < n_groups else 0
                 if is_category and n_groups > 2:
                     label = _rank_class(class_totals, variant) if settings.n_classes > 2 else 1
                     _score_categories(
@@ -205,13 +205,13 @@ def find_purest_splits(
                 if is_category:
                     gain /= 1.0 + _CATEGORY_DISCOUNT * (n_groups - 2) / np.sqrt(totals.n_samples)
                 # Ties are frequent in small nodes. Breaking them at random decorrelates the trees.
-                rank = mix_bits(node.path + np.uint64(3 + 2 * column + variant))
-                wins_tie = gain == best_gain and gain > 0.0 and rank > best_rank
+                tiebreak = mix_bits(node.path + np.uint64(3 + 2 * column + variant))
+                wins_tie = gain == best_gain and gain > 0.0 and tiebreak > best_tiebreak
                 if gain > best_gain or wins_tie:
                     best_gain = gain
-                    best_rank = rank
+                    best_tiebreak = tiebreak
                     node.column = column
-                    n_best = np.int64(n_groups)
+                    n_best_bins = np.int64(n_groups)
                     n_best_left = n_left
                     for i in range(n_groups):
                         best_cells[i, 0] = groups[order[i]]
@@ -242,14 +242,14 @@ def find_purest_splits(
             for label in range(settings.n_classes):
                 class_left[label] = class_totals[label] - class_left[label]
 
-        # 4. Record which bins go left.
+        # 4. Record which bins go left. `order` is reused for their indices within the feature.
         column = node.column
-        for i in range(n_best):
+        for i in range(n_best_bins):
             order[i] = (cells[best_cells[i, 0], KEY_AND_COUNT] >> bin_shift) - offsets[column]
         _fill_bitset(
             bitsets[node_id],
             occupied=order,
-            n_occupied=n_best,
+            n_occupied=n_best_bins,
             n_left=n_best_left,
             n_bins=offsets[column + 1] - offsets[column],
             is_category=category_flags[column] > 0,
@@ -267,7 +267,10 @@ def _sum_node(
     cell_format: CellFormat,
     settings: ImpuritySettings,
 ) -> _Totals:
-    """Sum those of ``cells[start:stop]`` that precede ``end_bin``, and fill ``class_totals``."""
+    """Sum those of ``cells[start:stop]`` that precede ``end_bin``, and fill ``class_totals``.
+
+    ``class_totals`` receives the weight of each class. For regression, ``class_bits`` is 0.
+    """
     class_bits, count_bits = cell_format
     class_mask = (1 << class_bits) - 1
     count_mask = (1 << count_bits) - 1
@@ -374,7 +377,8 @@ def _score_categories(
 ) -> None:
     """Write to ``keys`` by how much each category's smoothed mean exceeds the node's mean.
 
-    For classification, the mean is the frequency of the class ``label``.
+    For classification, the mean is the frequency of the class ``label``. Category i has the cells
+    from ``groups[i]`` to ``groups[i + 1]``.
     """
     class_bits, count_bits = cell_format
     class_mask = (1 << class_bits) - 1
@@ -430,6 +434,7 @@ def _fill_bitset(
 
 @borrowing
 def _get_feature(feature_of_bin: NDArray[np.int32], index: int) -> int:
+    """Return the feature of a bin. Its index comes from a worker, and is therefore checked."""
     if not 0 <= index < len(feature_of_bin):
         raise FitError(WRONG_HISTOGRAMS)
     return int(feature_of_bin[index])
@@ -458,6 +463,8 @@ def _scan(
     """Move a feature's bins to the left child one by one, and return the best gain and position.
 
     The gain is the decrease in the impurity times the node's weight, or 0 if no split is allowed.
+    The position is the number of bins that go left. They are moved in the given ``order``, and bin
+    g has the cells from ``groups[g]`` to ``groups[g + 1]``. ``class_left`` is scratch space.
     """
     class_bits, count_bits = cell_format
     is_logarithmic = settings.is_logarithmic
@@ -542,7 +549,10 @@ def _scan(
 def _compute_poisson_gain(
     t_left: float, w_left: float, t_right: float, w_right: float, settings: ImpuritySettings
 ) -> float:
-    """Return the decrease in half the Poisson deviance, or -1 if a child's mean would be zero."""
+    """Return the decrease in half the Poisson deviance, or -1 if a child's mean would be zero.
+
+    ``t_*`` and ``w_*`` are a child's sums of weighted targets and of weights, in integer units.
+    """
     left = _compute_mean(t_left, w_left, settings)
     right = _compute_mean(t_right, w_right, settings)
     if min(left, right) <= 0.0:
@@ -553,6 +563,7 @@ def _compute_poisson_gain(
 
 @inlined
 def _compute_mean(target: float, weight: float, settings: ImpuritySettings) -> float:
+    """Return the mean in the units of y, from sums in the integer units of the histograms."""
     return settings.origin + target / weight * (settings.target_unit / settings.weight_unit)
 
 
@@ -570,7 +581,8 @@ def _set_value(
     is_mixed = True
     if settings.n_classes == 0:
         values[node_id, 0] = _compute_mean(float(sums.target), float(sums.weight), settings)
-    n_omitted = settings.n_classes - values.shape[1]  # Of two classes, only the second is stored.
+    # Two classes share a single column, in which the second overwrites the first.
+    n_omitted = settings.n_classes - values.shape[1]
     for label in range(settings.n_classes):
         values[node_id, max(label - n_omitted, 0)] = class_weights[label] / sums.weight
         is_mixed &= class_weights[label] < sums.weight
@@ -582,6 +594,7 @@ def _rank_class(class_weights: NDArray[np.int64], rank: int) -> int:
     """Return the class that has the largest weight for ``rank=0``, the second for 1, and so on."""
     chosen = -1
     limit = np.iinfo(np.int64).max
+    # Each pass picks the heaviest class that is not yet picked. Ties go to the lower label.
     for _ in range(rank + 1):
         previous = chosen
         largest = -1

@@ -161,7 +161,7 @@ def _select_splits(
     if n_selected <= max_splits:
         return n_selected
 
-    # There are too many, so take them by their gains. The path breaks ties.
+    # There are too many, so take them by their gains. The hash `path` breaks ties.
     heap = [(-nodes[root].gain, nodes[root].path, root)]
     n_selected = 0
     while n_selected < max_splits:
@@ -214,7 +214,7 @@ def split_best_nodes(
     values = table.values
     bitsets = table.bitsets
     is_active = np.zeros(len(selections), np.uint8)
-    new = np.empty(len(nodes), np.int64)
+    candidates = np.empty(len(nodes), np.int64)
     for node_id in examined:
         is_active[nodes[node_id].tree] = 1
     for root in range(len(selections)):
@@ -222,26 +222,26 @@ def split_best_nodes(
         is_finished = is_active[root] == 0
         # Go on until the tree has a new node to examine, or is finished.
         while counts[_N_PENDING] == n_pending_before and not is_finished:
-            # 1. Select the best splits, and keep in `new` those that are still to be made.
+            # 1. Select the best splits, and keep in `candidates` those that are still to be made.
             selections[root] += 1
-            n_selected = _select_splits(nodes, root, limits.max_splits, new)
-            n_new = 0
-            n_likely = 0
-            for node_id in new[:n_selected]:
+            n_selected = _select_splits(nodes, root, limits.max_splits, candidates)
+            n_unsplit = 0
+            n_high_gain = 0
+            for node_id in candidates[:n_selected]:
                 node = nodes[node_id]
                 node.selection = selections[root]
                 if not node.is_split:
-                    new[n_new] = node_id
-                    n_new += 1
+                    candidates[n_unsplit] = node_id
+                    n_unsplit += 1
                     if node.gain >= limits.typical_gain:
-                        n_likely += 1
+                        n_high_gain += 1
             is_full = n_selected >= limits.max_splits
             max_final_splits = limits.final_fraction * n_selected if is_full else 0.0
-            is_finished = n_new <= max_final_splits
-            can_postpone = not is_finished and n_likely >= _TYPICAL_GAIN_FRACTION * n_new
+            is_finished = n_unsplit <= max_final_splits
+            can_postpone = not is_finished and n_high_gain >= _TYPICAL_GAIN_FRACTION * n_unsplit
 
             # 2. Make these splits, and initialize their children.
-            for node_id in new[:n_new]:
+            for node_id in candidates[:n_unsplit]:
                 node = nodes[node_id]
                 if can_postpone and node.gain < limits.typical_gain:
                     continue
@@ -307,6 +307,7 @@ def flatten_trees(
         for _ in range(n_words[0]):
             words[n_used_words] = ALL_BITS
             n_used_words += 1
+        # The nodes from `at` to `n_flat` are the queue of the breadth-first search.
         while at < n_flat:
             node_id = flat[_FLAT_NODE, at]
             node = nodes[node_id]

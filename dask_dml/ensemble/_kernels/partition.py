@@ -62,7 +62,8 @@ def init_sample_indices(
 ) -> None:
     """Put all samples into the root of each tree, with the in-bag samples first.
 
-    ``is_drawn`` has one row for each tree, or a single row that applies to all of them.
+    ``is_drawn`` has one row for each tree, or a single row that applies to all of them. The root of
+    tree t is node t, and its ``spans`` are (start, stop) pairs in the flattened ``sample_indices``.
     """
     n_trees, n_rows = sample_indices.shape
     for t in range(n_trees):
@@ -131,7 +132,7 @@ def partition_samples(
             if is_sparse:
                 # Expand the column, with the zero bin for the node's samples that store no value.
                 bins = dense_column
-                for group in range(2):
+                for group in range(2):  # in-bag and out-of-bag
                     for k in range(spans[node, group, 0], spans[node, group, 1]):
                         bins[sample_indices[k]] = zero_bins[column]
                 for k in range(column_starts[column], column_starts[column + 1]):

@@ -107,21 +107,22 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
         n_slots = 1
         nodes[t, 0] = node
         while node < end and n_slots < MAX_SLOTS:
-            left = children[node]
+            left_child = children[node]
             slot = slots[node]
-            is_split = left != node
+            is_split = left_child != node
             if is_split:
-                slots[left] = n_slots
-                slots[left + 1] = slot
-                nodes[t, n_slots] = left
-                nodes[t, slot] = left + 1
+                # The left child gets a new slot, and the right one takes over its parent's.
+                slots[left_child] = n_slots
+                slots[left_child + 1] = slot
+                nodes[t, n_slots] = left_child
+                nodes[t, slot] = left_child + 1
                 # Each run of adjacent bins that go left becomes one move.
-                previous_left = False
+                previous_goes_left = False
                 for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
                     word = bitsets[bitset_starts[node] + (b >> 6)]
                     goes_left = (word >> np.uint64(b & 63)) & np.uint64(1) != 0
                     has_same_high_byte = (b & 255) != 0
-                    if goes_left and previous_left and has_same_high_byte:
+                    if goes_left and previous_goes_left and has_same_high_byte:
                         moves[n_moves - 1].extent += 1
                     elif goes_left:
                         move = moves[n_moves]
@@ -132,7 +133,7 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
                         move.extent = 0
                         move.high = b >> 8
                         n_moves += 1
-                    previous_left = goes_left
+                    previous_goes_left = goes_left
                 n_slots += 1
             node += 1
         starts[t + 1] = n_moves
@@ -152,7 +153,10 @@ def add_predictions(
     translated: MoveTable,
     raw_predictions: Array,
 ) -> None:
-    """Add each sample's leaf value in every tree to ``raw_predictions``, shape (K, n)."""
+    """Add each sample's leaf value in every tree to ``raw_predictions``, shape (K, n).
+
+    ``translated`` has the same trees as moves between slots, which the module's docstring explains.
+    """
     columns = trees.columns
     children = trees.children
     values = trees.values

@@ -101,13 +101,20 @@ def add_losses(
     loss_sums: Array,
     weight_sums: Array,
 ) -> None:
-    """Accumulate weighted losses and weights separately for training and validation samples."""
+    """Add the weighted losses and the weights of a batch of samples to the sums of their block.
+
+    - ``loss``, ``weight``: one entry per sample of the batch. An empty ``weight`` means all ones.
+    - ``is_validation``: one entry per sample of the whole block.
+    - ``start``: the position within the block where the batch begins.
+    - ``loss_sums``, ``weight_sums``: updated at the indices `TRAINING` and `VALIDATION`.
+    """
     training_loss = 0.0
     training_weight = 0.0
     validation_loss = 0.0
     validation_weight = 0.0
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
+        # An unsigned index spares numba's check for negative indices.
         if is_validation[np.uint64(start + i)]:
             validation_loss += w * loss[i]
             validation_weight += w

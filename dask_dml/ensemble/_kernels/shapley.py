@@ -15,8 +15,8 @@ from dask_dml.ensemble._kernels.bins import get_bin
 from dask_dml.ensemble._kernels.predictions import TREE_ARRAYS, TreeArrays
 
 # Indices into the `factors` array, which `_fill_factors` explains. The first three are for axis 1,
-# and say where a sample leaves the path to a node, if at all. The other two are for axis 2.
-_LEFT_EARLIER, _LEAVES, _STAYS = range(3)
+# and say where a sample departs from the path to a node, if at all. The others are for axis 2.
+_DEPARTED, _DEPARTS, _STAYS = range(3)
 _PRODUCT, _CONTRIBUTION = range(2)
 # A record for one split: the `node` that is split, its `left` child, and the feature `column`.
 # `above` is the child that the path took at the previous split on the same feature, or the root if
@@ -59,7 +59,7 @@ def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) 
         counts[root] = 0
         parents[root] = root
         for node in range(root, trees.ends[t]):
-            if children[node] == node:
+            if children[node] == node:  # a leaf
                 continue
             # Walk up to the nearest node that was created by a split on this node's feature.
             ancestor = node
@@ -82,8 +82,8 @@ def _fill_factors(
     Each node has one entry per quadrature point. Axis 1 says whether a sample follows the path from
     the root to the node, considering only splits on the feature that the node's parent uses:
 
-    - `_LEFT_EARLIER`: the sample already departed from the path at an earlier such split;
-    - `_LEAVES`: it departs from the path at the node's parent;
+    - `_DEPARTED`: the sample already departed from the path at an earlier such split;
+    - `_DEPARTS`: it departs from the path at the node's parent;
     - `_STAYS`: it follows the path at all such splits.
 
     Axis 2 selects one of two multipliers:
@@ -112,10 +112,10 @@ def _fill_factors(
             previous_factor = previous_fraction + t * (1.0 - previous_fraction)
             factor = fraction + t * (1.0 - fraction)
             previous_term = (1.0 - previous_fraction) / previous_factor
-            out[_LEFT_EARLIER, _PRODUCT, q] = value * fraction / previous_fraction
-            out[_LEFT_EARLIER, _CONTRIBUTION, q] = 0.0
-            out[_LEAVES, _PRODUCT, q] = value * fraction * (1.0 - t) / previous_factor
-            out[_LEAVES, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - t) - previous_term)
+            out[_DEPARTED, _PRODUCT, q] = value * fraction / previous_fraction
+            out[_DEPARTED, _CONTRIBUTION, q] = 0.0
+            out[_DEPARTS, _PRODUCT, q] = value * fraction * (1.0 - t) / previous_factor
+            out[_DEPARTS, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - t) - previous_term)
             out[_STAYS, _PRODUCT, q] = value * factor / previous_factor
             out[_STAYS, _CONTRIBUTION, q] = weight * ((1.0 - fraction) / factor - previous_term)
 
@@ -162,6 +162,7 @@ def add_shap_values(
         output = trees.outputs[t]
         n_splits = 0
         _fill_factors(root, end, trees=trees, paths=paths, points=points, factors=factors)
+        # List the tree's splits and their features. A leaf is its own child.
         is_used[:] = False
         for node in range(root, end):
             left = children[node]
@@ -185,7 +186,7 @@ def add_shap_values(
                 word = bitsets[bitset_starts[root + node] + (b >> 6)]
                 goes_left = np.int64(word >> np.uint64(b & 63)) & 1
                 # Branch-free: if the sample has stayed on the path so far, the child that it takes
-                # gets `_STAYS` (2) and the other `_LEAVES` (1). If not, both get `_LEFT_EARLIER`.
+                # gets `_STAYS` (2) and the other `_DEPARTS` (1). If not, both get `_DEPARTED`.
                 has_stayed = cases[splits[s].above] >> 1
                 left_case = has_stayed * (1 + goes_left)
                 right_case = has_stayed * (2 - goes_left)

@@ -145,8 +145,8 @@ def build_sparse_histograms(
     sums = np.zeros(((max_bins << class_bits) + 64, 3), np.int64)
     is_occupied = np.zeros(len(sums) >> 6, np.uint64)
     feature_cells = _FeatureCells(sums, is_occupied, class_bits)
-    is_drawn = np.zeros((n_columns >> 6) + 1, np.uint64)
-    drawn = np.empty(n_columns, np.int64)
+    feature_bitset = np.zeros((n_columns >> 6) + 1, np.uint64)
+    features = np.empty(n_columns, np.int64)
     node_samples = _NodeSamples(scratch[0], scratch[1], scratch[2], scratch[3])
     rows, weights, targets, positions = node_samples
     bounds = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
@@ -189,11 +189,11 @@ def build_sparse_histograms(
             bounds[number + 1] = n_rows
 
         # 2. Draw its features, and build the cells of one after the other.
-        n_drawn = nodes[s, NODE_FEATURES] if n_rows > 0 else 0
-        _draw_features(np.uint64(nodes[s, NODE_PATH]), n_drawn, is_drawn, drawn)
+        n_features = nodes[s, NODE_FEATURES] if n_rows > 0 else 0
+        _draw_features(np.uint64(nodes[s, NODE_PATH]), n_features, feature_bitset, features)
         n_cells = starts[s]
-        for d in range(n_drawn):
-            column = drawn[d]
+        for d in range(n_features):
+            column = features[d]
             n_bins = offsets[column + 1] - offsets[column]
             n_words = ((n_bins << class_bits) + 63) >> 6
             # With many samples, it is faster to look at all cells than to mark the occupied ones.
@@ -265,7 +265,8 @@ def _move_stored_values(
     """Move the samples that store a value in a sparse column from the zero bin to their own bin.
 
     ``span`` is the range of ``node_samples`` that belongs to one block. ``bins`` and
-    ``column_rows`` are the column's stored values in that block, and their rows.
+    ``column_rows`` are the column's stored values in that block, and their rows. The block's
+    entries in ``node_samples.positions`` begin at ``block_start``.
     """
     sums, is_occupied, class_bits = feature_cells
     rows, weights, targets, positions = node_samples
@@ -296,7 +297,10 @@ def _add_dense_column(
     n_narrow: int,
     is_marking: bool,
 ) -> None:
-    """Add the samples in a ``span`` of ``node_samples``, all of one dense block, to their cells."""
+    """Add the samples in a ``span`` of ``node_samples``, all of one dense block, to their cells.
+
+    If ``is_marking``, those cells are also marked in the bitset ``feature_cells.is_occupied``.
+    """
     sums, is_occupied, class_bits = feature_cells
     rows, weights, targets, _ = node_samples
     first, stop = span
@@ -329,7 +333,8 @@ def _flush_cells(
 ) -> int:
     """Append a feature's occupied cells to ``cells[:n_cells]``, and return the new length.
 
-    This also clears ``feature_cells``. Unless ``is_marking``, all of them have to be looked at.
+    This also clears ``feature_cells``. ``is_marking`` says whether its bitset of ``n_words`` words
+    has marked the occupied cells. If not, every cell is looked at.
     """
     sums, is_occupied, class_bits = feature_cells
     for w in range(n_words):
@@ -364,7 +369,8 @@ def _draw_features(
 ) -> None:
     """Write a random subset of the features to the start of ``drawn``, in ascending order.
 
-    This is Floyd's algorithm. ``is_drawn`` is an empty bitset, and is left empty.
+    This is Floyd's algorithm, seeded with the node's hash ``path``. ``drawn`` has room for all
+    features. ``is_drawn`` is an empty bitset, and is left empty.
     """
     seed = mix_bits(path ^ np.uint64(n_drawn << 32))
     n_listed = 0
@@ -403,7 +409,7 @@ def add_sparse_histograms(
 ) -> None:
     """Merge two sets of sparse histograms of the same nodes into ``cells`` and ``starts``."""
     n_cells = 0
-    last_key = np.iinfo(np.int64).max
+    sentinel = np.iinfo(np.int64).max
     for s in range(len(starts) - 1):
         i = one_starts[s]
         j = other_starts[s]
@@ -411,13 +417,14 @@ def add_sparse_histograms(
         one_stop = one_starts[s + 1]
         other_stop = other_starts[s + 1]
         while i < one_stop or j < other_stop:
-            one_key = one[i, KEY_AND_COUNT] >> count_bits if i < one_stop else last_key
-            other_key = other[j, KEY_AND_COUNT] >> count_bits if j < other_stop else last_key
+            one_key = one[i, KEY_AND_COUNT] >> count_bits if i < one_stop else sentinel
+            other_key = other[j, KEY_AND_COUNT] >> count_bits if j < other_stop else sentinel
             # Branch-free: take the smaller key from each list that has it, and advance those lists.
             in_one = one_key <= other_key
             in_other = other_key <= one_key
             for k in range(cells.shape[1]):
                 cells[n_cells, k] = (one[i, k] if in_one else 0) + (other[j, k] if in_other else 0)
+            # The key shares an integer with the count, but only the counts should add up.
             key_added_twice = one_key << count_bits if in_one and in_other else 0
             cells[n_cells, KEY_AND_COUNT] -= key_added_twice
             i += in_one

@@ -234,7 +234,7 @@ def find_best_splits(
         if not H > 0.0:
             continue
 
-        # 3. Try each feature.
+        # 3. Try each feature. Until a split beats the noise, `left` holds the whole node.
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
         best_gain = max(noise, settings.min_gain)
         left = search.sums
@@ -308,7 +308,8 @@ def _split_numbers(
     """Find the best threshold of a numeric feature, and return its gain and the left child's sums.
 
     The feature has ``size`` bins from ``start`` on, of which the first is for missing values.
-    ``bitset`` is overwritten only if a threshold has a higher gain than ``best_gain``.
+    ``bitset`` is overwritten only if a threshold has a higher gain than ``best_gain``. If none has,
+    ``best_gain`` and the sums of the whole node are returned.
     """
     g_below, h_below, n_below, gains = scratch
     left = search.sums
@@ -338,22 +339,22 @@ def _split_numbers(
         if not _count_larger(gains, size, best_gain):
             continue
 
-        best = 0
+        best_bin = 0
         for b in range(1, size):
             if gains[b] > best_gain:
                 best_gain = gains[b]
-                best = b
+                best_bin = b
         left = NodeSums(
-            g_below[best] * search.gradient_unit,
-            h_below[best] * search.hessian_unit,
-            float(n_below[best]),
+            g_below[best_bin] * search.gradient_unit,
+            h_below[best_bin] * search.hessian_unit,
+            float(n_below[best_bin]),
         )
         # If empty bins follow the best bin, put the threshold in the middle of them, because new
         # samples may fall into those bins at prediction time.
-        last_empty = best
-        while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best]:
+        last_empty = best_bin
+        while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best_bin]:
             last_empty += 1
-        threshold = (best + last_empty) // 2 if last_empty + 1 < size else last_empty
+        threshold = (best_bin + last_empty) // 2 if last_empty + 1 < size else last_empty
         if not has_missing:  # Missing values at prediction time go to the larger child.
             is_missing_left = 2.0 * left.n_samples > search.sums.n_samples
         send_left_up_to(bitset, threshold, is_missing_left)
@@ -371,7 +372,8 @@ def _compute_gains(
     """Compute the gain of every threshold of one feature from the cumulative sums over its bins.
 
     As in LightGBM, the gain is twice the decrease in the objective. It is set to 0 if a child would
-    be too small, or if the split would violate the monotonic constraint.
+    be too small, or if the split would violate the monotonic constraint. The sums are read from
+    ``scratch``, and the gains are written to it.
     """
     G, H, N = search.sums  # the node's gradients, hessians and samples
     l1 = settings.l1_regularization
@@ -385,14 +387,14 @@ def _compute_gains(
         n = np.float64(n_below[b])
         g_left = _shrink(g, l1)
         g_right = _shrink(G - g, l1)
-        left = _compute_leaf_value(g_left, h, l2, search.lower, search.upper)
-        right = _compute_leaf_value(g_right, H - h, l2, search.lower, search.upper)
-        gain = search.loss - (g_left * left + g_right * right)
+        left_value = _compute_leaf_value(g_left, h, l2, search.lower, search.upper)
+        right_value = _compute_leaf_value(g_right, H - h, l2, search.lower, search.upper)
+        gain = search.loss - (g_left * left_value + g_right * right_value)
         gain = gain if n >= min_samples else 0.0
         gain = gain if N - n >= min_samples else 0.0
         gain = gain if h >= search.min_hessian_leaf else 0.0
         gain = gain if H - h >= search.min_hessian_leaf else 0.0
-        bin_gains[b] = gain if monotonic_cst * (right - left) >= 0.0 else 0.0
+        bin_gains[b] = gain if monotonic_cst * (right_value - left_value) >= 0.0 else 0.0
 
 
 @borrowing
@@ -418,7 +420,8 @@ def _split_categories(
 
     Categories are sorted by their sum of gradients divided by their sum of hessians. Each candidate
     subset is the first k or the last k categories in that order. ``bitset`` is overwritten only if
-    a candidate has a higher gain than ``best_gain``.
+    a candidate has a higher gain than ``best_gain``. If none has,
+    ``best_gain`` and the sums of the whole node are returned.
     """
     G, H, N = search.sums  # the node's gradients, hessians and samples
     l1 = settings.l1_regularization
@@ -442,17 +445,19 @@ def _split_categories(
             _insert(score, b, n_listed, scores=scores[0], chosen=chosen[0])
             _insert(-score, b, n_listed, scores=scores[1], chosen=chosen[1])
             n_eligible += 1
+    # Only a feature with many categories needs the extra protection against overfitting.
     if len(counts) > _FEW_BINS:
         l2 += _CATEGORY_L2 * H / N
     else:
         min_step = 0.0
-    for side in range(2):
+    # From either end of the order, send one more category to the left at a time.
+    for end in range(2):
         g = 0.0
         h = 0.0
         n = 0.0
         n_last_tried = 0.0
         for k in range(min(_MAX_LEFT_CATEGORIES, (n_eligible + 1) // 2)):
-            b = chosen[side, k]
+            b = chosen[end, k]
             g += gradients[b] * search.gradient_unit
             h += hessians[b] * search.hessian_unit
             n += counts[b]
@@ -475,7 +480,7 @@ def _split_categories(
                 left = NodeSums(g, h, n)
                 bitset[:] = 0
                 for j in range(k + 1):
-                    flip_bit(bitset, chosen[side, j])
+                    flip_bit(bitset, chosen[end, j])
     return best_gain, left
 
 
