@@ -108,6 +108,7 @@ class _LossEvaluator:
         self._output_buffers = np.empty((3, 0))
 
     def __call__(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        """Like `Loss.evaluate`, but the result views buffers that the next call overwrites."""
         loss = self._loss
         n_rows, n_outputs = raw_prediction.shape
         n_values = n_rows * n_outputs
@@ -119,6 +120,7 @@ class _LossEvaluator:
             buffer[:n_values].reshape(n_outputs, n_rows) for buffer in self._output_buffers
         )
 
+        # The kernel takes shape (K, n). A loss with a width overwrites it with scaled residuals.
         by_output[...] = raw_prediction.T
         float_target[...] = target
         terms = TermArrays(losses, gradients, hessians)
@@ -136,6 +138,7 @@ class _LossEvaluator:
 
 @functools.cache
 def _caller() -> Any:
+    """Return a compiled function through which Python can call any compiled loss."""
     return compiled(_call, types.void(types.FunctionType(SIGNATURE), *SIGNATURE.args))
 
 
@@ -204,9 +207,9 @@ def _multinomial(
     for k in range(n_outputs):
         for i in range(n_rows):
             shifted = raw_prediction[k, i] - top[i]
-            power = exp(shifted)
-            hessians[k, i] = power
-            rest[i] += 0.0 if top_class[i] == float(k) else power
+            exponential = exp(shifted)
+            hessians[k, i] = exponential
+            rest[i] += 0.0 if top_class[i] == float(k) else exponential
             at_target[i] = shifted if target[i] == float(k) else at_target[i]
 
     # Both arrays are reused, to save two allocations.
@@ -227,6 +230,7 @@ def _multinomial(
 
 
 def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    """Evaluate half the Poisson deviance with a log link, taking ``0 log 0`` as 0."""
     losses, gradients, hessians = terms
     for i in range(len(target)):
         z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
@@ -249,6 +253,7 @@ def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
 
 
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    """Evaluate half the Tweedie deviance: a term that rises with z, and one that falls."""
     losses, gradients, hessians = terms
     (power,) = parameters
     two_minus_p = 2.0 - power
@@ -267,6 +272,7 @@ def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
 def _squared_hinge(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
+    """Evaluate the squared hinge loss one-vs-rest. A single output stands for class 1."""
     losses, gradients, hessians = terms
     n_outputs = len(raw_prediction)
     n_rows = len(target)
@@ -295,6 +301,7 @@ def _squared_epsilon_insensitive(
 
 
 def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    """Evaluate `HuberLoss`, whose slope is the scaled error, clipped to [lower, upper]."""
     losses, gradients, hessians = terms
     lower, upper, width = parameters
     inverse_width = 1.0 / width
@@ -305,7 +312,7 @@ def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
         gradients[0, i] = slope
         is_quadratic = slope == error
         hessians[0, i] = inverse_width if is_quadratic else 0.0
-        raw_prediction[0, i] = -error
+        raw_prediction[0, i] = -error  # This becomes `LossTerms.width_column`.
 
 
 _COMPILED: dict[type, Callable[..., None]] = {

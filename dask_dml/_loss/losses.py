@@ -52,6 +52,7 @@ class LossTerms(NamedTuple):
             loss=self.loss * weight,
             gradient=self.gradient * w,
             hessian=None if self.hessian is None else self.hessian * w,
+            # The coupling enters the hessian as `u u^T`, hence the square root.
             coupling=None if self.coupling is None else self.coupling * np.sqrt(w),
         )
 
@@ -148,6 +149,7 @@ class LogisticLoss(Loss):
     family = "binomial"
 
     def best_constant(self, mean: Array) -> Array:
+        """Return the log-odds of the second class, given both class frequencies as ``mean``."""
         frequency = np.clip(mean[1:], _MIN_CLASS_FREQUENCY, 1.0 - _MIN_CLASS_FREQUENCY)
         return np.asarray(logit(frequency), dtype=np.float64)
 
@@ -175,6 +177,7 @@ class MultinomialLoss(Loss):
     family = "multinomial"
 
     def best_constant(self, mean: Array) -> Array:
+        """Return the centered logarithms of the class frequencies ``mean``."""
         log_frequency = np.log(np.maximum(mean, _MIN_CLASS_FREQUENCY))
         return np.asarray(log_frequency - log_frequency.mean(), dtype=np.float64)
 
@@ -241,19 +244,19 @@ class DevianceLoss(Loss):
     def half_deviance(self, target: Any, mean: Any) -> Any:
         """Compute the pointwise loss from predicted means, given as NumPy or dask arrays."""
         p = self.power
-        if p == 0.0:
+        if p == 0.0:  # normal
             return 0.5 * (target - mean) ** 2
-        if p == 1.0:
+        if p == 1.0:  # Poisson
             return mean - target + xlogy(target, target) - target * np.log(mean)
-        if p == 2.0:
+        if p == 2.0:  # gamma
             ratio = target / mean
             return ratio - 1.0 - np.log(ratio)
         if p < 0.0:
-            # Adding `best` makes the minimum loss 0. For negative targets, `best` itself is 0.
-            best = (target * (target > 0.0)) ** (2.0 - p) / ((1.0 - p) * (2.0 - p))
-            return best - target * mean ** (1.0 - p) / (1.0 - p) + mean ** (2.0 - p) / (2.0 - p)
-        best = target ** (2.0 - p) / ((p - 1.0) * (2.0 - p))
-        return mean ** (2.0 - p) / (2.0 - p) + target * mean ** (1.0 - p) / (p - 1.0) - best
+            # Adding `constant` makes the minimum loss 0. It is itself 0 for negative targets.
+            constant = (target * (target > 0.0)) ** (2.0 - p) / ((1.0 - p) * (2.0 - p))
+            return constant - target * mean ** (1.0 - p) / (1.0 - p) + mean ** (2.0 - p) / (2.0 - p)
+        constant = target ** (2.0 - p) / ((p - 1.0) * (2.0 - p))
+        return mean ** (2.0 - p) / (2.0 - p) + target * mean ** (1.0 - p) / (p - 1.0) - constant
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,6 +347,7 @@ class SquaredHingeLoss(Loss):
     hessian_bound = 2.0
 
     def best_constant(self, mean: Array) -> Array:
+        """Return each output's mean label, coded as 1 or -1, given the class frequencies."""
         frequency = mean[1:] if self.n_outputs == 1 else mean
         return np.asarray(2.0 * frequency - 1.0)
 
@@ -460,6 +464,7 @@ class CustomLoss(Loss):
         return np.zeros(1) if self.log_loss is None else self.log_loss.best_constant(mean)
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        """Return the user's derivatives, with the log loss as the value; NaN for a regressor."""
         squeezed = raw_prediction[:, 0] if self.n_outputs == 1 else raw_prediction
         # The function gets copies, because it may well work in place.
         returned = self.function(target.copy(), squeezed.copy())

@@ -52,6 +52,11 @@ class CategoricalBlock:
         return len(self.codes)
 
     def __getitem__(self, key: Any) -> Any:
+        """Index the one-hot encoded matrix.
+
+        Selecting whole rows gives a `CategoricalBlock`, selecting columns gives a CSR array, and an
+        integer row index gives dense values.
+        """
         rows, columns = key if isinstance(key, tuple) else (key, slice(None))
         if isinstance(rows, int | np.integer):
             return self[[rows]].toarray()[0, columns]
@@ -73,6 +78,7 @@ class CategoricalBlock:
 
         If a category's one-hot column is not selected, its rows get the code for a missing value.
         """
+        # `columns[edges[g] : edges[g + 1]]` belong to group g, and those before are numeric.
         edges = np.searchsorted(columns, [*self.offsets, self.shape[1]])
         codes = np.full_like(self.codes, NO_CATEGORY)
         for group, offset in enumerate(self.offsets):
@@ -133,7 +139,7 @@ class CategoricalBlock:
         return ""
 
     def _reduce_codes(self, extreme: np.ufunc) -> NDArray[np.int32]:
-        """Return the minimum or maximum code of each categorical feature, shape (c,)."""
+        """Reduce each feature's codes with ``extreme``, `np.minimum` or `np.maximum`, to (c,)."""
         # NumPy reduces a few long rows much faster than many short ones, so we reshape first.
         n_bundled = len(self) - len(self) % _BUNDLE
         candidates = self.codes[n_bundled:]
@@ -160,6 +166,7 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
         self.block = values
 
     def __getattr__(self, name: str) -> Any:
+        """Build the three CSR arrays from ``block`` when one of them is first read."""
         if name not in ("data", "indices", "indptr") or "block" not in vars(self):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         rows = self.block.to_csr()

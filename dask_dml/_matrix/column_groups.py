@@ -17,8 +17,9 @@ NO_COLUMN = -1
 def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
     """For each column, return the last earlier column that shares a row with it, or `NO_COLUMN`.
 
-    The results of several blocks are combined by their maximum. Category codes are not read: any
-    two columns of different features are taken to share a row.
+    Two columns share a row if both store a value in it. The results of several blocks are combined
+    by their maximum. Category codes are not read: any two columns of different features are taken
+    to share a row.
     """
     if isinstance(X, CategoricalBlock):
         group_starts = np.append(np.arange(X.numbers.shape[1]), np.repeat(X.offsets, X.sizes))
@@ -34,7 +35,11 @@ def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
 
 
 def label_groups(predecessors: NDArray[np.intp]) -> NDArray[np.intp]:
-    """Number the runs of adjacent columns that share no row, and return each column's number."""
+    """Number the runs of adjacent columns that share no row, and return each column's number.
+
+    ``predecessors`` comes from `compute_predecessors`. A column starts a new run if its predecessor
+    is in the current one, so ``[-1, -1, 1, 0]`` gives ``[0, 0, 1, 1]``.
+    """
     is_start = np.zeros(len(predecessors), dtype=bool)
     candidates = np.flatnonzero(predecessors != NO_COLUMN)
     group_start = 0
@@ -61,15 +66,16 @@ def merge_columns(X: BlockMatrix, destinations: NDArray[np.intp]) -> Csr | Categ
 
 
 def _merge_categories(X: CategoricalBlock, destinations: NDArray[np.intp]) -> CategoricalBlock:
-    numeric = np.flatnonzero(destinations[: X.numbers.shape[1]] != NO_COLUMN)
+    """Do `merge_columns` by renumbering the codes. Numeric columns are only kept or dropped."""
+    kept_numeric = np.flatnonzero(destinations[: X.numbers.shape[1]] != NO_COLUMN)
     codes = np.empty(X.codes.shape, np.int32)
     sizes: list[int] = []
-    offset = len(numeric)
+    new_offset = len(kept_numeric)
     for group, (start, stop) in enumerate(pairwise([*X.offsets, X.shape[1]])):
         # The extra last entry maps NO_CATEGORY, which is -1, to itself.
-        columns = np.append(destinations[start:stop], NO_COLUMN)
-        renumbered = np.where(columns == NO_COLUMN, NO_CATEGORY, columns - offset)
+        new_columns = np.append(destinations[start:stop], NO_COLUMN)
+        renumbered = np.where(new_columns == NO_COLUMN, NO_CATEGORY, new_columns - new_offset)
         codes[:, group] = renumbered[X.codes[:, group]]
         sizes.append(int(renumbered.max()) + 1)
-        offset += sizes[-1]
-    return CategoricalBlock(np.take(X.numbers, numeric, axis=1), codes, tuple(sizes))
+        new_offset += sizes[-1]
+    return CategoricalBlock(np.take(X.numbers, kept_numeric, axis=1), codes, tuple(sizes))

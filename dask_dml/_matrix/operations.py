@@ -95,6 +95,7 @@ def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:
     batch_rows = scratch_rows(X.shape[1])
     for start in range(0, len(X), batch_rows):
         part = slice(start, start + batch_rows)
+        # With the default mode, NumPy would write to a buffer first. No index is clipped.
         np.take(X[part], columns, axis=1, out=chosen[part], mode="clip")
     return chosen
 
@@ -127,13 +128,13 @@ def as_dense(values: Any) -> Any:
 
 def csr_rows(X: Csr, start: int, stop: int) -> Csr:
     """Return the rows from `start` to `stop` as a view that shares its values with X."""
-    first = X.indptr[start]
-    last = X.indptr[stop]
+    first_value = X.indptr[start]
+    stop_value = X.indptr[stop]
     rows = type(X)((stop - start, X.shape[1]), dtype=X.dtype)
     # We assign the attributes directly, because the constructor copies small views of large arrays.
-    rows.data = X.data[first:last]
-    rows.indices = X.indices[first:last]
-    rows.indptr = X.indptr[start : stop + 1] - first
+    rows.data = X.data[first_value:stop_value]
+    rows.indices = X.indices[first_value:stop_value]
+    rows.indptr = X.indptr[start : stop + 1] - first_value
     rows.has_canonical_format = X.has_canonical_format
     return rows
 
@@ -216,6 +217,8 @@ def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
         from dask_dml._matrix.kernels.moments import column_moments
 
         return ColumnSums(*column_moments(X, weight))
+
+    # Sparse and categorical blocks sum their stored values, and then account for the zeros.
     n_rows, n_columns = X.shape
     moments = np.zeros((4, n_columns))
     result = ColumnSums(*moments)  # views of its rows
@@ -331,16 +334,20 @@ def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
     """
     if not np.any(center):
         return np.empty(0), np.zeros_like(center)
-    full = rows.detect_full_columns() & (center != 0.0)
-    if not full.any():
+    is_shifted = rows.detect_full_columns() & (center != 0.0)
+    if not is_shifted.any():
         return np.empty(0), center
-    return np.where(full, center, 0.0), np.where(full, 0.0, center)
+    return np.where(is_shifted, center, 0.0), np.where(is_shifted, 0.0, center)
 
 
 def score_parts(
     rows: RowsT, theta: Array, shift: Array, center: Array
 ) -> Iterator[tuple[slice, RowsT, Array]]:
-    """Yield (row slice, rows, raw predictions) for each batch of rows; see `score_blocks`."""
+    """Yield (row slice, rows, raw predictions) for each batch of rows; see `score_blocks`.
+
+    ``shift`` and ``center`` are the two results of `split_center`. Each batch overwrites the
+    predictions of the one before.
+    """
     n_columns = rows.shape[1]
     coef = np.ascontiguousarray(theta[:, :n_columns].T)
     intercept = theta[:, n_columns:].sum(axis=1)  # 0 if theta has no column for it
@@ -397,10 +404,10 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
         for row_slice, _, scores in score_parts(rows, theta, shift, implicit_center):
             yield row_slice, scores
         return
-    models = np.ascontiguousarray(theta.T)
+    coef = np.ascontiguousarray(theta.T)
     start = 0
-    for design in design_blocks(X, len(models), center):
-        yield slice(start, start + len(design)), multiply_rows(design, models)
+    for design in design_blocks(X, len(coef), center):
+        yield slice(start, start + len(design)), multiply_rows(design, coef)
         start += len(design)
 
 

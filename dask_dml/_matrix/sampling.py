@@ -66,6 +66,7 @@ def draw_sample(row_chunks: Sequence[int], n_drawn: int, seed: int = 0) -> list[
     starts = np.cumsum((0, *row_chunks))
     rows = np.empty(0, np.int64)
     ranks = np.empty(0, np.uint64)
+    # Keep the rows with the smallest hashes so far, so that only one chunk is hashed at a time.
     for start, stop in pairwise(starts):
         chunk = np.arange(start, stop)
         rows = np.append(rows, chunk)
@@ -95,8 +96,8 @@ def sample_rows(
     """
     n_drawn = math.ceil(fraction * n_rows)
     edges = np.arange(n_drawn + 1) * n_rows // max(n_drawn, 1)
-    within = np.random.default_rng(seed).random(n_drawn)
-    return edges[:-1] + (within * np.diff(edges)).astype(np.intp)
+    position_in_range = np.random.default_rng(seed).random(n_drawn)
+    return edges[:-1] + (position_in_range * np.diff(edges)).astype(np.intp)
 
 
 def draw_by_hessian(
@@ -106,7 +107,8 @@ def draw_by_hessian(
 
     A row's sampling probability is an equal mix of a uniform term and a term proportional to its
     hessian. When most rows are predicted confidently, the few uncertain ones dominate the matrix
-    and must not be missed.
+    and must not be missed. A hessian is ``diag(hessian) - outer(coupling, coupling)``, and its size
+    is measured by its trace.
     """
     trace = hessian.sum(axis=1)
     if coupling is not None:

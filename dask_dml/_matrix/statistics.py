@@ -231,6 +231,7 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
     is_constant = is_valid & (minimum == maximum)
     mean[is_constant] = minimum[is_constant]
     scatter[is_constant] = 0.0
+    # Where the subtraction cancelled too many digits, a second pass sums about the mean.
     imprecise = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
     if len(imprecise):
         sums, squares = _sum_deviations(X, weight, imprecise, mean[imprecise])
@@ -296,6 +297,8 @@ def column_statistics(X: Any) -> ColumnStatistics:
             )
             parts.append(replace(one_hot, missing=np.full(size, len(codes) - len(present))))
         return ColumnStatistics.concatenate(parts)
+
+    # A dense block is summarized in tiles. Even an empty one has a tile, so that we get arrays.
     total = ColumnStatistics()
     tile_rows = max(_TILE_VALUES // max(X.shape[1], 1), _TILE_ROWS)
     for start in range(0, max(len(X), 1), tile_rows):
@@ -305,44 +308,52 @@ def column_statistics(X: Any) -> ColumnStatistics:
 
 
 def value_statistics(values: Array) -> ColumnStatistics:
-    """Compute the statistics of one column of shape (n,), or of columns of shape (p, n)."""
+    """Compute the statistics of one column of shape (n,), or of columns of shape (p, n).
+
+    NaN and infinity are counted, and otherwise skipped: they are replaced with NaN for the minimum
+    and maximum, and with 0 for the sums. A single column gives Python numbers.
+    """
     is_finite = np.isfinite(values)
     n_finite = is_finite.sum(axis=-1)
-    missing = np.zeros_like(n_finite)
-    finite = values  # with NaN for infinity
-    gaps = np.flatnonzero(~is_finite)
-    if len(gaps):
-        missing = np.isnan(values).sum(axis=-1)
-        finite = _fill(values.copy(), gaps, np.nan)
-    minimum = np.fmin.reduce(finite, axis=-1, initial=np.inf)
-    maximum = np.fmax.reduce(finite, axis=-1, initial=-np.inf)
-    terms = _fill(finite, gaps, 0.0)
+    n_missing = np.zeros_like(n_finite)
+    nan_filled = values
+    non_finite = np.flatnonzero(~is_finite)
+    if len(non_finite):
+        n_missing = np.isnan(values).sum(axis=-1)
+        nan_filled = _fill(values.copy(), non_finite, np.nan)
+    minimum = np.fmin.reduce(nan_filled, axis=-1, initial=np.inf)
+    maximum = np.fmax.reduce(nan_filled, axis=-1, initial=-np.inf)
+    zero_filled = _fill(nan_filled, non_finite, 0.0)
     divisor = np.maximum(n_finite, 1)
     # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):
-        mean = terms.sum(axis=-1) / divisor
+        mean = zero_filled.sum(axis=-1) / divisor
         is_valid = np.isfinite(mean)
         if not is_valid.all():  # The sum overflowed, so divide first.
-            mean = np.where(is_valid, mean, (terms / divisor[..., None]).sum(axis=-1))
+            mean = np.where(is_valid, mean, (zero_filled / divisor[..., None]).sum(axis=-1))
         # A constant column gets its exact value as the mean, so that its variance is exactly 0.
         mean = np.where(minimum == maximum, minimum, mean)
-        deviations = _fill(terms - mean[..., None], gaps, 0.0)
+        deviations = _fill(zero_filled - mean[..., None], non_finite, 0.0)
         scatter = np.square(deviations, out=deviations).sum(axis=-1)
-    infinite = values.shape[-1] - n_finite - missing
-    statistics = [n_finite, mean, scatter, minimum, maximum, missing, infinite]
+    n_infinite = values.shape[-1] - n_finite - n_missing
+    statistics = [n_finite, mean, scatter, minimum, maximum, n_missing, n_infinite]
     if values.ndim == 1:
         statistics = [statistic.item() for statistic in statistics]
     return ColumnStatistics(*statistics)
 
 
 def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
-    """Overwrite some flat positions, which is several times faster than a masked reduction."""
+    """Write ``value`` to the flat positions ``gaps``, in place, and return the same array.
+
+    Filling and then reducing is several times faster than a masked reduction.
+    """
     if len(gaps):
         values.put(gaps, value)
     return values
 
 
 def _sparse_statistics(X: Csr) -> ColumnStatistics:
+    """Compute the statistics of the stored values, and merge in those of the implicit zeros."""
     n_columns = X.shape[1]
     is_finite = np.isfinite(X.data)
     columns = X.indices[is_finite]
@@ -402,7 +413,7 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     """Compute quantiles of the columns of a dense, CSR or categorical block.
 
     Only the nonzero values are sorted. A row with a missing category is ignored in the one-hot
-    columns of that feature.
+    columns of that feature. NaN is ignored too, and quantiles are not interpolated.
     """
     n_rows, n_columns = X.shape
     n_counted_rows = np.full(n_columns, n_rows)

@@ -65,6 +65,11 @@ class _Layout(NamedTuple):
 
 @functools.cache
 def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> _Layout:
+    """Lay out the Gram sums of ``n_numbers`` numeric features and groups of these sizes.
+
+    The products among the numeric columns come first. Each category then has a strip, with its
+    products with the numeric columns and with the categories of all smaller groups.
+    """
     n_padded = math.ceil((n_numbers + 1) / LANES) * LANES
     n_categories = np.array(sizes, dtype=np.int64)
     order = np.argsort(-n_categories, kind="stable")
@@ -114,6 +119,7 @@ class CodedRows:
         self._run(_put_scores, self._pad(shift), coef, constant, scores)
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
+        """Add ``X.T @ residuals`` to ``gradient``. An empty ``shift`` means no shift."""
         shifted_ones = 1.0 - shift if len(shift) else np.ones(len(gradient) - 1)
         self._run(_add_gradient, self._pad(shift), shifted_ones, residuals, gradient)
 
@@ -125,10 +131,12 @@ class CodedRows:
         self._run(_add_gram, self._layout, self._pad(shift), hessians, sums)
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
+        # `add_gram` has shifted only the numeric columns, so the one-hot ones need both terms.
         total_center = center + shift if len(shift) else center
         return build_gram(sums, self.numbers.shape[1], self.sizes, total_center)
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
+        """Update each column's ``moments`` and ``count``. An empty ``weight`` means all ones."""
         n_rows, m = self.numbers.shape
         if m:
             numeric = column_moments(self.numbers, weight if len(weight) else None)
@@ -140,15 +148,18 @@ class CodedRows:
         self._run(_count_codes, weight, moments[SUM], count)
         # All stored values of the one-hot columns are 1.
         moments[SUM_SQUARES, m:] = moments[SUM, m:]
-        for row in (MINIMUM, MAXIMUM):
-            moments[row, m:] = np.where(count[m:] > 0, 1.0, moments[row, m:])
+        for extreme in (MINIMUM, MAXIMUM):
+            moments[extreme, m:] = np.where(count[m:] > 0, 1.0, moments[extreme, m:])
 
     @property
     def _layout(self) -> _Layout:
         return _lay_out(self.numbers.shape[1], self.sizes)
 
     def _pad(self, shift: Array) -> Array:
-        """Return the numeric columns' entries of `shift`, zero-padded to whole SIMD vectors."""
+        """Return the numeric columns' entries of `shift`, zero-padded to whole SIMD vectors.
+
+        An empty `shift` gives all zeros.
+        """
         padded = np.zeros(self._layout.n_padded)
         n_numbers = self.numbers.shape[1]
         if len(shift):
@@ -156,6 +167,7 @@ class CodedRows:
         return padded
 
     def _run(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call the compiled ``function`` with the arrays of these rows, and then ``arguments``."""
         kernel = _kernel(function, self.numbers.dtype)
         kernel(self.numbers, self.codes, self._layout.offsets, *arguments)
 
@@ -185,10 +197,10 @@ def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
     layout = _lay_out(n_numbers, sizes)
     intercept = n_numbers + sum(sizes)
     upper = np.zeros((intercept + 1, intercept + 1))
-    numbers = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
-    upper[:n_numbers, :n_numbers] = np.triu(numbers[:n_numbers, :n_numbers])
-    upper[:n_numbers, intercept] = numbers[:n_numbers, n_numbers]
-    upper[intercept, intercept] = numbers[n_numbers, n_numbers]
+    numeric = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
+    upper[:n_numbers, :n_numbers] = np.triu(numeric[:n_numbers, :n_numbers])
+    upper[:n_numbers, intercept] = numeric[:n_numbers, n_numbers]
+    upper[intercept, intercept] = numeric[n_numbers, n_numbers]
 
     edges = [*layout.offsets, intercept]
     spans = [slice(edges[group], edges[group + 1]) for group in layout.order]
@@ -229,14 +241,15 @@ def _put_scores(
     """Write ``X @ coef + constant`` into ``scores``.
 
     The numeric columns are multiplied with SIMD, and each category adds its coefficient. ``shift``
-    has the padded width of the numeric columns.
+    is subtracted from the numeric columns, and is padded to whole SIMD vectors. ``constant`` serves
+    as the coefficient of a column of ones that follows them.
     """
     n_rows, n_numbers = numbers.shape
     panels = _make_panels(len(shift), n_numbers)
     numeric_scores = np.zeros(_PANEL_ROWS)
-    weights = np.zeros((len(constant), len(shift)))
-    weights[:, :n_numbers] = coef[:n_numbers].T
-    weights[:, n_numbers] = constant
+    padded_coef = np.zeros((len(constant), len(shift)))
+    padded_coef[:, :n_numbers] = coef[:n_numbers].T
+    padded_coef[:, n_numbers] = constant
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
         _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
@@ -252,16 +265,16 @@ def _put_scores(
                 s6 = splat(0.0)
                 s7 = splat(0.0)
                 for j in range(0, len(shift), LANES):
-                    weight = load(weights, k * len(shift) + j)
+                    panel_coef = load(padded_coef, k * len(shift) + j)
                     at = j * _PANEL_ROWS + i * LANES
-                    s0 += load(panels, at) * weight
-                    s1 += load(panels, at + LANES) * weight
-                    s2 += load(panels, at + 2 * LANES) * weight
-                    s3 += load(panels, at + 3 * LANES) * weight
-                    s4 += load(panels, at + 4 * LANES) * weight
-                    s5 += load(panels, at + 5 * LANES) * weight
-                    s6 += load(panels, at + 6 * LANES) * weight
-                    s7 += load(panels, at + 7 * LANES) * weight
+                    s0 += load(panels, at) * panel_coef
+                    s1 += load(panels, at + LANES) * panel_coef
+                    s2 += load(panels, at + 2 * LANES) * panel_coef
+                    s3 += load(panels, at + 3 * LANES) * panel_coef
+                    s4 += load(panels, at + 4 * LANES) * panel_coef
+                    s5 += load(panels, at + 5 * LANES) * panel_coef
+                    s6 += load(panels, at + 6 * LANES) * panel_coef
+                    s7 += load(panels, at + 7 * LANES) * panel_coef
                 store(numeric_scores, i, totals(s0, s1, s2, s3, s4, s5, s6, s7))
             for i in range(n_batch):
                 category_score = 0.0
@@ -418,6 +431,7 @@ def _fill_panels(
         for i in range(n_safe):
             row = load(numbers, (first + i) * n_numbers + j) - panel_shift
             at = start + i * LANES
+            # Lanes past the end of the row keep their contents: the column of ones, and zeros.
             store(panels, at, blend(row, load(panels, at), n_numbers - j))
         for i in range(max(n_safe, 0), n_batch):
             for k in range(j, min(j + LANES, n_numbers)):
@@ -432,7 +446,10 @@ def _count_codes(
     total: Array,
     count: NDArray[np.int64],
 ) -> None:
-    """Accumulate the total weight and the number of rows of each category."""
+    """Accumulate the total weight and the number of rows of each category.
+
+    An empty ``weight`` means all ones. ``numbers`` is unused, but every kernel here receives it.
+    """
     is_weighted = len(weight) > 0
     for i in range(len(codes)):
         w = weight[i] if is_weighted else 1.0

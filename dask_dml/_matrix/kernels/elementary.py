@@ -57,6 +57,7 @@ def exp(x: float) -> Any:
     We write ``x = k log(2) + r`` with an integer k and a small r, so ``exp(x) = 2**k exp(r)``.
     """
     x = clip(x, -708.0, 709.0)
+    # Adding `_ROUNDER` leaves k in the low bits, from where it is moved into the exponent.
     shifted = x * _LOG2_E + _ROUNDER
     two_to_the_k = _from_bits((_to_bits(shifted) << _MANTISSA_BITS) + _BITS_OF_ONE)
     k = shifted - _ROUNDER

@@ -70,6 +70,7 @@ class _ConvertibleNamedTuple(types.NamedTuple):
     """
 
     def can_convert_from(self, context: Any, other: Any) -> Any:
+        """Accept the same named tuple class if every field converts safely; None refuses."""
         if getattr(other, "instance_class", None) is not self.instance_class:
             return None
         conversions = set(map(context.can_convert, other.types, self.types))
@@ -105,14 +106,14 @@ def compiled(function: Callable[..., Any], signature: Any) -> Any:
     return _compile(function, numba.njit, signature, nogil=True, error_model="numpy")
 
 
-def lazy_jit(*arguments: Any) -> Callable[[F], F]:
+def lazy_jit(*argument_types: Any) -> Callable[[F], F]:
     """Return a decorator that compiles a function lazily, on its first call.
 
-    ``arguments`` are the numba types of the function's arguments. The function must return None.
+    ``argument_types`` are the numba types of the function's arguments. It must return None.
     """
 
     def decorate(function: F) -> F:
-        compile_once = functools.cache(lambda: compiled(function, types.void(*arguments)))
+        compile_once = functools.cache(lambda: compiled(function, types.void(*argument_types)))
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> None:
@@ -146,17 +147,17 @@ def lazy_jit_by_dtype(
 
 
 @extending.intrinsic
-def as_pointer(typing: Any, address: Any) -> Any:
+def as_pointer(typing_context: Any, address: Any) -> Any:
     """Cast an integer address to a pointer for `numba.carray`.
 
     This lets one kernel call process any number of arrays: the caller passes an array of their
     addresses.
     """
 
-    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
 
-    return types.voidptr(types.int64), lower
+    return types.voidptr(types.int64), codegen
 
 
 def callback(function: Callable[..., Any], signature: Any) -> Any:
@@ -221,8 +222,8 @@ def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
         prefix = f"{module}." if module else ""
         candidates.update(prefix + word for word in re.findall(r"[\w.]+", imported))
     package = name.partition(".")[0]
-    modules = [candidate for candidate in candidates if candidate in sys.modules]
-    return source, frozenset(module for module in modules if module.partition(".")[0] == package)
+    loaded = [candidate for candidate in candidates if candidate in sys.modules]
+    return source, frozenset(module for module in loaded if module.partition(".")[0] == package)
 
 
 @functools.cache

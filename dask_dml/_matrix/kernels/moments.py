@@ -65,15 +65,15 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     """
     n_columns = X.shape[1]
     n_padded = math.ceil(n_columns / LANES) * LANES
-    sums = np.zeros((4, n_padded))
-    sums[MINIMUM] = np.inf
-    sums[MAXIMUM] = -np.inf
+    moments = np.zeros((4, n_padded))
+    moments[MINIMUM] = np.inf
+    moments[MAXIMUM] = -np.inf
     n_rows_in_cache = _SUBBLOCK_VALUES // max(n_padded, 1) // LANES * LANES
     batch_rows = min(max(n_rows_in_cache, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
-        _kernel(piece.dtype)(piece, piece_weight, batch_rows, sums)
-    return sums[:, :n_columns]
+        _kernel(piece.dtype)(piece, piece_weight, batch_rows, moments)
+    return moments[:, :n_columns]
 
 
 @functools.cache
@@ -83,7 +83,10 @@ def _kernel(dtype: Any) -> Any:
 
 
 def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
-    """Update the column statistics in ``sums`` with the rows of X, eight columns at a time."""
+    """Update the column statistics in ``sums`` with the rows of X, eight columns at a time.
+
+    ``sums`` also holds the minima and maxima; see `SUM`. An empty ``weight`` means all ones.
+    """
     n_rows, n_columns = X.shape
     n_padded = sums.shape[1]
     is_weighted = len(weight) > 0
@@ -102,12 +105,12 @@ def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: 
             # Each SIMD load reads eight values. Any values past the last column belong to the next
             # row, and their results are ignored. Near the end of X, such a load would be out of
             # bounds, so the last rows are first copied to `tail`.
-            n_safe = min(stop, (X.size - LANES - j) // n_columns + 1)
-            for i in range(start, n_safe):
+            safe_stop = min(stop, (X.size - LANES - j) // n_columns + 1)
+            for i in range(start, safe_stop):
                 x = load(X, i * n_columns + j)
                 w = splat(weight[i] if is_weighted else 1.0)
                 total, squares, lower, upper = _accumulate(x, w, total, squares, lower, upper)
-            for i in range(max(start, n_safe), stop):
+            for i in range(max(start, safe_stop), stop):
                 for k in range(n_columns - j):
                     tail[k] = X[i, j + k]
                 x = load(tail, 0)

@@ -58,14 +58,17 @@ class _Emitter:
         self.builder.store(vector, self.builder.bitcast(address, vector.type.as_pointer()), align=4)
 
     def splat(self, value: ir.Value) -> ir.Value:
+        """Return a vector with ``value`` in every lane."""
         empty = ir.VectorType(value.type, TILE_ROWS)(ir.Undefined)
         first = self.builder.insert_element(empty, value, _INT(0))
         return self.builder.shuffle_vector(first, first, _INTS([0] * TILE_ROWS))
 
     def variable(self, vector: ir.Value) -> ir.Value:
+        """Return the address of a new stack variable that starts as ``vector``."""
         return loops.alloca_once_value(self.builder, vector)
 
     def add_product(self, variable: ir.Value, left: ir.Value, right: ir.Value) -> None:
+        """Emit ``variable += left * right``, which the CPU may fuse into one operation."""
         builder = self.builder
         product = builder.fmul(left, right, flags=_FUSED)
         builder.store(builder.fadd(builder.load(variable), product, flags=_FUSED), variable)
@@ -91,7 +94,10 @@ def _emit_transpose(emit: _Emitter, rows: Any, tile: ir.Value, n_features: ir.Va
 def _emit_scores(
     emit: _Emitter, tile: ir.Value, *, panel: ir.Value, half_squares: ir.Value, n_features: ir.Value
 ) -> list[ir.Value]:
-    """Return a variable for each center of one panel, with the scores of the tile's rows."""
+    """Return a variable for each center of one panel, with the scores of the tile's rows.
+
+    A score is ``|c|**2 / 2 - x @ c``. The products are added, because ``panel`` holds ``-c``.
+    """
     builder = emit.builder
     scores = []
     for center in range(PANEL_CENTERS):
@@ -130,7 +136,7 @@ class _TwoLowest:
 
 @extending.intrinsic
 def find_two_lowest_scores(
-    typing: Any, rows: Any, tile: Any, panels: Any, half_squares: Any, out: Any, best: Any
+    typing_context: Any, rows: Any, tile: Any, panels: Any, half_squares: Any, out: Any, best: Any
 ) -> Any:
     """For each of 32 rows x, find the two lowest scores ``|c|**2 / 2 - x @ c`` among centers c.
 
@@ -140,19 +146,23 @@ def find_two_lowest_scores(
     - ``half_squares``: ``|c|**2 / 2``, which is infinite for the centers that pad the last group.
     - ``out`` (3, 32): receives the lowest scores, the second lowest, and ``|x|**2``.
     - ``best`` (32,): receives the indices of the centers with the lowest scores, as int32.
+
+    This is a numba intrinsic: kernels call it with these arrays, and without ``typing_context``.
+    The body runs at compile time and gets only their types. It returns the signature and
+    ``codegen``, which emits the instructions.
     """
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         pairs = zip(signature.args, arguments, strict=True)
-        arrays = [context.make_array(kind)(context, builder, array) for kind, array in pairs]
+        arrays = [context.make_array(type_)(context, builder, array) for type_, array in pairs]
         rows, tile, panels, half_squares, out, best = arrays
         n_panels, n_features, _ = loops.unpack_tuple(builder, panels.shape)
         emit = _Emitter(builder)
-        squares = _emit_transpose(emit, rows, tile.data, n_features)
+        row_squares = _emit_transpose(emit, rows, tile.data, n_features)
 
         ranking = _TwoLowest(emit)
-        with loops.for_range(builder, n_panels) as panel:
-            first_center = builder.mul(panel.index, _INDEX(PANEL_CENTERS))
+        with loops.for_range(builder, n_panels) as panel_loop:
+            first_center = builder.mul(panel_loop.index, _INDEX(PANEL_CENTERS))
             scores = _emit_scores(
                 emit,
                 tile.data,
@@ -164,9 +174,9 @@ def find_two_lowest_scores(
             for center, score in enumerate(scores):
                 ranking.update(builder.load(score), label=builder.add(first_label, _INT(center)))
 
-        for row, variable in enumerate((ranking.lowest, ranking.second, squares)):
-            emit.store(builder.load(variable), emit.at(out.data, row, TILE_ROWS))
+        for out_index, result in enumerate((ranking.lowest, ranking.second, row_squares)):
+            emit.store(builder.load(result), emit.at(out.data, out_index, TILE_ROWS))
         emit.store(builder.load(ranking.labels), best.data)
         return context.get_dummy_value()
 
-    return types.void(rows, tile, panels, half_squares, out, best), lower
+    return types.void(rows, tile, panels, half_squares, out, best), codegen

@@ -31,6 +31,7 @@ def product(left: Array, right: Array) -> Array:
     """Compute ``left @ right`` for shapes (n, q) and (q, m), summing the q terms in index order."""
     n, q = left.shape
     m = right.shape[1]
+    # The kernel takes `right` in panels of eight columns, and writes whole 8 x 8 tiles.
     n_panels = math.ceil(m / LANES)
     padded = np.zeros((q, n_panels * LANES))
     padded[:, :m] = right
@@ -99,7 +100,7 @@ def complete_gram(upper: Array, center: Array) -> Array:
     # With `half` as defined below, this simplifies to the exactly symmetric form
     #     G - outer(half, center) - outer(center, half).
     half = cross - 0.5 * total * center
-    cross -= total * center
+    cross -= total * center  # This is a view, so it centers the last column of `upper`.
     _completing_kernel()(upper, half, center)
     return upper
 
@@ -117,7 +118,7 @@ def _complete(upper: Array, half: Array, center: Array) -> None:
         for first_column in range(first_row, n_terms, _MIRROR_TILE):
             for i in range(first_row, min(first_row + _MIRROR_TILE, n_terms)):
                 for j in range(max(first_column, i), min(first_column + _MIRROR_TILE, n_terms)):
-                    if j < n_columns:
+                    if j < n_columns:  # The last column is already centered.
                         upper[i, j] -= half[i] * center[j] + center[i] * half[j]
                     upper[j, i] = upper[i, j]
 
@@ -199,13 +200,14 @@ def _load_syrk(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
     """Return BLAS's symmetric rank-k update for floats of this size, and their C type."""
     name = "ssyrk" if itemsize == 4 else "dsyrk"
     number_type = ctypes.c_float if itemsize == 4 else ctypes.c_double
-    count = ctypes.POINTER(ctypes.c_int)
-    number = ctypes.POINTER(number_type)
-    text = ctypes.c_char_p
-    matrix = ctypes.c_void_p
+    int_p = ctypes.POINTER(ctypes.c_int)
+    float_p = ctypes.POINTER(number_type)
+    char_p = ctypes.c_char_p
+    array_p = ctypes.c_void_p
+    # The arguments are uplo, trans, n, k, alpha, a, lda, beta, c and ldc, all passed as pointers.
     # ctypes releases the GIL while it calls a CFUNCTYPE function.
     prototype: Any = ctypes.CFUNCTYPE(
-        None, text, text, count, count, number, matrix, count, number, matrix, count
+        None, char_p, char_p, int_p, int_p, float_p, array_p, int_p, float_p, array_p, int_p
     )
     function: Callable[..., None] = prototype(
         get_cython_function_address("scipy.linalg.cython_blas", name)

@@ -5,7 +5,7 @@ is always eight, the summation order is set by our code and not by the CPU. Mult
 additions are never contracted into fused multiply-adds.
 
 Most functions here are numba intrinsics. Numba calls one with the types of the arguments, and it
-returns its signature and a function ``lower``, which emits the LLVM instructions for a call.
+returns its signature and a function ``codegen``, which emits the LLVM instructions for a call.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _define_operator(operation: Any, instruction: str) -> None:
         return typer
 
     @extending.lower_builtin(operation, _SimdVector, _SimdVector)
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return getattr(builder, instruction)(*arguments)
 
 
@@ -75,36 +75,36 @@ def _pointer(
 
 
 @extending.intrinsic
-def load(typing: Any, array: Any, offset: Any) -> Any:
-    """Load eight consecutive elements of a C-ordered array, starting at a flat index."""
+def load(typing_context: Any, array: Any, offset: Any) -> Any:
+    """Load eight consecutive elements of a C-ordered array as float64, from a flat index on."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         pointer = _pointer(context, builder, signature.args[0], *arguments)
         values = builder.load(pointer, align=1)
         is_float64 = signature.args[0].dtype == types.float64
         return values if is_float64 else builder.fpext(values, _VECTOR)
 
-    return _vector_type(array, types.int64), lower
+    return _vector_type(array, types.int64), codegen
 
 
 @extending.intrinsic
-def store(typing: Any, array: Any, offset: Any, values: Any) -> Any:
+def store(typing_context: Any, array: Any, offset: Any, values: Any) -> Any:
     """Store a vector in a C-ordered float64 array, starting at a flat index."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array, offset, values = arguments
         pointer = _pointer(context, builder, signature.args[0], array, offset)
         builder.store(values, pointer, align=1)
         return context.get_dummy_value()
 
-    return types.void(array, types.int64, _vector_type), lower
+    return types.void(array, types.int64, _vector_type), codegen
 
 
 @extending.intrinsic
-def prefetch(typing: Any, array: Any, offset: Any) -> Any:
+def prefetch(typing_context: Any, array: Any, offset: Any) -> Any:
     """Prefetch the cache line at a flat index, which may safely be out of bounds."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array_type = signature.args[0]
         data = context.make_array(array_type)(context, builder, arguments[0]).data
         int32 = ir.IntType(32)
@@ -121,108 +121,113 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
         builder.call(function, [pointer, for_reading, into_l2_cache, as_data])
         return context.get_dummy_value()
 
-    return types.void(array, types.int64), lower
+    return types.void(array, types.int64), codegen
 
 
 @extending.intrinsic
-def lowest_set_bit(typing: Any, word: Any) -> Any:
+def lowest_set_bit(typing_context: Any, word: Any) -> Any:
     """Return the index of the lowest bit that is set in a nonzero 64-bit word."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+        # This counts the trailing zeros. The flag 0 keeps the result defined for a word of 0.
         return builder.cttz(arguments[0], ir.Constant(ir.IntType(1), 0))
 
-    return types.int64(types.uint64), lower
+    return types.int64(types.uint64), codegen
 
 
 @extending.intrinsic
-def splat(typing: Any, value: Any) -> Any:
+def splat(typing_context: Any, value: Any) -> Any:
     """Broadcast a scalar to all eight lanes."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return _splat(builder, arguments[0])
 
-    return _vector_type(types.float64), lower
+    return _vector_type(types.float64), codegen
 
 
 @extending.intrinsic
-def splat_from(typing: Any, array: Any, offset: Any) -> Any:
+def splat_from(typing_context: Any, array: Any, offset: Any) -> Any:
     """Broadcast the element at a flat index of a C-ordered float64 array to all eight lanes."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         data = context.make_array(signature.args[0])(context, builder, arguments[0]).data
         value = builder.load(builder.gep(data, [arguments[1]]))
         return _splat(builder, value)
 
-    return _vector_type(array, types.int64), lower
+    return _vector_type(array, types.int64), codegen
 
 
 @extending.intrinsic
-def blend(typing: Any, values: Any, others: Any, count: Any) -> Any:
+def blend(typing_context: Any, values: Any, others: Any, count: Any) -> Any:
     """Combine the first `count` lanes of `values` with the remaining lanes of `others`."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         values, others, count = arguments
         int_vector = ir.VectorType(ir.IntType(64), LANES)
         indices = ir.Constant(int_vector, list(range(LANES)))
         counts = _splat(builder, count)
         return builder.select(builder.icmp_signed("<", indices, counts), values, others)
 
-    return _vector_type(_vector_type, _vector_type, types.int64), lower
+    return _vector_type(_vector_type, _vector_type, types.int64), codegen
 
 
 @extending.intrinsic
-def minimum(typing: Any, a: Any, b: Any) -> Any:
+def minimum(typing_context: Any, a: Any, b: Any) -> Any:
     """Return the element-wise minimum, taking `b` wherever either value is NaN."""
     return _vector_type(_vector_type, _vector_type), _lower_select("<")
 
 
 @extending.intrinsic
-def maximum(typing: Any, a: Any, b: Any) -> Any:
+def maximum(typing_context: Any, a: Any, b: Any) -> Any:
     """Return the element-wise maximum, taking `b` wherever either value is NaN."""
     return _vector_type(_vector_type, _vector_type), _lower_select(">")
 
 
 def _lower_select(comparison: str) -> Any:
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+    """Return the ``codegen`` of an intrinsic that picks a where ``a <comparison> b``, else b."""
+
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         return builder.select(builder.fcmp_ordered(comparison, *arguments), *arguments)
 
-    return lower
+    return codegen
 
 
 @extending.intrinsic
-def total(typing: Any, values: Any) -> Any:
+def total(typing_context: Any, values: Any) -> Any:
     """Sum the eight lanes pairwise: first adjacent lanes, then adjacent partial sums."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
-        values = arguments[0]
-        while values.type.count > 1:
-            half = values.type.count // 2
-            even = builder.shuffle_vector(values, values, _shuffle_mask(range(0, 2 * half, 2)))
-            odd = builder.shuffle_vector(values, values, _shuffle_mask(range(1, 2 * half, 2)))
-            values = builder.fadd(even, odd)
-        return builder.extract_element(values, ir.Constant(ir.IntType(32), 0))
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+        sums = arguments[0]
+        while sums.type.count > 1:
+            half = sums.type.count // 2
+            even = builder.shuffle_vector(sums, sums, _shuffle_mask(range(0, 2 * half, 2)))
+            odd = builder.shuffle_vector(sums, sums, _shuffle_mask(range(1, 2 * half, 2)))
+            sums = builder.fadd(even, odd)
+        return builder.extract_element(sums, ir.Constant(ir.IntType(32), 0))
 
-    return types.float64(_vector_type), lower
+    return types.float64(_vector_type), codegen
 
 
 @extending.intrinsic
-def totals(typing: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, h: Any) -> Any:
+def totals(
+    typing_context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, h: Any
+) -> Any:
     """Sum the lanes of each of eight vectors, and return the eight sums as one vector."""
 
-    def lower(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
-        values = list(arguments)
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
+        vectors = list(arguments)
         width = 1
         # Each step adds adjacent lanes within two vectors and interleaves the partial sums.
-        while len(values) > 1:
-            values = [
-                _add_adjacent(builder, values[k], values[k + 1], width)
-                for k in range(0, len(values), 2)
+        while len(vectors) > 1:
+            vectors = [
+                _add_adjacent(builder, vectors[k], vectors[k + 1], width)
+                for k in range(0, len(vectors), 2)
             ]
             width *= 2
-        return values[0]
+        return vectors[0]
 
     argument_types = [_vector_type] * LANES
-    return _vector_type(*argument_types), lower
+    return _vector_type(*argument_types), codegen
 
 
 def _add_adjacent(builder: ir.IRBuilder, a: ir.Value, b: ir.Value, width: int) -> ir.Value:
@@ -243,6 +248,7 @@ def _add_adjacent(builder: ir.IRBuilder, a: ir.Value, b: ir.Value, width: int) -
 
 
 def _splat(builder: ir.IRBuilder, value: ir.Value) -> ir.Value:
+    """Emit a vector with ``value`` in every lane: set lane 0, and copy it to the others."""
     undefined = ir.Constant(ir.VectorType(value.type, LANES), ir.Undefined)
     first_lane = builder.insert_element(undefined, value, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(first_lane, first_lane, _shuffle_mask([0] * LANES))

@@ -61,6 +61,7 @@ class CsrRows:
         self._run(_add_moments, weight, moments, count)
 
     def _run(self, function: Callable[..., None], *arguments: NDArray[Any]) -> None:
+        """Call the compiled ``function`` with the three CSR arrays, and then ``arguments``."""
         kernel = _kernel(function, self.data.dtype, self.indices.dtype)
         kernel(self.data, self.indices, self.indptr, *arguments)
 
@@ -84,15 +85,19 @@ def _put_scores(
     constant: Array,
     scores: Array,
 ) -> None:
+    """Write ``X @ coef + constant`` into ``scores``, given the CSR arrays of X.
+
+    ``shift`` is first subtracted from the stored values, unless it is empty.
+    """
     n_rows, n_outputs = scores.shape
     is_shifted = len(shift) > 0
     for i in range(n_rows):
         first = indptr[i]
-        last = indptr[i + 1]
+        stop = indptr[i + 1]
         if n_outputs == 1:
             # A single sum can stay in a register.
             score = 0.0
-            for at in range(first, last):
+            for at in range(first, stop):
                 j = np.uint64(indices[at])
                 x = np.float64(data[at])
                 if is_shifted:
@@ -101,7 +106,7 @@ def _put_scores(
             scores[i, 0] = score + constant[0]
             continue
         scores[i] = 0.0
-        for at in range(first, last):
+        for at in range(first, stop):
             j = np.uint64(indices[at])
             x = np.float64(data[at])
             if is_shifted:
@@ -120,6 +125,10 @@ def _add_gradient(
     residuals: Array,
     gradient: Array,
 ) -> None:
+    """Add ``X.T @ residuals`` to ``gradient``, whose last row belongs to the intercept.
+
+    ``shift`` is first subtracted from the stored values, unless it is empty.
+    """
     n_rows, n_outputs = residuals.shape
     intercept = len(gradient) - 1
     is_shifted = len(shift) > 0
@@ -147,27 +156,28 @@ def _add_gram(
     """Add the weighted outer products of the rows to the upper triangle of a Gram matrix.
 
     Column indices are sorted and the column of ones is last, so no write falls below the diagonal.
+    ``shift`` is first subtracted from the stored values, unless it is empty.
     """
     intercept = len(gram) - 1
     is_shifted = len(shift) > 0
     for i in range(len(hessians)):
         hessian = hessians[i]
         first = indptr[i]
-        last = indptr[i + 1]
-        for at in range(first, last):
+        stop = indptr[i + 1]
+        for at in range(first, stop):
             a = np.uint64(indices[at])
             x = np.float64(data[at])
             if is_shifted:
                 x -= shift[a]
             scaled = hessian * x
-            row = gram[a]
-            for other in range(at, last):
+            gram_row = gram[a]
+            for other in range(at, stop):
                 b = np.uint64(indices[other])
                 y = np.float64(data[other])
                 if is_shifted:
                     y -= shift[b]
-                row[b] += scaled * y
-            row[intercept] += scaled
+                gram_row[b] += scaled * y
+            gram_row[intercept] += scaled
         gram[intercept, intercept] += hessian
 
 
@@ -201,6 +211,10 @@ def _add_moments(
     moments: Array,
     count: NDArray[np.int64],
 ) -> None:
+    """Update each column's ``moments`` and ``count`` with its stored values.
+
+    An empty ``weight`` means all ones. Implicit zeros are left to the caller.
+    """
     is_weighted = len(weight) > 0
     for i in range(len(indptr) - 1):
         w = weight[i] if is_weighted else 1.0
