@@ -80,17 +80,20 @@ def assign_rows(
     prepared = _prepare_centers(centers - origin, n_padded)
     padded_origin = np.zeros(n_padded)
     padded_origin[:p] = origin
-    weights = np.zeros(k)
+    cluster_weights = np.zeros(k)
     sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
-        out = _AssignmentArrays(weights, sums, labels[rows], distance2[rows])
+        out = _AssignmentArrays(cluster_weights, sums, labels[rows], distance2[rows])
         _kernel(piece.dtype)(piece, piece_weight, origin=padded_origin, prepared=prepared, out=out)
-    return weights, sums[:, :p].copy()
+    return cluster_weights, sums[:, :p].copy()
 
 
 def _prepare_centers(centers: Array, n_padded: int) -> _Centers:
-    """Pad the centers to whole panels and to ``n_padded`` features, and lay them out."""
+    """Pad the centers to whole panels and to ``n_padded`` features, and lay them out.
+
+    A panel is a group of `PANEL_CENTERS` centers. Those that only pad it get an infinite score.
+    """
     k, p = centers.shape
     n_panels = math.ceil(k / PANEL_CENTERS)
     exact = np.zeros((n_panels * PANEL_CENTERS, n_padded))
@@ -135,21 +138,23 @@ def _assign(
     We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, and call the last two terms the score.
     Scores in float32 are fast, but their rounding differs between CPUs. They decide only if the
     best one leads by more than rounding could explain, so the labels are the same on every CPU.
+
+    The results go to ``out``. An empty ``weight`` means all ones.
     """
     centers = prepared.exact
-    squares = prepared.squares
-    weights = out.weights
+    center_squares = prepared.squares
+    cluster_weights = out.weights
     sums = out.sums
     labels = out.labels
     distance2 = out.distance2
     n_rows, p = X.shape
-    k = len(weights)
+    k = len(cluster_weights)
     n_padded = len(origin)
     rows = np.zeros((TILE_ROWS, n_padded))
     tile = np.zeros((p, TILE_ROWS), np.float32)
     scores = np.zeros((3, TILE_ROWS), np.float32)
     best = np.zeros(TILE_ROWS, np.int32)
-    largest_square = squares.max()
+    largest_square = center_squares.max()
     tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
         n = min(TILE_ROWS, n_rows - start)
@@ -172,7 +177,9 @@ def _assign(
             i = start + r
             row_square = np.float64(scores[_ROW_SQUARE, r])
             # A center that is nearer than the best one cannot have a larger squared norm than this.
-            bound = row_square + min(largest_square, 8.0 * row_square + 2.0 * squares[nearest])
+            bound = row_square + min(
+                largest_square, 8.0 * row_square + 2.0 * center_squares[nearest]
+            )
             has_clear_lead = scores[_SECOND_LOWEST, r] - scores[_LOWEST, r] > tolerance * bound
             least_distance2 = _compute_distance2(rows, r, centers, nearest)
             fits_float32 = _MIN_SQUARE < bound < _MAX_SQUARE
@@ -189,7 +196,7 @@ def _assign(
             w = weight[i] if len(weight) > 0 else 1.0
             labels[i] = nearest
             distance2[i] = least_distance2
-            weights[nearest] += w
+            cluster_weights[nearest] += w
             for j in range(0, p, LANES):
                 to = nearest * n_padded + j
                 store(sums, to, load(sums, to) + splat(w) * load(rows, r * n_padded + j))
@@ -197,6 +204,7 @@ def _assign(
 
 @borrowing
 def _compute_distance2(rows: Array, r: int, centers: Array, c: int) -> Any:
+    """Return the squared distance from ``rows[r]`` to ``centers[c]``, both zero-padded."""
     sum_squares = splat(0.0)
     n_padded = rows.shape[1]
     for j in range(0, n_padded, LANES):
@@ -216,10 +224,10 @@ def assign_sparse_rows(
     """Like `assign_rows`, but for a CSR matrix in canonical format, which is never densified."""
     # We subtract `origin` only from features that store a value in every row. The other features
     # lose no precision without it, because their mean is small relative to their spread.
-    _, unshifted = split_center(implicit_rows(X), origin)
-    shift = origin - unshifted
-    by_feature = np.subtract(centers.T, shift[:, None], order="C")
-    weights = np.zeros(len(centers))
+    _, rest_of_origin = split_center(implicit_rows(X), origin)
+    shift = origin - rest_of_origin
+    centers_by_feature = np.subtract(centers.T, shift[:, None], order="C")
+    cluster_weights = np.zeros(len(centers))
     sums = np.zeros(centers.shape)
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
     kernel(
@@ -228,12 +236,13 @@ def assign_sparse_rows(
         X.indptr,
         weight=np.empty(0) if weight is None else weight,
         shift=shift,
-        centers=by_feature,
-        out=_AssignmentArrays(weights, sums, labels, distance2),
+        centers=centers_by_feature,
+        out=_AssignmentArrays(cluster_weights, sums, labels, distance2),
     )
-    for cluster_weight, cluster_sum in zip(weights, sums, strict=True):
-        cluster_sum -= cluster_weight * unshifted
-    return weights, sums
+    # The sums must be relative to the whole origin, so the rest is subtracted now, in place.
+    for cluster_weight, cluster_sum in zip(cluster_weights, sums, strict=True):
+        cluster_sum -= cluster_weight * rest_of_origin
+    return cluster_weights, sums
 
 
 @functools.cache
@@ -256,9 +265,10 @@ def _assign_sparse(
 ) -> None:
     """Assign each CSR row x to the center c with the lowest score ``|c|**2 / 2 - x @ c``.
 
-    ``centers`` has shape (p, k), and ``shift`` has already been subtracted from it.
+    ``centers`` has shape (p, k), and ``shift`` has already been subtracted from it. The results
+    go to ``out``. An empty ``weight`` means all ones.
     """
-    weights = out.weights
+    cluster_weights = out.weights
     sums = out.sums
     labels = out.labels
     distance2 = out.distance2
@@ -295,4 +305,4 @@ def _assign_sparse(
             sums[nearest, j] += w * x
         labels[i] = nearest
         distance2[i] = sum_squares + max(squares[nearest] - covered, 0.0)
-        weights[nearest] += w
+        cluster_weights[nearest] += w

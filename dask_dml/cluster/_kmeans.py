@@ -156,16 +156,18 @@ class KMeans(
         self.n_iter_ = state.n_iter
         self.n_passes_ = passes
         # Unless centers were given, Lloyd's algorithm ran second, after the seeding.
-        lloyd = state if self._has_given_centers else state.second
-        self.cluster_centers_ = lloyd.centers.astype(rows.dtype)
-        self.inertia_ = lloyd.value
+        final = state if self._has_given_centers else state.second
+        self.cluster_centers_ = final.centers.astype(rows.dtype)
+        self.inertia_ = final.value
         self.labels_ = self.predict(X)
-        if lloyd.n_filled < self.n_clusters:
-            hidden = f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
+        if final.n_filled < self.n_clusters:
+            federated_cause = (
+                f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
+            )
             warnings.warn(
-                f"Number of distinct clusters ({lloyd.n_filled}) found smaller than n_clusters "
+                f"Number of distinct clusters ({final.n_filled}) found smaller than n_clusters "
                 f"({self.n_clusters}). Possibly due to duplicate points in X"
-                f"{hidden if rows.is_pinned else ''}. Ask for fewer clusters",
+                f"{federated_cause if rows.is_pinned else ''}. Ask for fewer clusters",
                 ConvergenceWarning,
                 stacklevel=3,
             )
@@ -174,9 +176,13 @@ class KMeans(
     def predict(self, X: Any) -> Any:
         """Return the index of each sample's nearest center, shape (n,); lazy if X is lazy."""
         check_is_fitted(self)
+        # If X is split by columns, the distances are summed over its blocks. A block with whole
+        # rows takes the shortcut, which does not store the distances to all centers.
         assign = self._sum_distances(_select_nearest)
-        by_rows = partial(_predict_labels, centers=self.cluster_centers_, names=assign.names)
-        assign = replace(assign, shortcut=by_rows)
+        label_whole_rows = partial(
+            _predict_labels, centers=self.cluster_centers_, names=assign.names
+        )
+        assign = replace(assign, shortcut=label_whole_rows)
         return as_predictions(self._map_rows(assign, X, np.int32))
 
     def transform(self, X: Any) -> Any:
@@ -227,6 +233,7 @@ class KMeans(
         return not (isinstance(self.init, str) or callable(self.init))
 
     def _count_inits(self, n_rows: int, n_features: int) -> int:
+        """Return `n_init` as a number; see the class's docstring for the meaning of "auto"."""
         if self.n_init != "auto":
             return int(self.n_init)
         if self.init == "k-means||":
@@ -253,13 +260,17 @@ class KMeans(
             )
 
     def _make_solver(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
+        """Return Lloyd's algorithm, preceded by a seeding solver unless the centers are given.
+
+        ``is_pinned`` says that the rows must stay with their parties, so that none can be sampled.
+        """
         if summary.n_rows < self.n_clusters:
             raise DataError(
                 f"n_samples={summary.n_rows} should be >= n_clusters={self.n_clusters}: give "
                 "KMeans more rows, or ask for fewer clusters"
             )
         center_shift_tol = self.tol * float(summary.variance.mean())
-        lloyd = PartyLloyd if is_pinned else Lloyd
+        make_lloyd = PartyLloyd if is_pinned else Lloyd
         if self._has_given_centers:
             if self.n_init not in ("auto", 1):
                 warn_at_call_site(
@@ -268,14 +279,14 @@ class KMeans(
                     RuntimeWarning,
                 )
             centers = check_centers(self.init, self.n_clusters, len(summary.mean))
-            return lloyd(centers, self.max_iter, center_shift_tol)
+            return make_lloyd(centers, self.max_iter, center_shift_tol)
         if is_pinned and callable(self.init):
             raise IncompatibleError(
                 "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
                 "parties (owners=): leave init out, or give the initial centers as an array"
             )
-        random = check_random_state(self.random_state or 0)
-        seed = int(random.randint(np.iinfo(np.int32).max // 2))
+        random_state = check_random_state(self.random_state or 0)
+        seed = int(random_state.randint(np.iinfo(np.int32).max // 2))
         n_init = self._count_inits(summary.n_rows, len(summary.mean))
         starts = Starts(
             init=self.init,
@@ -286,11 +297,12 @@ class KMeans(
         )
         seeding = Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
         return SequentialSolver(
-            seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, center_shift_tol)
+            seeding, lambda seeded: make_lloyd(seeded.centers, self.max_iter, center_shift_tol)
         )
 
 
 def _predict_labels(X: BlockMatrix, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
+    """Return each row's nearest center. The feature ``names`` are for error messages."""
     batch_rows = _PIECE_VALUES // X.shape[1] if isinstance(X, np.ndarray) else X.shape[0]
     batches = map_row_batches(partial(Nearest, centers=centers), X, max(batch_rows, 1))
     # A missing or infinite value shows in the distances, which are quicker to check than X.

@@ -159,14 +159,14 @@ class PartyAssignment(Query[PartySums]):
         k = len(self.centers)
         nearest = Nearest(block.X, self.centers, weight, self.origin)
         labels = nearest.labels
-        sums = nearest.sums
+        clusters = nearest.sums
         weight = np.ones(len(labels)) if weight is None else weight
         inertias = np.bincount(labels, weight * nearest.distance2, k).astype(np.float64)
         is_small = np.bincount(labels[weight > 0.0], minlength=k) < MIN_GROUP_ROWS
-        sums.weight[is_small] = 0
-        sums.sums[is_small] = 0
+        clusters.weight[is_small] = 0
+        clusters.sums[is_small] = 0
         inertias[is_small] = 0
-        return PartySums(sums.weight, sums.sums, sums.inertia, inertias)
+        return PartySums(clusters.weight, clusters.sums, clusters.inertia, inertias)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +197,7 @@ class SelectedRows:
     total: float
 
     def __add__(self, other: Self) -> Self:
+        # Like NaN, malformed rows spread to the total, where the query's `finish` reports them.
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
         keys = np.concatenate([self.keys, other.keys])
@@ -247,13 +248,15 @@ class SelectDistantRows(Query[SelectedRows]):
         weight = np.ones(X.shape[0]) if weight is None else weight
         distance2 = Nearest(X, self.centers).distance2 if len(self.centers) else np.ones(X.shape[0])
         sampling_weight = weight * distance2
+        # The rows with the largest keys are selected, and those that keep -inf never are.
         keys = np.full(len(weight), -np.inf)
         if self.seed is None:
             np.copyto(keys, distance2, where=sampling_weight > 0.0)
         else:
-            first = sum(self.row_chunks[: block.number])
-            ranks = rank_rows(np.arange(first, first + len(weight)), self.seed)
-            uniform = (ranks + 0.5) / 2.0**64
+            # Ranking by log(uniform) / weight is the same as weighted sampling without replacement.
+            first_row = sum(self.row_chunks[: block.number])
+            hashes = rank_rows(np.arange(first_row, first_row + len(weight)), self.seed)
+            uniform = (hashes + 0.5) / 2.0**64
             np.divide(np.log(uniform), sampling_weight, out=keys, where=sampling_weight > 0.0)
         best = _select_largest(keys, self.n_rows)
         rows = _dense_or_csr(take_rows(X, best)).astype(np.float64)
@@ -273,8 +276,8 @@ class SelectDistantRows(Query[SelectedRows]):
 def _select_largest(keys: Array, n: int) -> NDArray[np.intp]:
     """Return the indices of the n largest keys above -inf, largest first and ties in order."""
     n_others = max(len(keys) - n, 0)
-    lowest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
-    candidates = np.flatnonzero((keys >= lowest) & (keys > -np.inf))
+    nth_largest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
+    candidates = np.flatnonzero((keys >= nth_largest) & (keys > -np.inf))
     order = np.argsort(-keys[candidates], kind="stable")
     return candidates[order[:n]]
 
@@ -317,20 +320,26 @@ class Lloyd(Solver[LloydState]):
     def tell(
         self, state: LloydState, query: Query[Any], result: ClusterSums | SelectedRows
     ) -> LloydState:
+        """Move the centers, given the clusters' sums or the rows that refill empty clusters."""
         if isinstance(result, SelectedRows):
             sums = _relocate_empty_clusters(state.pending, state.centers, self._origin, result)
             return self._move_centers(state, sums)
         state = replace(state, value=result.inertia, n_filled=int(np.count_nonzero(result.weight)))
-        if state.ending:
+        if state.ending:  # This pass only measured the inertia of the final centers.
             return replace(state, reason=state.ending)
         if result.weight.all():
             return self._move_centers(state, result)
         return self._handle_empty(state, result)
 
     def _handle_empty(self, state: LloydState, sums: ClusterSums) -> LloydState:
+        """Keep the sums, so that the next query can find rows for the empty clusters."""
         return replace(state, pending=sums, is_between=True)
 
     def _move_centers(self, state: LloydState, sums: ClusterSums) -> LloydState:
+        """Move each center to its cluster's mean, and check for convergence.
+
+        ``ending`` stops the fit after one more pass, for the inertia; ``reason`` stops it at once.
+        """
         centers = sums.means(state.centers, self._origin)
         n_iter = state.n_iter + 1
         center_shift = float(((centers - state.centers) ** 2).sum())
@@ -364,7 +373,7 @@ def _relocate_empty_clusters(
 ) -> ClusterSums:
     """Return new cluster sums in which each empty cluster gets one of the ``farthest`` samples.
 
-    The sample is removed from its current cluster, unless that would leave the cluster empty.
+    The sample moves out of its current cluster. If that one would become empty, nothing moves.
     """
     weight = assigned.weight.copy()
     sums = assigned.sums.copy()

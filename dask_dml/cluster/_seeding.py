@@ -88,7 +88,8 @@ class Starts:
     def best(self, points: Any, weight: Array) -> Array:
         """Cluster the points ``n_init`` times, and return the centers with the lowest inertia.
 
-        ``points`` may be dense or CSR. The result has shape (k, p).
+        ``points`` may be dense or CSR. The result has shape (k, p). With fewer than k points, the
+        points themselves are repeated as the centers.
         """
         k = self.n_clusters
         n_points, n_features = points.shape
@@ -104,10 +105,11 @@ class Starts:
         return centers
 
     def _run_starts(self, points: Any, weight: Array) -> Array:
+        """Run Lloyd's algorithm from ``n_init`` initializations, and return the best centers."""
         best_centers = np.empty(0)
         best_inertia = np.inf
-        for start in range(self.n_init):
-            centers = self._initialize_centers(points, weight, self.seed + start)
+        for attempt in range(self.n_init):
+            centers = self._initialize_centers(points, weight, self.seed + attempt)
             inertia = np.inf
             origin = choose_origin(centers)
             for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
@@ -123,6 +125,7 @@ class Starts:
         return best_centers
 
     def _initialize_centers(self, points: Any, weight: Array, seed: int) -> Array:
+        """Choose centers with the user's function, at random, or by k-means++ and local search."""
         k = self.n_clusters
         random = np.random.RandomState(seed)
         if callable(self.init):
@@ -164,10 +167,10 @@ def _local_search(
     centers = centers.copy()
     generator = np.random.default_rng(seed)
     distance2 = compute_squared_distances(rows, centers)
-    labels, nearest, second = _find_two_nearest(distance2)
+    labels, to_nearest, to_second = _find_two_nearest(distance2)
     for _ in range(n_swaps):
         # Draw a candidate, with a probability proportional to its part of the inertia.
-        cumulative = (weight * nearest).cumsum()
+        cumulative = (weight * to_nearest).cumsum()
         inertia = cumulative[-1]
         if not inertia > 0.0:
             break
@@ -176,18 +179,18 @@ def _local_search(
         to_candidate = Nearest(rows, candidate[None]).distance2
 
         # With the candidate added, find the center whose removal would cost the least.
-        with_candidate = np.minimum(nearest, to_candidate)
-        without_nearest = np.minimum(second, to_candidate)
+        with_candidate = np.minimum(to_nearest, to_candidate)
+        without_nearest = np.minimum(to_second, to_candidate)
         removal_cost = np.bincount(
             labels, weight * (without_nearest - with_candidate), len(centers)
         )
         worst = int(removal_cost.argmin())
         if (weight * with_candidate).sum() + removal_cost[worst] < inertia:
             # Only rows that have the old or the new center among their two nearest are affected.
-            changed = np.flatnonzero(np.minimum(distance2[:, worst], to_candidate) <= second)
+            changed = np.flatnonzero(np.minimum(distance2[:, worst], to_candidate) <= to_second)
             centers[worst] = candidate
             distance2[:, worst] = to_candidate
-            labels[changed], nearest[changed], second[changed] = _find_two_nearest(
+            labels[changed], to_nearest[changed], to_second[changed] = _find_two_nearest(
                 distance2[changed]
             )
     return centers
@@ -271,16 +274,17 @@ class Seeding(Solver[SeedingState]):
         )
 
     def ask(self, state: SeedingState) -> Query[SelectedRows]:
-        n_draws = len(state.n_drawn)
-        n_rows = 2 * self._starts.n_clusters if n_draws else self._n_sample
-        seed = self._starts.seed + n_draws
+        n_passes = len(state.n_drawn)
+        n_rows = 2 * self._starts.n_clusters if n_passes else self._n_sample
+        seed = self._starts.seed + n_passes
         return SelectDistantRows(
-            self._reference_points(state, n_draws), n_rows, seed, self._row_chunks
+            self._reference_points(state, n_passes), n_rows, seed, self._row_chunks
         )
 
     def tell(
         self, state: SeedingState, query: Query[SelectedRows], result: SelectedRows
     ) -> SeedingState:
+        """Add a pass's rows to the sample, and cluster the sample if that pass was the last."""
         rows = stack_mixed_rows([state.sample.rows(self._n_features), result.rows])
         n_new = len(result.keys)
         starts = self._starts
@@ -290,9 +294,9 @@ class Seeding(Solver[SeedingState]):
             n_drawn=np.append(state.n_drawn, n_new),
             totals=np.append(state.totals, result.total),
         )
-        n_draws = len(state.n_drawn)
-        has_all_rows = n_new < result.n_rows
-        if n_draws == 1:
+        n_passes = len(state.n_drawn)
+        has_all_rows = n_new < result.n_rows  # Fewer rows were eligible than we asked for.
+        if n_passes == 1:
             # A true subsample was drawn by weight, so its rows must not be weighted again.
             weight = result.weight if has_all_rows else np.ones(n_new)
             if has_all_rows or starts.init not in ("k-means||", "k-means++"):
@@ -300,31 +304,35 @@ class Seeding(Solver[SeedingState]):
             # Rough centers are enough to tell which samples are far from them.
             rough = replace(starts, n_init=1, swaps_per_center=0)
             return replace(state, centers=rough.best(rows, weight))
-        if n_draws < _N_DRAWS and not has_all_rows:
+        if n_passes < _N_DRAWS and not has_all_rows:
             return replace(state, value=result.total)
         centers = starts.best(rows, self._importance_weights(state))
         return replace(state, value=result.total, centers=centers, reason=CONVERGED)
 
-    def _reference_points(self, state: SeedingState, n_draws: int) -> Array:
-        """Return the reference points for sampling pass number ``n_draws``, counting from 0.
+    def _reference_points(self, state: SeedingState, number: int) -> Array:
+        """Return the reference points for sampling pass ``number``, counting from 0.
 
         That pass favors samples that are far from these points. They are the centers fitted after
-        pass 0, followed by the samples drawn in passes 1 to ``n_draws - 1``.
+        pass 0, followed by the samples drawn in passes 1 to ``number - 1``. Pass 0 has none.
         """
         start = state.n_drawn[:1].sum()
-        stop = state.n_drawn[:n_draws].sum()
+        stop = state.n_drawn[:number].sum()
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])
 
     def _importance_weights(self, state: SeedingState) -> Array:
-        """Return importance weights: the inverse of each sample's probability of being drawn."""
+        """Return importance weights: the inverse of each sample's probability of being drawn.
+
+        That probability, per unit of sample weight, is summed over the passes. It is constant in
+        the first pass, and proportional to the squared distance in the later ones.
+        """
         rows = state.sample.rows(self._n_features)
-        sampling_weight = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
-        for draw in range(1, len(state.n_drawn)):
-            if state.totals[draw] > 0.0:
-                distance2 = Nearest(rows, self._reference_points(state, draw)).distance2
-                sampling_weight += state.n_drawn[draw] * distance2 / state.totals[draw]
-        return np.asarray(1.0 / sampling_weight)
+        probability = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
+        for number in range(1, len(state.n_drawn)):
+            if state.totals[number] > 0.0:
+                distance2 = Nearest(rows, self._reference_points(state, number)).distance2
+                probability += state.n_drawn[number] * distance2 / state.totals[number]
+        return np.asarray(1.0 / probability)
 
 
 # -- initialization from per-cluster sums, for federated data -------------------------------------
@@ -370,6 +378,10 @@ class Splitting(Solver[SplittingState]):
     def tell(
         self, state: SplittingState, query: Query[PartySums], result: PartySums
     ) -> SplittingState:
+        """Move the centers to their means, and drop empty clusters. Odd rounds also split some.
+
+        The last round instead clusters the means, which gives the k initial centers.
+        """
         is_filled = result.weight > 0.0
         if not is_filled.any():
             raise DataError(
@@ -392,14 +404,14 @@ class Splitting(Solver[SplittingState]):
         return replace(state, centers=self._split_clusters(means, weight, scatter, state.n_rounds))
 
     def _split_clusters(self, means: Array, weight: Array, scatter: Array, n_rounds: int) -> Array:
-        """Return centers in which the clusters with the most scatter have two, close together."""
-        split = np.argsort(-scatter, kind="stable")[: self._n_points - len(means)]
-        split = split[scatter[split] > 0.0]
+        """Return the means, with two nearby centers in place of each of the most scattered."""
+        chosen = np.argsort(-scatter, kind="stable")[: self._n_points - len(means)]
+        chosen = chosen[scatter[chosen] > 0.0]
         random = np.random.default_rng([self._starts.seed, n_rounds])
-        offset = self._spread * random.normal(size=(len(split), len(self._spread)))
+        offset = self._spread * random.normal(size=(len(chosen), len(self._spread)))
         # Scale each random direction to a small fraction of its cluster's radius.
         length2 = np.maximum((offset**2).sum(axis=1), np.finfo(np.float64).eps ** 4)
-        offset *= _SPLIT_OFFSET * np.sqrt(scatter[split] / weight[split] / length2)[:, None]
-        centers = np.concatenate([means, means[split] + offset])
-        centers[split] -= offset
+        offset *= _SPLIT_OFFSET * np.sqrt(scatter[chosen] / weight[chosen] / length2)[:, None]
+        centers = np.concatenate([means, means[chosen] + offset])
+        centers[chosen] -= offset
         return centers

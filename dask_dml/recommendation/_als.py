@@ -194,12 +194,12 @@ class ALS(RunParameters, Estimator):
         -------
         ndarray of float64 and shape (n,), or a dask Series that is aligned with X
         """
-        score = partial(self._make_scorer().predict, self._index_users())
+        score_pairs = partial(self._make_scorer().predict, self._index_users())
         frame = open_interactions(X, [self.user, self.item])
         if not is_dask_frame(frame):
-            return score(frame).to_numpy()
-        predict = as_partition_argument(sent_once_if_large(score))
-        return frame.map_partitions(_call, predict, meta=(None, "f8"))
+            return score_pairs(frame).to_numpy()
+        lazy_score_pairs = as_partition_argument(sent_once_if_large(score_pairs))
+        return frame.map_partitions(_call, lazy_score_pairs, meta=(None, "f8"))
 
     @supervised
     def recommend(
@@ -245,17 +245,16 @@ class ALS(RunParameters, Estimator):
         )
         excluded_pairs = open_interactions(excluded_pairs, schema.columns, "exclude")
         if users is not None and not is_dask_frame(excluded_pairs):
-            excluded_pairs = filter_by_ids(
-                excluded_pairs, self.user, ids
-            )  # The others need not go to the cluster.
+            # The pairs of other users need not go to the cluster.
+            excluded_pairs = filter_by_ids(excluded_pairs, self.user, ids)
 
         # One task ranks the items for each range of users.
-        edges, excluded = scorer.shuffle(schema, excluded_pairs, ids, k)
+        edges, excluded_by_range = scorer.shuffle(schema, excluded_pairs, ids, k)
         shared = as_delayed(scorer)
         rank = delayed(_Scorer.rank, pure=False)
         parts = [
             rank(shared, as_delayed(ids[start:stop]), as_delayed(vectors[start:stop]), matrix, k)
-            for (start, stop), matrix in zip(pairwise(edges), excluded, strict=True)
+            for (start, stop), matrix in zip(pairwise(edges), excluded_by_range, strict=True)
         ]
         return scorer.to_frame(parts, ids)
 
@@ -290,19 +289,21 @@ class ALS(RunParameters, Estimator):
         k = check_k(k)
         schema = self._table_schema
         frame = open_interactions(X, schema.columns)
-        ids = _as_index(schema.find_ids(frame).users)
+        user_ids = _as_index(schema.find_ids(frame).users)
         if not is_dask_frame(frame):
-            entries = schema.encode(frame, ids, scorer.items)
-            matrix = schema.to_matrix([entries], shape=(len(ids), len(scorer.items)))
-            return scorer.fold_in(ids, matrix, k)
-        edges, interactions = scorer.shuffle(schema, frame, ids, k)
+            entries = schema.encode(frame, user_ids, scorer.items)
+            matrix = schema.to_matrix([entries], shape=(len(user_ids), len(scorer.items)))
+            return scorer.fold_in(user_ids, matrix, k)
+
+        # For a lazy frame, one task does the same for each range of users.
+        edges, interactions = scorer.shuffle(schema, frame, user_ids, k)
         shared = as_delayed(scorer)
         fold_in = delayed(_Scorer.fold_in, pure=False)
         parts = [
-            fold_in(shared, as_delayed(ids[start:stop]), matrix, k)
+            fold_in(shared, as_delayed(user_ids[start:stop]), matrix, k)
             for (start, stop), matrix in zip(pairwise(edges), interactions, strict=True)
         ]
-        return scorer.to_frame(parts, ids)
+        return scorer.to_frame(parts, user_ids)
 
     def similar_items(self, items: Any, k: int = 10) -> pd.DataFrame:
         """Return the k other items whose factors have the highest cosine similarity to each item's.
@@ -354,9 +355,10 @@ class ALS(RunParameters, Estimator):
         Rows are dealt out to the chunks in turn, so that each gets its share of the popular items.
         """
         schema = self._table_schema
-        n_rows = len(ids.users) + len(ids.items)
-        n_parts = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_rows)
-        lengths = tuple(len(range(part, n_rows, n_parts)) for part in range(n_parts))
+        n_ids = len(ids.users) + len(ids.items)
+        # Each of the table's `ids.n_rows` interactions becomes two entries of the matrix.
+        n_chunks = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_ids)
+        lengths = tuple(len(range(i, n_ids, n_chunks)) for i in range(n_chunks))
         width = max(len(ids.users), len(ids.items))
         edges = np.cumsum((0, *lengths))
         encode = partial(
@@ -364,7 +366,7 @@ class ALS(RunParameters, Estimator):
         )
         chunks = schema.shuffle(frame, encode, edges.tolist(), width)
         X = join_chunks(chunks, csr_array, (lengths, (width,)), empty_csr(width, np.dtype("f8")))
-        y = da.concatenate([da.arange(part, n_rows, n_parts, chunks=-1) for part in range(n_parts)])
+        y = da.concatenate([da.arange(i, n_ids, n_chunks, chunks=-1) for i in range(n_chunks)])
         # Every chunk depends on the whole table, so it is computed once and kept.
         client = self._runtime()._client()
         scheduler: object = client
@@ -376,19 +378,19 @@ class ALS(RunParameters, Estimator):
     def _choose_objective(
         self, counts: NDArray[np.int64], sums: Array, squares: Array
     ) -> ALSObjective:
-        """Set the constants of the loss, given the `RowMoments` of the users."""
+        """Return the constants of the loss, given each user's count, sum and sum of squares."""
         n_pairs = int(counts.sum())
         if not n_pairs:
             raise DataError(f"column {self.value!r} is 0 in every row: pass positive counts")
         mean = 0.0 if self.implicit else float(sums.sum() / n_pairs)
         # With few pairs, the usual penalty would shrink all factors to zero.
         if self.implicit:
-            default = min(_IMPLICIT_PENALTY, 0.1 * math.sqrt(n_pairs))
+            default_penalty = min(_IMPLICIT_PENALTY, 0.1 * math.sqrt(n_pairs))
         else:
             variance = squares.sum() / n_pairs - mean**2
             spread = 1.0 if variance <= 0.0 else math.sqrt(variance)
-            default = min(_RATINGS_PENALTY, 0.05 * math.sqrt(n_pairs)) * spread
-        penalty = float(self.regularization or default)
+            default_penalty = min(_RATINGS_PENALTY, 0.05 * math.sqrt(n_pairs)) * spread
+        penalty = float(self.regularization or default_penalty)
         return ALSObjective(bool(self.implicit), float(self.confidence), penalty, mean)
 
     def _make_scorer(self) -> _Scorer:
@@ -488,7 +490,7 @@ class _Scorer:
     allowed: NDArray[np.intp] | None = None  # the positions of the items to recommend, if not all
 
     def restrict_to(self, items: Iterable[Hashable] | None) -> Self:
-        """Return a scorer that recommends only these items."""
+        """Return a scorer that recommends only the known ones among ``items``; all if None."""
         if items is None:
             return self
         given = _as_ids(items, "items").dropna()
@@ -507,6 +509,7 @@ class _Scorer:
         return replace(self, allowed=np.unique(positions[positions >= 0]))
 
     def predict(self, fitted_users: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
+        """Score pairs of a user and an item. The last column of each vector is its bias."""
         positions = find_positions(self.items, pairs[self.schema.item])
         users = fitted_users.get_vectors(pairs[self.schema.user])
         is_known = positions >= 0
@@ -519,7 +522,11 @@ class _Scorer:
     def shuffle(
         self, schema: Schema, frame: Any, users: pd.Index, k: int
     ) -> tuple[list[int], list[Any]]:
-        """Divide users into ranges, and return their edges and each one's Delayed interactions."""
+        """Divide the users into ranges that are small enough for one task to rank ``k`` items.
+
+        Returns the edges of the ranges, and for each a Delayed user-item matrix of its rows in
+        ``frame``.
+        """
         n_items = len(self.items if self.allowed is None else self.allowed)
         parts_per_user = max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
         n_needed = math.ceil(len(users) * parts_per_user)
@@ -531,7 +538,7 @@ class _Scorer:
     def rank(
         self, users: pd.Index, vectors: NDArray[np.float32], excluded: csr_array, k: int
     ) -> pd.DataFrame:
-        """Return the best items of the users that have these vectors."""
+        """Return the k best items of each user, given a vector of its factors and then its bias."""
         queries = vectors.copy()
         queries[:, -1] = 1.0  # picks up the item's bias
         best = find_best(queries, self.item_vectors, excluded=excluded, k=k, allowed=self.allowed)
@@ -542,14 +549,15 @@ class _Scorer:
 
     def fold_in(self, users: pd.Index, interactions: csr_array, k: int) -> pd.DataFrame:
         """Solve for the vectors of new users, and return their best items."""
-        width = self.item_vectors.shape[1]
+        n_solved = self.item_vectors.shape[1]
         if self.objective.is_implicit:
-            width -= 1  # The bias stays zero.
+            n_solved -= 1  # The bias stays zero.
         vectors = np.zeros((len(users), self.item_vectors.shape[1]), np.float32)
         with single_threaded_blas():
-            fixed = FixedSide.of(self.item_vectors[:, :width], self.objective)
+            # The solution comes in a rotated basis, and has to be rotated back.
+            fixed = FixedSide.of(self.item_vectors[:, :n_solved], self.objective)
             rotated, _ = fixed.solve(interactions)
-            vectors[:, :width] = rotated @ fixed.rotation.T
+            vectors[:, :n_solved] = rotated @ fixed.rotation.T
         has_no_items = np.diff(interactions.indptr) == 0
         vectors[has_no_items] = self.average_user
         return self.rank(users, vectors, interactions, k)
@@ -558,15 +566,18 @@ class _Scorer:
         """Join Delayed results of `rank` or `fold_in` into a Dask DataFrame."""
         import dask.dataframe as dd
 
-        empty = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
+        meta = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
         ids = {self.schema.user: users, self.schema.item: self.items}
         # Dask would otherwise convert ids of any other Python type to strings.
         with dask.config.set({"dataframe.convert-string": False}):
-            return dd.from_delayed(parts, _label(empty.assign(score=0.0), ids), verify_meta=False)
+            return dd.from_delayed(parts, _label(meta.assign(score=0.0), ids), verify_meta=False)
 
 
 def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
-    """Replace the row numbers in a result of `find_best` by two named columns of ids."""
+    """Replace the row numbers in a result of `find_best` by two named columns of ids.
+
+    ``ids`` maps the name of each new column to its ids: first for "query", and then for "item".
+    """
     columns = {}
     for name, numbered_column in zip(ids, ("query", "item"), strict=True):
         columns[name] = ids[name].take(best[numbered_column].to_numpy())
@@ -600,11 +611,13 @@ def _split_biases(
 
 
 def _as_index(ids: Any) -> pd.Index:
+    """Return ids as a flat Index, even if they are tuples, which would give a MultiIndex."""
     index: pd.Index = pd.Index(ids, tupleize_cols=False)
     return index
 
 
 def _as_ids(given: object, argument: str) -> pd.Index:
+    """Return the distinct ids of a list, which may be lazy; ``argument`` names it in errors."""
     (values,) = compute(given)
     if not pd.api.types.is_list_like(values) or getattr(values, "ndim", 1) != 1:
         raise TypeError(f"{argument} must be a list of ids, got {type(given).__name__}")

@@ -62,7 +62,10 @@ def as_delayed(value: object) -> Any:
 
 
 def find_positions(ids: pd.Index, column: pd.Series[Any]) -> NDArray[np.intp]:
-    """Return the position in ``ids`` of each value of a Series, or -1 if it is unknown."""
+    """Return the position in ``ids`` of each value of a Series, or -1 if it is unknown.
+
+    Raises DataError if nothing matches and only one side is numeric, which suggests a wrong dtype.
+    """
     given = pd.Index(np.asarray(column) if column.dtype == "category" else column)
     positions = _look_up(ids, given)
     is_any_known = (positions >= 0).any()
@@ -80,11 +83,11 @@ def find_positions(ids: pd.Index, column: pd.Series[Any]) -> NDArray[np.intp]:
 def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
     """Return ``ids.get_indexer(given)``, but look a few ids up one by one if that is faster."""
     # For another dtype, even int32 for int64, `get_indexer` converts and hashes all ids anew.
-    is_converted = given.dtype != ids.dtype
+    has_other_dtype = given.dtype != ids.dtype
     are_few = len(given) * _IDS_PER_LOOKUP < len(ids)
     # Among dates, `get_loc` would also match a text such as "2026-01".
-    is_exact = is_integer_dtype(ids) or isinstance(ids.dtype, pd.StringDtype)
-    if not (is_converted and are_few and is_exact):
+    matches_exactly = is_integer_dtype(ids) or isinstance(ids.dtype, pd.StringDtype)
+    if not (has_other_dtype and are_few and matches_exactly):
         return ids.get_indexer(given)
     codes, distinct = given.factorize()
     positions = [ids.get_loc(value) if value in ids else -1 for value in distinct]
@@ -115,6 +118,7 @@ class Ids(SizedByAttributes):
 
 
 def _read_ids(column: pd.Series[Any]) -> Values:
+    """Return the distinct ids of a column, with Python objects packed by `pack_values`."""
     ids = np.asarray(column.drop_duplicates())
     return pack_values(ids) if ids.dtype == object else ids
 
@@ -141,13 +145,14 @@ class Schema:
     def find_ids(self, frame: Any) -> Ids:
         """Check a table, and return its ids in sorted order."""
         if is_dask_frame(frame):
-            check = delayed(self._check, pure=False)
-            ids = compute_sum([check(part) for part in list_partitions(frame)])
+            check_and_read = delayed(self._check, pure=False)
+            ids = compute_sum([check_and_read(part) for part in list_partitions(frame)])
         else:
             ids = self._check(frame)
         return Ids(_sort(np.asarray(ids.users)), _sort(np.asarray(ids.items)), ids.n_rows)
 
     def _check(self, part: pd.DataFrame) -> Ids:
+        """Validate a partition, and return its distinct users and items."""
         for name in self.columns:
             if n_missing := int(part[name].isna().sum()):
                 raise DataError(
@@ -165,6 +170,7 @@ class Schema:
         return Ids(_read_ids(part[self.user]), _read_ids(part[self.item]), len(part))
 
     def _read_values(self, part: pd.DataFrame) -> NDArray[np.float64]:
+        """Return each row's count or rating, which is 1 if there is no value column."""
         if self.value is None:
             return np.ones(len(part))
         column = part[self.value]
@@ -173,7 +179,10 @@ class Schema:
         return column.to_numpy(np.float64)
 
     def encode(self, part: pd.DataFrame, users: pd.Index, items: pd.Index) -> Entries:
-        """Return the entries of a user-item matrix. Rows with an unknown id are left out."""
+        """Return the interactions in ``part`` as entries of a user-item matrix.
+
+        Those with an unknown id are left out and, for implicit feedback, those with a count of 0.
+        """
         rows = find_positions(users, part[self.user])
         columns = find_positions(items, part[self.item])
         values = self._read_values(part)
@@ -214,11 +223,13 @@ class Schema:
         ``encode`` converts a partition of the frame to entries of the whole matrix.
         """
         split = delayed(_split, nout=len(edges) - 1, pure=False)
-        shared = as_delayed(encode)
-        pieces = [split(shared, part, tuple(edges)) for part in list_partitions(frame)]
+        shared_encode = as_delayed(encode)
+        pieces_by_partition = [
+            split(shared_encode, part, tuple(edges)) for part in list_partitions(frame)
+        ]
         join = delayed(self.to_matrix, pure=False)
         return [
-            join([piece[number] for piece in pieces], (stop - start, width))
+            join([pieces[number] for pieces in pieces_by_partition], (stop - start, width))
             for number, (start, stop) in enumerate(pairwise(edges))
         ]
 
@@ -226,8 +237,12 @@ class Schema:
 def _split(
     encode: Callable[[pd.DataFrame], Entries], part: pd.DataFrame, edges: Sequence[int]
 ) -> list[Entries]:
-    """Encode a partition, and return its entries for each range of rows between two ``edges``."""
+    """Encode a partition, and return its entries for each range of rows between two ``edges``.
+
+    In the result, rows are numbered from the start of their range.
+    """
     rows, columns, values = encode(part)
+    # For 16-bit integers, NumPy's stable sort is a fast radix sort.
     range_of_entry = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
     order = np.argsort(range_of_entry, kind="stable")
     ends = np.cumsum(np.bincount(range_of_entry, minlength=len(edges) - 1))

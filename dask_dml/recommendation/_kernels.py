@@ -77,7 +77,7 @@ def solve_rows(
         stop = indptr[row + 1]
 
         # At x = 0, the residual is the right-hand side.
-        weight = 0.0
+        total_weight = 0.0
         x[:] = 0.0
         residual[:] = 0.0
         for entry in range(first, stop):
@@ -85,9 +85,9 @@ def solve_rows(
             for j in range(0, k, 2 * LANES):
                 prefetch(other, ahead + j)
             _add_scaled(residual, targets[entry], other, indices[entry] * k)
-            weight += max(weights[entry], 0.0)
+            total_weight += max(weights[entry], 0.0)
         for j in range(k):
-            preconditioner[j] = 1.0 / (diagonal[j] + weight * mean_square[j])
+            preconditioner[j] = 1.0 / (diagonal[j] + total_weight * mean_square[j])
             direction[j] = residual[j] * preconditioner[j]
         norm2 = _dot(residual, 0, direction)
         initial_norm2 = norm2
@@ -124,7 +124,10 @@ def solve_rows(
 def _replace_worst(
     scores: NDArray[np.float32], items: NDArray[np.int64], score: float, item: int
 ) -> None:
-    """Replace the root of a heap. The root has the lowest score, and among ties the last item."""
+    """Replace the root of a min-heap with a new score and item, and sift these down.
+
+    The root is the worst entry: it has the lowest score, and among ties the highest item number.
+    """
     node = 0
     while 2 * node + 1 < len(scores):
         child = 2 * node + 1
@@ -156,9 +159,11 @@ def keep_best(
     scores: NDArray[np.float32],
     best: NDArray[np.int64],
 ) -> None:
-    """Merge the scores of some users and ``items`` into each user's heap of best items.
+    """Merge a tile of new scores into each user's heap of the k best items so far.
 
-    ``indptr`` and ``excluded`` are a CSR pattern of the items to leave out, with sorted indices.
+    - ``tile`` (users, m): the new scores, for the m item numbers in ``items``.
+    - ``indptr``, ``excluded``: a CSR pattern of the items to leave out, with sorted indices.
+    - ``scores``, ``best`` (users, k): the scores and items of the heaps, with the worst first.
     """
     for user in range(len(tile)):
         row = tile[user]

@@ -56,18 +56,18 @@ def find_best(
     indptr = excluded.indptr.astype(np.int64)
     indices = excluded.indices.astype(np.int64)
     with single_threaded_blas():
-        for first in range(0, len(queries), _TILE_USERS):
-            tile_users = slice(first, first + _TILE_USERS)
-            for start in range(0, len(items), _TILE_ITEMS):
-                tile_items = slice(start, start + _TILE_ITEMS)
-                tile = queries[tile_users] @ items[tile_items].T
+        for first_query in range(0, len(queries), _TILE_USERS):
+            tile_queries = slice(first_query, first_query + _TILE_USERS)
+            for first_item in range(0, len(items), _TILE_ITEMS):
+                tile_items = slice(first_item, first_item + _TILE_ITEMS)
+                tile = queries[tile_queries] @ items[tile_items].T
                 keep_best(
                     tile,
                     items=item_numbers[tile_items],
-                    indptr=indptr[first:],
+                    indptr=indptr[first_query:],
                     excluded=indices,
-                    scores=scores[tile_users],
-                    best=best[tile_users],
+                    scores=scores[tile_queries],
+                    best=best[tile_queries],
                 )
 
     # Each row is a heap, which has the score -inf in the places that no item has filled.
@@ -131,19 +131,19 @@ def ranking_metrics(
         open_interactions(test, [user, item], "test").dropna(),
     )
     relevant = relevant.drop_duplicates()
-    counts = relevant.groupby("user").size().rename("n_relevant").reset_index()
+    test_users = relevant.groupby("user").size().rename("n_relevant").reset_index()
     hits = (
         best.merge(relevant, on=["user", "item"])
         .groupby(["user", "item"])["rank"]
         .min()
         .reset_index()
     )
-    served = counts.merge(best[["user"]].drop_duplicates(), on="user")
+    served_users = test_users.merge(best[["user"]].drop_duplicates(), on="user")
     # A hit's part in each metric depends only on its rank and on its user's relevant items.
     hit_counts, n_users, n_served, min_rank, max_rank = compute(
-        hits.merge(counts, on="user").groupby(["rank", "n_relevant"]).size(),
-        counts["n_relevant"].size,
-        served["n_relevant"].size,
+        hits.merge(test_users, on="user").groupby(["rank", "n_relevant"]).size(),
+        test_users["n_relevant"].size,
+        served_users["n_relevant"].size,
         best["rank"].min(),
         best["rank"].max(),
     )
@@ -165,25 +165,30 @@ def ranking_metrics(
 
 
 def _average_metrics(hit_counts: pd.Series[int], n_users: int, k: int) -> dict[str, float]:
-    """Compute the metrics from the numbers of hits, which are indexed by rank and n_relevant."""
+    """Return the mean recall, precision and NDCG at k over ``n_users`` users.
+
+    A hit is a recommended item that is relevant. ``hit_counts`` counts the hits by their ``rank``
+    and by ``n_relevant``, the number of their user's relevant items.
+    """
     hits = hit_counts.sort_index().rename("n").reset_index().query(f"rank <= {k}")
     n_hits = hits["n"]
     ranks = hits["rank"]
     max_hits = hits["n_relevant"].clip(upper=k)
     discounts = 1.0 / np.log2(np.arange(k) + 2.0)
     ideal_gain = np.cumsum(discounts)[max_hits.to_numpy(int) - 1]
-    sums = {
+    terms = {
         "recall": n_hits / max_hits,
         "precision": n_hits / k,
         "ndcg": n_hits / np.log2(ranks + 1.0) / ideal_gain,
     }
-    return {name: float(values.sum() / n_users) for name, values in sums.items()}
+    return {name: float(values.sum() / n_users) for name, values in terms.items()}
 
 
 def _match_ids(best: Any, relevant: Any) -> list[Any]:
-    """Give two tables the same library, and their id columns the same dtypes and fixed names.
+    """Return both tables ready to merge, with id columns "user" and "item" of the same dtypes.
 
-    Dask's merges would miss pairs whose ids are equal but have different types.
+    If one is a Dask DataFrame, the other becomes one too. Dask's merges would miss pairs whose ids
+    are equal but have different types.
     """
     dtypes = {}
     for name in relevant.columns:

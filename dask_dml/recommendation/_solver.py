@@ -65,7 +65,7 @@ class FixedSide:
 
     @classmethod
     def of(cls, factors: NDArray[np.float32], objective: ALSObjective) -> Self:
-        """Prepare factors of shape (n, k)."""
+        """Rotate and pad one side's factors. For ratings, their last column holds the biases."""
         n_rows, width = factors.shape
         k = width - objective.n_biases
         n_padded = math.ceil(width / _PADDING) * _PADDING
@@ -102,7 +102,7 @@ class FixedSide:
         width = len(self.rotation)
         indptr = matrix.indptr.astype(np.int64)
         indices = matrix.indices.astype(np.int64)
-        diagonal = np.ones(len(self.squares))
+        diagonal = np.ones(len(self.squares))  # The padding keeps a 1, to avoid dividing by 0.
         diagonal[:width] = objective.penalties(width)
         if objective.is_implicit:
             # The diagonal counts every pair with a weight of 1, and an interaction adds the rest.
@@ -146,6 +146,7 @@ class SideQuery(Query[Any]):
     is_bulky = True
 
     def __call__(self, block: Block) -> dict[int, tuple[NDArray[Any], ...]]:
+        """Return ``{block number: (row numbers, *arrays)}`` for the block's rows of this side."""
         first, stop = np.searchsorted(block.y, (self.numbers.start, self.numbers.stop))
         return {block.number: (block.y[first:stop], *self.evaluate(block.X[first:stop]))}
 
@@ -155,13 +156,13 @@ class SideQuery(Query[Any]):
 
     def finish(self, total: dict[int, tuple[NDArray[Any], ...]]) -> list[NDArray[Any]]:
         """Assemble the blocks' pieces of each array, in the order of the row numbers."""
-        parts = list(total.values())
-        _, *examples = parts[0]
+        answers = list(total.values())
+        _, *examples = answers[0]
         n_rows = len(self.numbers)
         arrays = [np.empty((n_rows, *example.shape[1:]), example.dtype) for example in examples]
-        for numbers, *pieces in parts:
+        for row_numbers, *pieces in answers:
             for array, piece in zip(arrays, pieces, strict=True):
-                array[numbers - self.numbers.start] = piece
+                array[row_numbers - self.numbers.start] = piece
         return arrays
 
 
@@ -211,6 +212,7 @@ class ALSSolver(Solver[ALSState]):
     seed: int
 
     def start(self) -> ALSState:
+        """Start from small random item factors, with biases of zero."""
         shape = self.n_items, self.n_factors + self.objective.n_biases
         items = np.random.default_rng(self.seed).standard_normal(shape, np.float32)
         items[:, self.n_factors :] = 0.0
@@ -234,6 +236,7 @@ class ALSSolver(Solver[ALSState]):
             raise FitError("the factors overflowed: rescale the values, for example with np.log1p")
         return ALSState(
             solved=solved,
+            # The users were solved in the rotated basis, so the items must be rotated too.
             items=state.solved @ fixed.rotation if is_last else None,
             n_rounds=state.n_rounds + 1,
             n_iter=state.n_rounds // 2,
