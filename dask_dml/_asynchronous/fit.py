@@ -53,7 +53,7 @@ def fit_asynchronously(
     stops the peers, and is raised unchanged.
     """
     with executor.open_network(transport) as cluster_handle:
-        handle = cluster_handle or LocalNetwork().open()
+        handle = cluster_handle or LocalNetwork().open()  # A local executor gives None.
         reporter = _SweepReporter(handle, rounds, trainer.what)
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.
@@ -102,10 +102,10 @@ class _SweepReporter:
         self._n_fetched = 0
         self._next_number = 0  # follows the sweep that was reported last
         # These are the totals of the sweeps that have been reported.
-        self._elapsed_s = 0.0
-        self._passes = 0.0
-        self._nbytes = 0
-        self._busy_s: defaultdict[str, float] = defaultdict(float)
+        self._reported_s = 0.0
+        self._reported_passes = 0.0
+        self._reported_bytes = 0
+        self._reported_busy_s: defaultdict[str, float] = defaultdict(float)
 
     def fetch(self) -> TrainingStatus | None:
         """Queue the new sweeps. Return the status, or None if the rendezvous does not reply."""
@@ -134,7 +134,10 @@ class _SweepReporter:
                 raise _CallbackError(error) from None
 
     def finish(self, result: TrainingResult, training_round: RoundResult[object]) -> None:
-        """Report the remaining sweeps. The last one carries the fault events of the training."""
+        """Report the remaining sweeps. The last one carries the fault events of the training.
+
+        To the executor, the whole training is a single round, whose result is ``training_round``.
+        """
         total_s = max(training_round.seconds, MIN_DURATION_S)
         self._busy_fractions = {
             worker: busy_s / total_s for worker, busy_s in training_round.busy_s.items()
@@ -160,25 +163,25 @@ class _SweepReporter:
             sweep = Sweep(
                 number=number,
                 objective=float(result.objectives[number]),
-                passes=self._passes + (result.passes - self._passes) / n_left,
-                ended_s=self._elapsed_s + (total_s - self._elapsed_s) / n_left,
+                passes=self._reported_passes + (result.passes - self._reported_passes) / n_left,
+                ended_s=self._reported_s + (total_s - self._reported_s) / n_left,
             )
             report(sweep)
 
     def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
         """Return what was spent since the previous sweep, and add it to the totals."""
-        seconds = max(sweep.ended_s - self._elapsed_s, 0.0)
-        passes = max(sweep.passes - self._passes, 0.0)
-        nbytes = max(round(self._bytes_per_s * sweep.ended_s) - self._nbytes, 0)
+        seconds = max(sweep.ended_s - self._reported_s, 0.0)
+        passes = max(sweep.passes - self._reported_passes, 0.0)
+        nbytes = max(round(self._bytes_per_s * sweep.ended_s) - self._reported_bytes, 0)
         busy_s = {}
-        for worker, fraction in self._busy_fractions.items():
-            unreported_s = fraction * sweep.ended_s - self._busy_s[worker]
+        for worker, busy_fraction in self._busy_fractions.items():
+            unreported_s = busy_fraction * sweep.ended_s - self._reported_busy_s[worker]
             busy_s[worker] = min(max(unreported_s, 0.0), seconds)
-            self._busy_s[worker] += busy_s[worker]
+            self._reported_busy_s[worker] += busy_s[worker]
         self._next_number = sweep.number + 1
-        self._elapsed_s += seconds
-        self._passes += passes
-        self._nbytes += nbytes
+        self._reported_s += seconds
+        self._reported_passes += passes
+        self._reported_bytes += nbytes
         return RoundResult(total=None, seconds=seconds, busy_s=busy_s, nbytes=nbytes, passes=passes)
 
 

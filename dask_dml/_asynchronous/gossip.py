@@ -40,24 +40,34 @@ class Exchange:
         self.point = point
         self.objectives: list[float] = []
         self.registration = registration
-        self._generation = -1
+        # This lags behind the registration's generation until the training loop starts again.
+        self._training_generation = -1
         # The arrays that other peers may fetch, by generation, kind and sequence number.
         self._published: dict[tuple[int, str, int], Message] = {}
 
     def handle(self, message: Message) -> Program[Message]:
-        """Handle another peer's request for the current parameters or for a published array."""
-        values = message.values
-        generation = values["generation"]
-        if generation > self.registration.view.generation:
+        """Handle another peer's request for the current parameters or for a published array.
+
+        If the array does not appear soon, the reply is "wait" (ask again), or "moved" if the
+        membership has changed since the sender's generation.
+        """
+        request = message.values
+        sender_generation = request["generation"]
+        is_sender_ahead = sender_generation > self.registration.view.generation
+        if is_sender_ahead:
             yield from self.registration.renew()
         if message.kind == "describe":
             return Message("array", arrays={"array": self.point})
-        key = generation, values["kind"], values["number"]
-        yield Until(lambda: key in self._published or generation < self._generation, HOLD_S)
+        key = sender_generation, request["kind"], request["number"]
+
+        def has_training_moved_on() -> bool:
+            return sender_generation < self._training_generation
+
+        yield Until(lambda: key in self._published or has_training_moved_on(), HOLD_S)
         if key in self._published:
             return self._published[key]
-        has_generation_ended = generation < self.registration.view.generation
-        return Message("moved" if has_generation_ended else "wait")
+        is_sender_outdated = sender_generation < self.registration.view.generation
+        return Message("moved" if is_sender_outdated else "wait")
 
     def join(self) -> Program[None]:
         """Join the group, starting from a peer's current parameters."""
@@ -73,24 +83,31 @@ class Exchange:
 
     def begin_generation(self) -> tuple[Peer, ...]:
         """Switch to the latest list of active peers and return it; discard published arrays."""
-        self._generation = self.registration.view.generation
+        self._training_generation = self.registration.view.generation
         self._published.clear()
         return self.registration.view.peers
 
     def publish(self, kind: str, number: int, array: Array) -> None:
         """Make an array available to other peers. Only the last two of each kind are retained."""
-        self._published[self._generation, kind, number] = Message("array", arrays={"array": array})
-        self._published.pop((self._generation, kind, number - 2), None)
+        generation = self._training_generation
+        self._published[generation, kind, number] = Message("array", arrays={"array": array})
+        self._published.pop((generation, kind, number - 2), None)
 
     def fetch(self, kind: str, number: int, peer: Peer) -> Program[Array]:
-        """Wait until a peer has published an array, and return it."""
+        """Wait until a peer has published an array, and return it.
+
+        Raises `GenerationEndedError` if the membership changes or the fit ends first.
+        """
         registration = self.registration
         if peer.number == registration.number:
-            return self._published[self._generation, kind, number].arrays["array"]
-        message = Message("fetch", {"generation": self._generation, "kind": kind, "number": number})
+            return self._published[self._training_generation, kind, number].arrays["array"]
+        message = Message(
+            "fetch", {"generation": self._training_generation, "kind": kind, "number": number}
+        )
         reply: Message | None = None
         while reply is None or reply.kind == "wait":
-            if registration.view.generation != self._generation or registration.result is not None:
+            have_peers_changed = registration.view.generation != self._training_generation
+            if have_peers_changed or registration.result is not None:
                 raise GenerationEndedError
             reply = yield from registration.call(peer, message, HOLD_S, _TRIES)
         return reply.arrays["array"]
@@ -119,9 +136,8 @@ class Gossip:
 
         self.matrix = mixing_weights(mixing, len(groups))
         neighbor_ranks = list_neighbors(self.matrix, rank)
-        self.neighbors = [
-            leaders[other] for other in neighbor_ranks
-        ]  # including this group's leader
+        # This group's own leader counts as a neighbor too.
+        self.neighbors = [leaders[other] for other in neighbor_ranks]
         self.weights = self.matrix[rank, neighbor_ranks]  # one for each neighbor
 
         self.n_swaps = 0
@@ -141,7 +157,7 @@ class Gossip:
         return array
 
     def swap(self, array: Array) -> Program[Array]:
-        """Send a vector to the neighbors, and return theirs as the rows of a matrix."""
+        """Send a vector to the neighbors. Return theirs as matrix rows, with this peer's own."""
         self.n_swaps += 1
         self.exchange.publish("swap", self.n_swaps, array)
         swapped = np.empty((len(self.neighbors), len(array)))

@@ -128,8 +128,8 @@ class View:
 
     def hosts_of(self, key_range: int) -> list[Peer]:
         """Return the peers that host a parameter-server shard: the primary, then the replica."""
-        hosts = self.hosts.get(key_range, ())
-        return [peer for number in hosts for peer in self.peers if peer.number == number]
+        numbers = self.hosts.get(key_range, ())
+        return [peer for number in numbers for peer in self.peers if peer.number == number]
 
 
 class Rendezvous:
@@ -158,7 +158,10 @@ class Rendezvous:
         self._is_stopped = False
 
     def handle(self, message: Message) -> Message:
-        """Handle a message from a peer or from the driver, and return the reply."""
+        """Handle a message from a peer or from the driver, and return the reply.
+
+        Once the driver has stopped the fit, peers get the reply "unknown", which makes them exit.
+        """
         if message.kind == "status":
             n_blocks = sum(len(peer.blocks) for peer in self._peers.values())
             status = self._board.get_status(message.values["first_sweep"], n_blocks)
@@ -175,24 +178,25 @@ class Rendezvous:
     def _update_membership(self, message: Message) -> Message:
         """Handle a peer's message. Reply with the active peers, or the result if the fit ended."""
         values = message.values
-        number = values.get("member", -1)
+        sender = values.get("member", -1)  # A peer that is joining has no number yet.
         if message.kind == "finish" and self._result is None:
             self._result = Message("finished", values["result"], message.arrays)
         elif message.kind == "accuse" and self._result is None:
-            self._exclude(number, values["accused"], values.get("obstacle", ""))
+            self._exclude(sender, values["accused"], values.get("obstacle", ""))
         if self._result is not None:
             return self._result
 
         if message.kind == "join":
-            number = self._join(values["worker"], values["address"], values["blocks"])
+            sender = self._join(values["worker"], values["address"], values["blocks"])
         else:
+            # A key range gets its hosts when a peer first asks for it.
             self._hosts.setdefault(values.get("key_range", 0), [])
-        was_merely_slow = number in self._silent and number not in self._unreachable
+        was_merely_slow = sender in self._silent and sender not in self._unreachable
         if was_merely_slow:
             self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
-        self._silent.discard(number)
+        self._silent.discard(sender)
         self._choose_hosts()
-        return self._publish_view(number)
+        return self._publish_view(sender)
 
     def _publish_view(self, number: int) -> Message:
         """Return the `View` for the peer ``number``. Any change to it begins a new generation."""
@@ -229,7 +233,8 @@ class Rendezvous:
     def _exclude(self, accuser: int, accused: int, connection_error: str) -> None:
         """Mark the peer ``accused`` as inactive, after ``accuser`` got no reply from it.
 
-        The fit fails if connection errors persist, for example because of a firewall.
+        ``connection_error`` is "" if the request merely timed out. The fit fails if connection
+        errors persist, for example because of a firewall.
         """
         if accused not in self._peers:
             return
@@ -242,6 +247,7 @@ class Rendezvous:
             self._unreachable.discard(accused)
             return
 
+        # Add up how long live peers have been cut off, and give up if that is too long.
         now_s = self._now()
         since_last_error_s = now_s - self._last_error_s
         self._last_error_s = now_s
@@ -268,8 +274,12 @@ class Rendezvous:
         for hosts in self._hosts.values():
             hosts[:] = [number for number in hosts if number in active]
             # Vacancies go to the peers that host the fewest shards.
-            n_as_primary = Counter(others[0] for others in self._hosts.values() if others)
-            n_as_host = Counter(number for others in self._hosts.values() for number in others)
+            n_as_primary = Counter(
+                shard_hosts[0] for shard_hosts in self._hosts.values() if shard_hosts
+            )
+            n_as_host = Counter(
+                number for shard_hosts in self._hosts.values() for number in shard_hosts
+            )
             candidates = [number for number in active if number not in hosts]
             candidates.sort(key=lambda number: (n_as_primary[number], n_as_host[number]))
             hosts += candidates[: _HOSTS_PER_SHARD - len(hosts)]
@@ -298,17 +308,19 @@ class Registration:
     def wait_for_peers(self, n_blocks: int = 0) -> Program[None]:
         """Wait until this peer is active and all peers together hold at least ``n_blocks`` blocks.
 
+        The wait also ends if the fit does.
+
         If another process took over this peer's data blocks and then died, this peer joins again.
         Call this only from the peer's main training loop: if two callers joined concurrently, their
         replies could arrive out of order.
         """
         while self.result is None:
             peers = self.view.peers
-            held = {block for peer in peers for block in peer.blocks}
+            held_blocks = {block for peer in peers for block in peer.blocks}
             is_active = any(peer.number == self.number for peer in peers)
-            if held.isdisjoint(self.blocks):
+            if held_blocks.isdisjoint(self.blocks):
                 yield from self.join()
-            elif len(held) >= n_blocks and is_active:
+            elif len(held_blocks) >= n_blocks and is_active:
                 return
             else:
                 yield Until(lambda: False, _JOIN_S)  # sleeps
@@ -366,7 +378,7 @@ class Registration:
         if message.kind == "join":
             self.number = values["member"]
         if values["generation"] > self.view.generation:
-            peers = tuple(Peer(*peer) for peer in values["members"])
+            peers = tuple(Peer(*fields) for fields in values["members"])
             self.view = View(values["generation"], peers, values["hosts"], values["reply_s"])
 
 

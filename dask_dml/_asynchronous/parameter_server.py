@@ -77,7 +77,10 @@ class ServerState(ABC):
         return bool(lead < self._staleness)
 
     def answer(self, message: Message) -> Message:
-        """Return the reply to a peer: its next task, or the result if the run has finished."""
+        """Return the reply to a peer: its next task, or the result if the run has finished.
+
+        A peer that holds no block, as far as this state knows, gets the reply "unknown".
+        """
         peer = message.values["member"]
         if self.result is not None:
             return self.result
@@ -141,7 +144,11 @@ class ServerHost:
         self._is_copying = False
 
     def handle(self, message: Message) -> Program[Message]:
-        """Handle a message from another peer and return the reply."""
+        """Handle a message from another peer and return the reply.
+
+        A "copy" goes from the primary to the replica. All other messages are for the primary, so
+        any other host replies "moved", which makes the sender look up the hosts again.
+        """
         registration = self._registration
         if message.values["generation"] > registration.view.generation:
             yield from registration.renew()
@@ -212,9 +219,9 @@ class ServerHost:
                 self._unconfirmed = []
             if replica is None:
                 # Another process may have become the primary while this one was stalled.
-                generation = registration.view.generation
+                generation_before = registration.view.generation
                 yield from registration.renew()
-                if generation == registration.view.generation:
+                if generation_before == registration.view.generation:
                     return True
                 continue
 
@@ -224,7 +231,8 @@ class ServerHost:
             if not self._is_copying:
                 self._is_copying = True
                 yield Spawn(self._send_copy(replica))
-            if len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None:
+            may_run_ahead = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
+            if may_run_ahead:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False
@@ -248,16 +256,22 @@ class ServerHost:
             reply = yield from self._registration.call(replica, Message("copy", values, arrays))
         finally:
             self._is_copying = False
-        if unconfirmed is self._unconfirmed:  # the replica has not changed in the meantime
+        # `_replicate` starts a new list whenever the replica changes.
+        is_same_replica = unconfirmed is self._unconfirmed
+        if is_same_replica:
             self._needs_snapshot = reply is None or reply.kind != "copied"
             del unconfirmed[:n_sent]
 
     def _copy(self, message: Message) -> Message:
-        """As the replica, apply the updates or the snapshot sent by the primary."""
+        """As the replica, apply the updates or the snapshot sent by the primary.
+
+        Updates that do not follow on from this state are refused as "incomplete". The primary then
+        sends a snapshot.
+        """
         values = message.values
         if values["generation"] < self._registration.view.generation or self._is_primary:
             return _MOVED
-        self._replica = None
+        self._replica = None  # If this host becomes the primary, it must start with a snapshot.
         received = [decode_message(array.tobytes()) for array in message.arrays.values()]
         if values["after"] == _SNAPSHOT:
             self.state.load(received[0])

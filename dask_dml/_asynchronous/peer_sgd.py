@@ -49,7 +49,8 @@ class _DescendingPeer:
     """One worker's training loop. In the hybrid topology, only the leader of a group gossips."""
 
     def __init__(self, fit: PeerDescent, registration: Registration) -> None:
-        self.exchange = Exchange(registration, np.empty(0))
+        # The exchange's `point` is unused, since `_descend` passes on the whole state.
+        self.exchange = Exchange(registration, point=np.empty(0))
         self._fit = fit
         self._descent = fit.descent
         self._state = fit.descent.start()
@@ -102,14 +103,14 @@ class _DescendingPeer:
             total = total + np.concatenate([[sums.n_rows], sums.losses, sums.state.ravel()])
         return np.asarray(total)
 
-    def _advance(self, query: LocalSteps, sums: Array) -> None:
+    def _advance(self, query: LocalSteps, peer_mean: Array) -> None:
         """Update the state, given the mean over all peers of the vectors from `_sum_blocks`."""
         # The numbers of rows were averaged too, so the ratios are means over the rows.
-        n_rows = sums[0]
-        losses, parameters = np.split(sums[1:] / n_rows, [len(self._state.losses)])
+        n_rows = peer_mean[0]
+        losses, parameters = np.split(peer_mean[1:] / n_rows, [len(self._state.losses)])
         parameters = parameters.reshape(self._state.parameters.shape)
-        mean = StepSums(n_rows=1, state=parameters, losses=losses)
-        self._state = self._descent.advance(self._state, query, mean)
+        row_mean = StepSums(n_rows=1, state=parameters, losses=losses)
+        self._state = self._descent.advance(self._state, query, row_mean)
 
     def _unpack(self, packed: Array) -> DescentState:
         data, arrays = from_bytes(packed.tobytes())

@@ -93,7 +93,11 @@ class ProgressBoard:
         return min(max(interval_s, _MIN_HEARTBEAT_S), _MAX_HEARTBEAT_S)
 
     def record(self, heartbeat: Heartbeat) -> None:
-        """Store a heartbeat. A sweep that is sent again, also by another peer, counts once."""
+        """Store a heartbeat. A sweep that is sent again, also by another peer, counts once.
+
+        The *reporter* is the peer that sends the sweeps. Their times are converted from its clock
+        to the time since training began.
+        """
         elapsed_s = self._now() - self._started_s
         offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
         self._latest[heartbeat.address] = heartbeat
@@ -119,16 +123,17 @@ class ProgressBoard:
 
     def get_status(self, first_sweep: int, n_blocks: int) -> TrainingStatus:
         """Return the status of the fit, without the first ``first_sweep`` recorded sweeps."""
-        fractions = defaultdict(list)
+        fractions_by_worker = defaultdict(list)
         bytes_per_s = 0.0
         for address, heartbeat in self._latest.items():
             elapsed_s = max(heartbeat.sent_s + self._offsets_s[address], MIN_DURATION_S)
-            fractions[heartbeat.worker].append(heartbeat.busy_s / elapsed_s)
+            fractions_by_worker[heartbeat.worker].append(heartbeat.busy_s / elapsed_s)
             bytes_per_s += heartbeat.nbytes / elapsed_s
         return TrainingStatus(
             sweeps=self._sweeps[first_sweep:],
             busy_fractions={
-                worker: statistics.fmean(of_peers) for worker, of_peers in fractions.items()
+                worker: statistics.fmean(peer_fractions)
+                for worker, peer_fractions in fractions_by_worker.items()
             },
             bytes_per_s=bytes_per_s,
             n_blocks=n_blocks,

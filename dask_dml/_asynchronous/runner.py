@@ -89,6 +89,7 @@ class ClusterNetwork:
         return endpoint, partial(self._ask_rendezvous, worker)
 
     def _ask_rendezvous(self, worker: Worker, message: Message, timeout_s: float) -> Message | None:
+        """Return the reply: None after a timeout, or "unknown" if the fit or worker is gone."""
         if worker.status == Status.closed or is_loop_closed(worker):
             return Message("unknown")
         request = call_scheduler(
@@ -215,13 +216,14 @@ class PeerRunner:
             if reply is None:
                 n_missed += 1
                 self._check_scheduler(n_missed)
-            elif reply.kind == "unknown":
+            elif reply.kind == "unknown":  # The fit was stopped.
                 self._has_ended.set()
             else:
                 n_missed = 0
                 self._has_ended.wait(reply.values["heartbeat_s"])
 
     def _check_scheduler(self, n_missed: int) -> None:
+        """Log the first of ``n_missed`` unanswered heartbeats, and abort if there are too many."""
         if n_missed == 1:
             logger.info("the peer on %s is waiting for a reply from the scheduler", self._worker)
         silent_s = n_missed * _HEARTBEAT_TIMEOUT_S
@@ -234,7 +236,8 @@ class PeerRunner:
             self._abort(error)
 
     def _send_heartbeat(self) -> Message | None:
-        first = self._n_sweeps_sent
+        """Report this peer's progress, and return the reply, or None if there is none."""
+        first_unsent = self._n_sweeps_sent
         heartbeat = Heartbeat(
             address=self._transport.address,
             worker=self._worker,
@@ -243,17 +246,17 @@ class PeerRunner:
             is_computing=self._is_computing,
             busy_s=self.busy_s,
             nbytes=self.nbytes,
-            sweeps=self._registration.sweep_log.sweeps[first:],
+            sweeps=self._registration.sweep_log.sweeps[first_unsent:],
         )
         message = Message("heartbeat", heartbeat._asdict())
         reply = self._ask_rendezvous(message, _HEARTBEAT_TIMEOUT_S)
         if reply is not None:
-            self._n_sweeps_sent = first + len(heartbeat.sweeps)
+            self._n_sweeps_sent = first_unsent + len(heartbeat.sweeps)
         return reply
 
     def handle_message(self, message: Message) -> Message:
         """Handle a message from another peer and return the reply."""
-        if self._request_handler is None:
+        if self._request_handler is None:  # Training has not begun, so the sender has to retry.
             return Message("moved")
         return self._run_secondary(self._request_handler(message))
 
@@ -274,30 +277,33 @@ class PeerRunner:
 
         The lock is held while the program's own code runs, and released during each instruction.
         """
-        result: object = None
+        instruction_result: object = None
         with self._turn:
             while True:
                 watch = Stopwatch()
                 try:
-                    instruction = program.send(result)
+                    instruction = program.send(instruction_result)
                 except StopIteration as end:
-                    value: T = end.value
-                    return value
+                    returned: T = end.value
+                    return returned
                 finally:
                     self.busy_s += watch.seconds  # includes the parameter server's computation
                     self._turn.notify_all()
                 if self._has_ended.is_set():
                     raise self._error or StaleRunError("the fit of this task was interrupted")
                 if isinstance(instruction, Until):
-                    result = self._turn.wait_for(instruction.condition, instruction.timeout_s)
+                    instruction_result = self._turn.wait_for(
+                        instruction.condition, instruction.timeout_s
+                    )
                     continue
                 self._turn.release()
                 try:
-                    result = self._perform(instruction)
+                    instruction_result = self._perform(instruction)
                 finally:
                     self._turn.acquire()
 
     def _perform(self, instruction: SendMessage | OnBlock | Spawn) -> object:
+        """Carry out an instruction, and return the value with which its program resumes."""
         if isinstance(instruction, OnBlock):
             return self._evaluate_block(instruction)
         if isinstance(instruction, SendMessage):

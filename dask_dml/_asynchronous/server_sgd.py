@@ -79,16 +79,18 @@ class AsynchronousDescent:
     def _parts(self) -> tuple[list[Part], list[Part]]:
         """How the first epoch is divided, and how later ones are. Each part gives one update."""
         schedule = self.descent.schedule
-        step = self.descent.query.stop
-        return schedule.divide_epoch(0, step), schedule.divide_epoch(1, step + schedule.n_steps)
+        steps_so_far = self.descent.query.stop
+        return schedule.divide_epoch(0, steps_so_far), schedule.divide_epoch(
+            1, steps_so_far + schedule.n_steps
+        )
 
     def get_part(self, number: int) -> Part:
         """Return the rows of a block's n-th update."""
-        first, later = self._parts
-        if number < len(first):
-            return first[number]
-        n_epochs, index = divmod(number - len(first), len(later))
-        return later[index]._replace(epoch=1 + n_epochs)
+        first_epoch, later_epoch = self._parts
+        if number < len(first_epoch):
+            return first_epoch[number]
+        n_later_epochs, index = divmod(number - len(first_epoch), len(later_epoch))
+        return later_epoch[index]._replace(epoch=1 + n_later_epochs)
 
     def count_steps(self, number: int) -> float:
         """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
@@ -117,9 +119,10 @@ class _RangeHosts:
     def handle(self, message: Message) -> Program[Message]:
         """Reply to a message. An update in a datagram is kept until its report arrives."""
         values = message.values
-        if message.kind == "change":
+        is_datagram = message.kind == "change"
+        if is_datagram:
             self._datagrams[values["block"]] = message
-            return message
+            return message  # Nobody reads this reply.
         is_report = "losses" in message.arrays
         if is_report:
             datagram = self._datagrams.pop(values["block"], None)
@@ -169,37 +172,39 @@ class _DescendingWorker:
     def _perform(self, task: Message) -> Program[Message]:
         """Gather the parameters and do a task. Return the next task, or the result of the fit."""
         slices = [task.arrays["state"]]
+        # The other servers apply the previous update only if the leading server has accepted it.
         kind = "update" if self._is_update_accepted else "next"
         for server, columns in zip(self._other_servers, self._fit.key_ranges[1:], strict=True):
             reply = yield from server.call(kind, self._report, self._slice_update(columns))
             if reply.kind == "finished":
                 return reply
             slices.append(reply.arrays["state"])
-        state = np.concatenate(slices, axis=2)
+        parameters = np.concatenate(slices, axis=2)
 
         if task.kind == "complete":  # Training is over, and the server needs the whole result.
             values = {"block": task.values["block"]}
-            return (yield from self._leading_server.call("update", values, {"point": state}))
-        return (yield from self._train_block(task.values, state))
+            return (yield from self._leading_server.call("update", values, {"point": parameters}))
+        return (yield from self._train_block(task.values, parameters))
 
-    def _train_block(self, task: Mapping[str, Any], state: Array) -> Program[Message]:
-        """Take SGD steps from ``state``, report to the leading server, and return its reply."""
+    def _train_block(self, task: Mapping[str, Any], parameters: Array) -> Program[Message]:
+        """Run SGD on the task's block, report to the leading server, and return its reply."""
         worker = self._registration.worker
         part = self._fit.get_part(task["number"])
-        query = self._fit.descent.make_query(state, task["clock"], task["eta"], part)
+        query = self._fit.descent.make_query(parameters, task["clock"], task["eta"], part)
         sums = yield from take_steps(query, task["block"], worker)
         n_rows = max(sums.n_rows, 1)
 
-        self._prepare_update(task, change=sums.state / n_rows - state)
+        self._prepare_update(task, change=sums.state / n_rows - parameters)
         arrays = {
             "losses": sums.losses / n_rows,
-            "penalties": query.penalty(state[0]),
+            "penalties": query.penalty(parameters[0]),
             **self._slice_update(self._fit.key_ranges[0]),
         }
         # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
         # - in the first epoch, when updates are large and harmful if delayed;
         # - after a lost datagram, because a firewall may be blocking UDP.
-        if self._fit.has_datagrams and part.epoch > 0 and task["has_arrived"]:
+        has_previous_arrived = task["has_arrived"]
+        if self._fit.has_datagrams and part.epoch > 0 and has_previous_arrived:
             primary = self._registration.view.hosts_of(key_range=0)[0]
             datagram = Message("change", self._report, {"change": arrays.pop("change")})
             yield SendMessage(primary.address, datagram, timeout_s=0.0)
@@ -211,11 +216,11 @@ class _DescendingWorker:
         return reply
 
     def _prepare_update(self, task: Mapping[str, Any], change: Array) -> None:
-        """Make the change of the parameters in a task the update to send next."""
+        """Store the next update: ``change``, plus what the server missed of the previous one."""
         block = task["block"]
-        last = self._last_changes[block]
+        previous = self._last_changes[block]
         # Error feedback: carry over whatever was lost to quantization or in transit.
-        carried = last.exact - last.sent if task["has_arrived"] else last.exact
+        carried = previous.exact - previous.sent if task["has_arrived"] else previous.exact
         exact = carried + change
         if self._fit.is_quantized:
             self._payload, self._scales = _quantize(exact)
@@ -263,6 +268,7 @@ class KeyRangeState(ServerState):
         self.state = self.state + message.arrays["change"] * scales[:, None, None]
 
     def _next_task(self, peer: int) -> Message:
+        """Reply with this range's parameters. Only the leading server gives out tasks."""
         return Message("parameters", arrays={"state": self.state})
 
 
@@ -296,6 +302,10 @@ class LeadingRangeState(KeyRangeState):
         return self, self._progress
 
     def _take_report(self, message: Message) -> bool:
+        """Take a block's next report, and return False for any other.
+
+        A stale report is counted and gives True, but its update is discarded.
+        """
         if self._progress.reason:
             # Training is over. Only the assembled parameters are missing; see `_next_task`.
             has_result = "point" in message.arrays
@@ -320,6 +330,7 @@ class LeadingRangeState(KeyRangeState):
         return True
 
     def _apply_report(self, block: int, message: Message) -> None:
+        """Record a block's speed and loss, add its update, and advance the step count."""
         values = message.values
         arrays = message.arrays
         self._n_reports[block] += 1

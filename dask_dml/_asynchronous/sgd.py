@@ -34,14 +34,14 @@ def run_sgd_on_workers(
 ) -> DescentState:
     """Let the workers run SGD without a driver, and return the final state of ``descent``."""
     emit = combine_callbacks(callbacks)
-    start = descent.start()
+    initial_state = descent.start()
     emit(FitStarted(run, summary))
-    for step in descent.steps(start):
-        executor.derive(step)
+    for derivation in descent.steps(initial_state):
+        executor.derive(derivation)
 
     trainer: Trainer
     if plan.has_server:
-        fits_in_datagram = start.parameters.size <= _MAX_DATAGRAM_VALUES
+        fits_in_datagram = initial_state.parameters.size <= _MAX_DATAGRAM_VALUES
         trainer = AsynchronousDescent(
             descent,
             fractions=np.array(executor.source.row_chunks) / run.n_rows,
@@ -53,11 +53,11 @@ def run_sgd_on_workers(
         trainer = PeerDescent(descent, plan.mixing, plan.grouping)
     result = fit_asynchronously(trainer, executor, plan.transport, Rounds(run, emit, passes=1.0))
 
-    progress = replace(start.progress, objectives=result.objectives, reason=result.reason)
+    progress = replace(initial_state.progress, objectives=result.objectives, reason=result.reason)
     progress.check_finite()
     emit(FitEnded(run, result.reason, np.nan))
     return replace(
-        start,
+        initial_state,
         parameters=result.point.copy(),
         step=result.clock,
         progress=progress,

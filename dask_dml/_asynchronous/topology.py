@@ -76,6 +76,8 @@ class TrainingPlan:
             raise ValueError(f"Runtime(staleness=...) must be an integer >= 1, got {staleness!r}")
 
     def _refuse_ignored_options(self, context: str) -> None:
+        """Refuse options without effect. ``context`` names the topology and the consistency."""
+
         def no_effect(argument: str, needs: str) -> IncompatibleError:
             return IncompatibleError(
                 f"Runtime({argument}=...) has no effect with {context}: remove it, or use {needs}"
@@ -164,17 +166,18 @@ def check_mixing(mixing: object, rule: str) -> Mixing:
         weights /= weights.sum(axis=1, keepdims=True)
         if rule != "plain":
             weights /= weights.sum(axis=0)
-    factor = contraction(weights)
-    if factor > 1.0 - _TOLERANCE:
+    remaining = contraction(weights)
+    if remaining > 1.0 - _TOLERANCE:
         raise ValueError(
             f"{name} never lets all peers agree: connect each peer with every other, directly or "
             "through others, and give each a weight on itself, w[i, i] > 0"
         )
-    if factor > _SLOW_CONTRACTION:
-        default = contraction(mixing_weights(None, len(weights)))
+    if remaining > _SLOW_CONTRACTION:
+        remaining_by_default = contraction(mixing_weights(None, len(weights)))
         warn_at_call_site(
-            f"{name} mixes slowly: a round leaves {factor:.1%} of the differences between peers, "
-            f"and {default:.1%} with mixing=None. Connect more peers, or use the default",
+            f"{name} mixes slowly: a round leaves {remaining:.1%} of the differences between "
+            f"peers, and {remaining_by_default:.1%} with mixing=None. Connect more peers, or use "
+            "the default",
             UserWarning,
         )
     return weights
@@ -198,17 +201,17 @@ def _as_weight_matrix(mixing: object, name: str) -> Array:
 
 def _check_sums(weights: Array, rule: str, name: str) -> None:
     """Check that the rows of a mixing matrix sum to 1, and its columns if the rule needs that."""
-    sums_by_line = {"row": weights.sum(axis=1)}
+    sums_by_axis = {"row": weights.sum(axis=1)}
     # Columns must sum to 1 to preserve the mean over all peers. The "plain" rule does not preserve
     # that mean anyway.
     if rule != "plain":
-        sums_by_line["column"] = weights.sum(axis=0)
-    for line, sums in sums_by_line.items():
+        sums_by_axis["column"] = weights.sum(axis=0)
+    for axis_name, sums in sums_by_axis.items():
         worst = int(abs(sums - 1.0).argmax())
         if not abs(sums[worst] - 1.0) <= _TOLERANCE:
             raise ValueError(
-                f"{name} must have {line}s that sum to 1 for rule={rule!r}, but {line} {worst} "
-                f"sums to {sums[worst]:.6g}"
+                f"{name} must have {axis_name}s that sum to 1 for rule={rule!r}, but {axis_name} "
+                f"{worst} sums to {sums[worst]:.6g}"
             )
 
 
@@ -217,6 +220,7 @@ def contraction(weights: Array) -> float:
 
     This is the second largest absolute eigenvalue of the mixing matrix ``weights``.
     """
+    # Subtracting 1 / N turns the largest eigenvalue, which is 1, into 0.
     return float(abs(np.linalg.eigvals(weights - 1.0 / len(weights))).max())
 
 
@@ -259,10 +263,10 @@ def list_neighbors(weights: Array, rank: int) -> list[int]:
 
 def count_mixings(weights: Array, remaining: float = _REQUIRED_CONTRACTION) -> int:
     """Return how many averaging rounds cut the peers' disagreement to the fraction `remaining`."""
-    factor = contraction(weights)
-    if factor <= remaining:
+    remaining_per_round = contraction(weights)
+    if remaining_per_round <= remaining:
         return 1
-    return math.ceil(math.log(remaining) / math.log(factor))
+    return math.ceil(math.log(remaining) / math.log(remaining_per_round))
 
 
 def check_n_peers(mixing: Mixing, peers: Sequence[Peer], n_groups: int, n_blocks: int) -> None:
@@ -313,7 +317,7 @@ def arrange_groups(peers: Sequence[Peer], groups: Grouping) -> list[list[Peer]]:
 
 
 def _group_key(peer: Peer, groups: Grouping) -> int | str:
-    """Return a value that is the same for all peers of a group."""
+    """Return what identifies a peer's group: its own number, an index in ``groups``, or a host."""
     if groups is None:
         return peer.number
     if not isinstance(groups, str):

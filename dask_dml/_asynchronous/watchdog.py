@@ -59,8 +59,12 @@ class Watchdog:
             logger.warning("%s. It waits for at most %g s", message, self._limit_s)
 
     def _is_peer_on_its_way(self, status: TrainingStatus | None, now_s: float) -> bool:
-        """Whether a late peer may be waiting for an ordinary task, such as the read of a block."""
-        if status is None or status.n_blocks == self._n_blocks or self._stalled_since_s is None:
+        """Whether a late peer may be waiting for an ordinary task, such as the read of a block.
+
+        This is only looked into once the stall has lasted long enough for a warning.
+        """
+        is_peer_missing = status is not None and status.n_blocks != self._n_blocks
+        if not is_peer_missing or self._stalled_since_s is None:
             return False
         is_late = now_s - self._stalled_since_s > _WARN_AFTER_S
         return is_late and self._is_any_task_running()
@@ -69,12 +73,13 @@ class Watchdog:
         """Return what the fit is waiting for and what helps, or "" if it is making progress."""
         if status is None:
             return "the scheduler does not reply. Check its load and its logs"
+        n_joined_blocks = status.n_blocks
         # Until a peer has joined, there are only ordinary tasks, which the executor supervises.
-        if status.sweeps or status.n_blocks == 0:
+        if status.sweeps or n_joined_blocks == 0:
             return ""
-        if status.n_blocks < self._n_blocks:
+        if n_joined_blocks < self._n_blocks:
             return (
-                f"the tasks for {self._n_blocks - status.n_blocks} of {self._n_blocks} blocks have "
+                f"the tasks for {self._n_blocks - n_joined_blocks} of {self._n_blocks} blocks have "
                 "not started to train, and all must run at the same time. Free the workers' "
                 "threads and resources, or train synchronously"
             )

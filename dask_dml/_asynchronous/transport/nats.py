@@ -140,6 +140,7 @@ class MQTransport(Transport):
         logger.debug("message broker: %r", error)
 
     def _publish(self, to: str, message: Message, reply_subject: str = "") -> None:
+        """Start sending a message in the transport's event loop, without waiting for it."""
         publishing = self._publish_fragments(to, encode_message(message), reply_subject)
         try:
             asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
@@ -169,17 +170,20 @@ class MQTransport(Transport):
             self._pool.submit(self._reply, message, fragment.reply)
 
     def _reassemble(self, fragment: Msg) -> Message | None:
-        """Append a fragment to its message, and return the message once it is complete."""
-        call = fragment.subject + fragment.reply
-        if rejection := self._authenticator.verify(call, fragment.data):
+        """Append a fragment to its message, and return the message once it is complete.
+
+        Until then the result is None, as it is for a fragment that fails authentication.
+        """
+        subjects = fragment.subject + fragment.reply
+        if rejection := self._authenticator.verify(subjects, fragment.data):
             self.dropped[rejection] += 1
             return None
-        frame = self._incomplete.pop(call, bytearray())
+        frame = self._incomplete.pop(subjects, bytearray())
         frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
         (message_bytes,) = LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES)
         if len(frame) == message_bytes:
             return decode_message(frame)
-        self._incomplete[call] = frame
+        self._incomplete[subjects] = frame
         return None
 
     def _reply(self, message: Message, reply_subject: str) -> None:

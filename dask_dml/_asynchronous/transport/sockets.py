@@ -105,30 +105,31 @@ class TCPClient:
     def _connect(self, to: str, timeout_s: float) -> socket.socket:
         """Open and authenticate a connection. A failure is kept for `get_connection_error`."""
         host, port, *_ = to.split("|")
-        opened = None
+        connection = None
         try:
-            opened = socket.create_connection((host, int(port)), min(timeout_s, CONNECT_S))
-            opened.settimeout(timeout_s)
+            connection = socket.create_connection((host, int(port)), min(timeout_s, CONNECT_S))
+            connection.settimeout(timeout_s)
             if self._client_tls is not None:
-                opened = self._client_tls.wrap_socket(opened, server_hostname=host)
+                connection = self._client_tls.wrap_socket(connection, server_hostname=host)
             hello = self._authenticator.sign(to, b"")
-            opened.sendall(hello)
-            rejection = self._authenticator.verify(hello.hex(), opened.recv(MAC_HEADER_BYTES))
+            connection.sendall(hello)
+            # The server signs its answer for this very greeting; see `_answer_handshake`.
+            rejection = self._authenticator.verify(hello.hex(), connection.recv(MAC_HEADER_BYTES))
             if rejection:
                 raise MessageError("the remote process does not belong to this run")
         except (OSError, MessageError) as error:
             # The OS accepts connections even for a slow or stopped process, so a timeout during the
             # handshake does not indicate a network problem.
-            is_slow = opened is not None and isinstance(error, TimeoutError)
+            is_slow = connection is not None and isinstance(error, TimeoutError)
             is_out_of_files = getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE)
             if not is_slow and not is_out_of_files:
                 self._connection_errors[to] = f"port {port} of {host}: {error}"
-            if opened is not None:
-                opened.close()
+            if connection is not None:
+                connection.close()
             raise
         self._connection_errors.pop(to, None)
-        self._track(opened)
-        return opened
+        self._track(connection)
+        return connection
 
     def _track(self, connection: socket.socket) -> None:
         """Configure an authenticated connection, and track it so that `close` can close it."""
@@ -269,6 +270,7 @@ class UDPTransport(TCPTransport):
         self.address += f"|{self._socket.getsockname()[1]}"
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
+        """Send a request over TCP or, if the timeout is 0, a datagram that gets no reply."""
         if timeout_s > 0.0:
             return super().call(to, message, timeout_s)
         host, _, port = to.split("|")
@@ -281,6 +283,7 @@ class UDPTransport(TCPTransport):
         return None
 
     def _handle_after_datagrams(self, message: Message) -> Message:
+        """Handle the queued datagrams, and then return the reply to a TCP request."""
         with self._datagram_lock, suppress(OSError):  # raised if the socket is drained or closed
             for _ in range(_MAX_DATAGRAMS):
                 try:

@@ -137,8 +137,8 @@ class AsynchronousFit:
 
         Its Hessian is estimated on the same subsample of rows as ``self.hessian``.
         """
-        ask = EvaluationSpec(self.point, order=2, fraction=self.sample_fraction)
-        evaluation = yield OnBlock(block, BlockEvaluation(self.problem, ask))
+        spec = EvaluationSpec(self.point, order=2, fraction=self.sample_fraction)
+        evaluation = yield OnBlock(block, BlockEvaluation(self.problem, spec))
         n_blocks, d = self.gradients.shape
         hessian = evaluation.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)
         return BlockModel(hessian, self.point, self.gradients[block])
@@ -193,8 +193,9 @@ class AsynchronousState(ServerState):
         return self, self._model
 
     def _take_report(self, message: Message) -> bool:
+        """Apply a report if it is its block's next, and was computed at one of the kept points."""
         values = message.values
-        age = self._version - values["version"]
+        age = self._version - values["version"]  # of the report's point; 0 is the newest
         is_next = values["number"] == self._n_reports[values["block"]] + 1
         if not (is_next and 0 <= age < len(self._points)):
             return False
@@ -210,7 +211,7 @@ class AsynchronousState(ServerState):
         values = message.values
         arrays = message.arrays
         block = values["block"]
-        age = self._version - values["version"]
+        age = self._version - values["version"]  # of the report's point; 0 is the newest
         self._losses[block] = values["loss"]
         has_diverged = "linear" not in arrays
         if not has_diverged:
@@ -247,26 +248,32 @@ class AsynchronousState(ServerState):
 
         If every block has now sent a new gradient, first adapt the step size and test convergence.
         """
-        minimum = self._fit.point + self._model.minimum()
+        minimizer = self._fit.point + self._model.minimum()
         if np.all(self._n_reports > self._n_reports_before_sweep):
-            self._end_sweep(minimum)
+            self._end_sweep(minimizer)
         if self._is_backtracking:
             return self._start
         if self._step_size < 1.0:
-            return self._start + self._step_size * (minimum - self._start)
-        return minimum
+            return self._start + self._step_size * (minimizer - self._start)
+        return minimizer
 
-    def _end_sweep(self, minimum: Array) -> None:
-        """Adapt the step size, and check for convergence."""
-        decrease = self._expected_decrease(minimum)
+    def _end_sweep(self, minimizer: Array) -> None:
+        """Adapt the step size, and check for convergence.
+
+        If the quadratic model suddenly predicts a much larger decrease, the steps have overshot.
+        The next sweep then evaluates all blocks at `_start` again, which is called backtracking.
+        """
+        decrease = self._expected_decrease(minimizer)
         loss = float(self._losses.sum())
         penalty = 0.5 * float(self._fit.problem.convexity @ self._start**2)
         self._objectives = np.append(self._objectives, loss + penalty)
         self._n_reports_before_sweep = self._n_reports.copy()
 
         was_backtracking = self._is_backtracking
-        limit = max(_OVERSHOOT_GROWTH * self._least_decrease, _OVERSHOOT_FRACTION * abs(loss))
-        has_overshot = decrease > limit and not was_backtracking
+        max_plausible_decrease = max(
+            _OVERSHOOT_GROWTH * self._least_decrease, _OVERSHOOT_FRACTION * abs(loss)
+        )
+        has_overshot = decrease > max_plausible_decrease and not was_backtracking
         self._is_backtracking = not np.isfinite(loss) or has_overshot
         if self._is_backtracking:
             self._backtrack()
@@ -276,14 +283,14 @@ class AsynchronousState(ServerState):
             self._step_size = min(_STEP_INCREASE * self._step_size, 1.0)
 
         # Predict the next sweep's decrease by assuming the same rate of convergence as in this one.
-        remaining = decrease
+        next_decrease = decrease
         if decrease < self._least_decrease:
-            remaining = decrease**2 / self._least_decrease
+            next_decrease = decrease**2 / self._least_decrease
         if was_backtracking:
             self._least_decrease = decrease
         else:
             self._least_decrease = min(decrease, self._least_decrease)
-        self._has_converged = remaining <= _TOL_FACTOR * self._fit.tol * abs(loss)
+        self._has_converged = next_decrease <= _TOL_FACTOR * self._fit.tol * abs(loss)
 
     def _backtrack(self) -> None:
         self._n_back += 1
@@ -294,10 +301,10 @@ class AsynchronousState(ServerState):
             self._start = self._fit.point
             self._has_converged = True
 
-    def _expected_decrease(self, minimum: Array) -> float:
-        """Return the decrease that the quadratic model predicts from `_start` to `minimum`."""
-        moved = minimum - self._start
-        return 0.5 * float(moved @ self._model.hessian @ moved)
+    def _expected_decrease(self, minimizer: Array) -> float:
+        """Return the decrease that the quadratic model predicts from `_start` to `minimizer`."""
+        step = minimizer - self._start
+        return 0.5 * float(step @ self._model.hessian @ step)
 
     def _is_over(self) -> bool:
         """Whether the fit has converged, or every block has sent `_MAX_REPORTS` gradients."""
@@ -360,14 +367,14 @@ class BlockModel:
         """
         arrays = {"gradient": gradient}
         step = point - self._point
-        change = gradient - self._gradient
+        gradient_change = gradient - self._gradient
         expected_change = self._hessian @ step
-        curvature = float(step @ change)
+        curvature = float(step @ gradient_change)
         expected_curvature = float(step @ expected_change)
-        norms = float(np.linalg.norm(step) * np.linalg.norm(change))
+        norms = float(np.linalg.norm(step) * np.linalg.norm(gradient_change))
         # Skip the BFGS update if the step has zero length or the loss has no curvature along it.
         if curvature > _MIN_COSINE * norms and expected_curvature > 0.0:
-            arrays["added"] = change / curvature**0.5
+            arrays["added"] = gradient_change / curvature**0.5
             arrays["removed"] = expected_change / expected_curvature**0.5
             self._correct(arrays["added"], arrays["removed"])
         self._point = point
@@ -428,7 +435,7 @@ class ObjectiveModel:
         self._n_corrections = 0
 
     def minimum(self) -> Array:
-        """Return the minimizer of the model."""
-        point = self._inverse @ self._total_linear
+        """Return the minimizer of the model, as an offset from the starting point of the fit."""
+        offset = self._inverse @ self._total_linear
         # One step of iterative refinement compensates for rounding errors in the updated inverse.
-        return np.asarray(point + self._inverse @ (self._total_linear - self.hessian @ point))
+        return np.asarray(offset + self._inverse @ (self._total_linear - self.hessian @ offset))

@@ -74,11 +74,11 @@ def minimize_asynchronously(
     emit(FitStarted(run, summary))
     rounds = Rounds(run, emit, passes)
 
-    def run_synchronously(optimizer: Optimizer[Any], first: Array) -> Solution:
+    def run_synchronously(optimizer: Optimizer[Any], point: Array) -> Solution:
         return minimize(
             problem,
             optimizer,
-            first,
+            point,
             executor,
             spec=run,
             summary=summary,
@@ -119,8 +119,8 @@ def _make_trainer(
 ) -> Trainer | None:
     """Build the configuration that the workers need to train asynchronously from `point`.
 
-    Returns None if only the Hessian at `point` is not finite, which leaves the fit to the
-    synchronous solver that runs next.
+    If the Hessian at `point` is not finite although the gradients are, this returns None, which
+    leaves the fit to the synchronous solver that runs next.
     """
     fraction = _choose_hessian_fraction(problem)
     sums = rounds.run_query(
@@ -148,13 +148,13 @@ def _make_trainer(
         )
 
     per_block = rounds.run_query(executor, gradients_query)
-    losses = [problem.losses(block) for block in per_block.blocks]
+    block_evaluations = [problem.losses(block_sums) for block_sums in per_block.blocks]
     penalty = 0.5 * float(problem.convexity @ point**2)
     return AsynchronousFit(
         problem=problem,
         point=point,
-        value=sum(loss.value for loss in losses) + penalty,
-        gradients=np.stack([loss.gradient for loss in losses]),
+        value=sum(each.value for each in block_evaluations) + penalty,
+        gradients=np.stack([each.gradient for each in block_evaluations]),
         hessian=hessian,
         sample_fraction=fraction,
         tol=rounds.run.tol,

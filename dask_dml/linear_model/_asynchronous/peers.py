@@ -74,7 +74,11 @@ class PeerFit:
         return (yield from program)
 
     def _lead_or_follow(self, gossip: Gossip) -> Program[Message]:
-        """Train for one generation. A follower evaluates its leader's points until that ends."""
+        """Train until the membership changes or the fit ends.
+
+        Only a leader returns. A follower evaluates its leader's points until `fetch` raises
+        `GenerationEndedError`.
+        """
         if gossip.is_leader:
             return (yield from Leader(self, gossip).train())
         exchange = gossip.exchange
@@ -148,7 +152,11 @@ class Leader:
         return Message("finished", values, {"point": point, "objectives": np.array(objectives)})
 
     def _descend(self, step_size: float) -> Program[Array | None]:
-        """Iterate with a fixed step size; return None if that step size is too large."""
+        """Iterate with a fixed step size. Return the last point, or None if steps are too large.
+
+        A peer's error is how much further it expects the objective to fall. After each window of
+        steps, all peers know the largest error from its beginning, and so decide alike.
+        """
         advance = self._take_plain_step if self._fit.rule == "plain" else self._take_tracking_step
         iterate = yield from self._start()
         own_error = self._expected_decrease(iterate.direction)
@@ -159,7 +167,7 @@ class Leader:
         least_error = np.inf
         n_worse = 0
         while n_worse < _PATIENCE:
-            window_start = iterate.point
+            point_before_window = iterate.point
             self._max_error = own_error  # Exchanges raise it to the maximum over all peers.
             for _ in range(self._window):
                 previous_point = iterate.point
@@ -173,7 +181,7 @@ class Leader:
             if self._max_error < least_error:
                 least_error = self._max_error
                 n_worse = 0
-                self._exchange.point = window_start  # the best point to start again from
+                self._exchange.point = point_before_window  # the best point to start again from
             else:
                 n_worse += 1
         return None
@@ -190,7 +198,8 @@ class Leader:
         # Initialize `tracked` with the mean over all peers, because this peer's own gradient may be
         # far from the global one.
         tracked = yield from self._consensus(local)
-        self._exchange.objectives.append(tracked[-1])
+        objective = tracked[-1]
+        self._exchange.objectives.append(objective)
         return _PeerIterate(point, local, tracked)
 
     def _consensus(self, array: Array) -> Program[Array]:
@@ -207,7 +216,8 @@ class Leader:
         point, tracked = np.split(mixed, [len(moved)])
         local = yield from self._evaluate(point)
         tracked = tracked + local - iterate.local
-        self._exchange.objectives.append(tracked[-1])
+        objective = tracked[-1]
+        self._exchange.objectives.append(objective)
         return _PeerIterate(point, local, tracked)
 
     def _take_plain_step(self, iterate: _PeerIterate, step_size: float) -> Program[_PeerIterate]:
@@ -218,17 +228,18 @@ class Leader:
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
         """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean."""
-        points = yield from self._exchange_arrays(point)
-        number = self._gossip.n_swaps
-        for neighbor, neighbor_point in zip(self._gossip.neighbors, points, strict=True):
+        neighbor_points = yield from self._exchange_arrays(point)
+        swap_number = self._gossip.n_swaps
+        # Evaluate the neighbors' points for them, and then collect what they did for this peer.
+        for neighbor, neighbor_point in zip(self._gossip.neighbors, neighbor_points, strict=True):
             evaluation = yield from self._evaluate(neighbor_point)
-            self._exchange.publish(f"evaluation for {neighbor.number}", number, evaluation)
+            self._exchange.publish(f"evaluation for {neighbor.number}", swap_number, evaluation)
         mean = np.zeros(len(point) + 1)
         for neighbor, weight in zip(self._gossip.neighbors, self._gossip.weights, strict=True):
             kind = f"evaluation for {self._gossip.this_peer.number}"
-            mean += weight * (yield from self._exchange.fetch(kind, number, neighbor))
+            mean += weight * (yield from self._exchange.fetch(kind, swap_number, neighbor))
         # Each neighbor's point has cost a pass over the data, and each pass has an objective.
-        self._exchange.objectives.extend([mean[-1]] * len(points))
+        self._exchange.objectives.extend([mean[-1]] * len(neighbor_points))
         return mean
 
     def _mix(self, array: Array) -> Program[Array]:
