@@ -137,7 +137,7 @@ def submit(
 def _fit(
     estimator: BaseEstimator, X: object, y: object, **fit_params: object
 ) -> tuple[BaseEstimator, None]:
-    """Make the call of a submitted job; see `Call` for the result."""
+    """Fit the estimator. Return it for any client, and None as the caller's private result."""
     takes_only_labels = list(signature(estimator.fit).parameters) == ["y"]  # such as LabelEncoder
     if takes_only_labels and y is None:
         estimator.fit(X, **fit_params)

@@ -133,7 +133,10 @@ class _JobState:
 
     @property
     def listed_name(self) -> str:
-        """The name by which the job is listed and attached, or "" if it no longer has one."""
+        """The name by which the job is listed and attached, or "" if it no longer has one.
+
+        A job loses its name to a later one. If its model could not be saved, it gets a new name.
+        """
         if self.is_forgotten:
             return ""
         if not self.superseded_by:
@@ -227,7 +230,10 @@ class JobBoard(SchedulerPlugin):
             logger.warning("Job %r is still %s as the scheduler closes", job.name, job.status)
 
     def log_event(self, topic: str, msg: object) -> None:
-        """Note whether a driver's worker leaves as planned, which `remove_worker` is not told."""
+        """Note whether a driver's worker leaves as planned, which `remove_worker` is not told.
+
+        Dask logs a worker's change of status with its address as the ``topic``.
+        """
         match msg:
             case {"action": "worker-status-change", "status": "closing"}:
                 for job in self._list_driven_by(topic):
@@ -300,12 +306,13 @@ class JobBoard(SchedulerPlugin):
             self._jobs[token] = new
             new.set_status(QUEUED)
             self._spawn(self._supervise(new), new)
-        # The client may release the input as soon as it has the reply.
+        # The client may release the input once it has the reply, so wait until the job holds it.
         job = self._jobs[token]
         await job.wait_until(lambda: job.pseudo_client in self._scheduler.clients or job.has_ended)
         return ""
 
     def _describe_conflict(self, job: _JobState) -> str:
+        """Say which active job has the same name or output, or return "" if none has."""
         for other in self._list_active():
             remedy = f"or wait for {other.name!r} or cancel it (dask_dml.attach, dask dml cancel)"
             if other.name == job.name:
@@ -318,7 +325,8 @@ class JobBoard(SchedulerPlugin):
     async def dml_job_opening(self, token: str, wait_s: float) -> tuple[str, bool] | None:
         """Return a new job's status, and whether it has opened its output.
 
-        If the job gets a driver at once, this waits up to ``wait_s`` seconds for its attempt.
+        If the job gets a driver at once, this waits up to ``wait_s`` seconds for the driver to
+        open the output or to fail.
         """
         job = self._jobs.get(token)
         if job is None:
@@ -376,6 +384,7 @@ class JobBoard(SchedulerPlugin):
         if job is None:
             return
         self._cancel(job)
+        # The earlier job of this name gets it back, unless a later one has taken it since.
         for other in self._jobs.values():
             if other.superseded_by == token:
                 other.superseded_by = job.superseded_by
@@ -383,7 +392,10 @@ class JobBoard(SchedulerPlugin):
         await job.wait_until(lambda: job.has_ended, wait_s)
 
     def dml_job_forget(self, token: str) -> None:
-        """Remove a job as soon as it has ended, and the earlier jobs that it hides."""
+        """Remove a job as soon as it has ended, with the earlier jobs whose name it has taken.
+
+        An earlier job stays if it is still listed because its model is unsaved.
+        """
         forgotten_tokens = {token}
         for job in reversed(self._jobs.values()):
             is_hidden = job.superseded_by in forgotten_tokens and not job.listed_name
@@ -428,7 +440,7 @@ class JobBoard(SchedulerPlugin):
             job.has_reported_end = True
             self._end(job, JobOutcome(CANCELLED) if is_overruled else report.outcome)
         elif job.is_cancelled:
-            self._cancel(job)  # Its client may have been unknown so far.
+            self._cancel(job)  # This notes the tasks of a client that was unknown so far.
         job.notify()
 
     # -- choosing workers -------------------------------------------------------------------
@@ -451,10 +463,10 @@ class JobBoard(SchedulerPlugin):
         """Pick a worker to keep a copy of the driver's state, if possible on another machine."""
         others = [ws for ws in self._rank_workers(job) if ws.address != job.worker]
         has_standby = any(ws.address == job.standby for ws in others)
-        driver = self._scheduler.workers.get(job.worker)
-        if driver is None or has_standby:
+        driver_worker = self._scheduler.workers.get(job.worker)
+        if driver_worker is None or has_standby:
             return
-        on_other_machines = [ws for ws in others if ws.host != driver.host]
+        on_other_machines = [ws for ws in others if ws.host != driver_worker.host]
         candidates = on_other_machines or others
         job.standby = candidates[0].address if candidates else ""
         job.standbys.add(job.standby)
@@ -462,12 +474,13 @@ class JobBoard(SchedulerPlugin):
     def _choose_host(self, job: _JobState) -> str | None:
         """Return the best worker whose process drives no other job, if there is one.
 
-        Failing that, a job may join the one that has submitted it, which may be waiting for it.
+        Failing that, the job may share a process with the jobs that have submitted it, since they
+        may be waiting for its result.
         """
         workers = self._scheduler.workers
-        running = {other for other in self._started if other.worker in workers}
-        unrelated = running.difference(self._iter_ancestors(job))
-        return self._choose_free_worker(job, running) or self._choose_free_worker(job, unrelated)
+        hosted = {other for other in self._started if other.worker in workers}
+        unrelated = hosted.difference(self._iter_ancestors(job))
+        return self._choose_free_worker(job, hosted) or self._choose_free_worker(job, unrelated)
 
     def _choose_free_worker(self, job: _JobState, rivals: Collection[_JobState]) -> str | None:
         """Return the best worker whose process drives none of the ``rivals``, if there is one."""
@@ -489,7 +502,11 @@ class JobBoard(SchedulerPlugin):
         return not any(other.is_waiting and self._choose_host(other) for other in older)
 
     async def _wait_for_host(self, job: _JobState) -> str | None:
-        """Return the worker that should host the next driver, or None if the job was cancelled."""
+        """Return the worker that should host the next driver, or None if the job was cancelled.
+
+        There are two time limits: one while the cluster has no suitable worker, and one, only
+        before the first attempt, while all suitable workers drive other jobs.
+        """
         limit_s = job.settings.policy.wait_for_workers_s
         if not self._rank_workers(job):
             job.warn(f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s")
@@ -497,7 +514,7 @@ class JobBoard(SchedulerPlugin):
             job.warn(f"job {job.name!r} is queued, since every worker drives another job")
 
         began_s = time.monotonic()
-        had_workers_s = began_s
+        last_had_workers_s = began_s
         job.is_waiting = True
         job.notify()
         while not (job.has_ended or job.is_cancelled):
@@ -507,11 +524,11 @@ class JobBoard(SchedulerPlugin):
                 job.is_waiting = False
                 return worker
             if not self._rank_workers(job):
-                self._check_shortage(job, waited_s=now_s - had_workers_s)
+                self._check_shortage(job, waited_s=now_s - last_had_workers_s)
             elif job.attempt == 0 and now_s - began_s > job.settings.max_queue_s:
                 raise CannotDriveError("every worker drives another job; see dask_dml.jobs()")
             else:
-                had_workers_s = now_s
+                last_had_workers_s = now_s
             await asyncio.sleep(_POLL_S)
         return None
 
@@ -571,19 +588,20 @@ class JobBoard(SchedulerPlugin):
             await self._keep_driving(job)
         except (ClusterError, FitError) as error:
             self._end(job, JobOutcome.of_error(error))
-        client = await self._stop_driver(job) if job.is_cancelled else ""
+        client_id = await self._stop_driver(job) if job.is_cancelled else ""
         # This comes before the remaining steps, which take minutes if a machine is frozen.
         may_have_written_output = job.attempt > 0 and bool(job.settings.pickled_output)
         if may_have_written_output and not job.has_reported_end:
             await asyncio.to_thread(_record_end, job.settings, job.outcome)
         if job.is_cancelled:
-            await self._stop_computations(job, client)
+            await self._stop_computations(job, client_id)
 
     async def _hold_input(self, job: _JobState) -> None:
-        """Keep the job's input on the cluster."""
+        """Wait until the scheduler knows the job's input, and keep it on the cluster."""
         scheduler = self._scheduler
         settings = job.settings
-        # The claim follows any upload of the input, which can take minutes from a laptop.
+        # The claim is a task that the client has sent. It arrives only after any upload of the
+        # input, which can take minutes from a laptop.
         deadline_s = time.monotonic() + settings.expiry_s + _INPUT_S
         while settings.claim not in scheduler.tasks and time.monotonic() < deadline_s:
             if job.is_cancelled:
@@ -620,6 +638,7 @@ class JobBoard(SchedulerPlugin):
         """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
         lost_worker = ""
         n_failures = 0
+        # These are the times at which workers have left as planned since the last new state.
         fruitless_departures_s: list[float] = []
         while (worker := await self._wait_for_host(job)) is not None:
             assignment = self._assign(job, worker, lost_worker)
@@ -677,6 +696,7 @@ class JobBoard(SchedulerPlugin):
     async def _start_driver(
         self, job: _JobState, worker: str, assignment: DriverAssignment
     ) -> None:
+        """Start a driver on a worker. If that fails, mark the worker as unfit for this job."""
         pool = self._scheduler.rpc
         # The package is first imported in a thread, so as not to block the worker's event loop.
         await run_on_worker(pool, worker, _START_S, importer())
@@ -718,6 +738,7 @@ class JobBoard(SchedulerPlugin):
     # -- stopping a cancelled job -----------------------------------------------------------
 
     def _cancel(self, job: _JobState) -> None:
+        """Mark a job as cancelled, and note its driver's unfinished tasks for `_run` to stop."""
         if job.has_ended:
             return
         job.is_cancelled = True
@@ -729,18 +750,18 @@ class JobBoard(SchedulerPlugin):
     async def _stop_driver(self, job: _JobState) -> str:
         """End a cancelled job, even if its driver is silent. Return the driver's client ID."""
         await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
-        client = job.client
+        client_id = job.client
         if not job.has_ended:
             job.stuck_workers.add(job.worker)
             self._disconnect_driver(job)
             self._end(job, JobOutcome(CANCELLED))
-        return client
+        return client_id
 
-    async def _stop_computations(self, job: _JobState, client: str) -> None:
+    async def _stop_computations(self, job: _JobState, client_id: str) -> None:
         """Stop the tasks of the driver's client, and restart the workers on which that fails."""
         # Dask releases the driver's tasks when it has noticed that its client is gone.
         deadline_s = time.monotonic() + _DEATH_NOTICE_S
-        while client in self._scheduler.clients and time.monotonic() < deadline_s:
+        while client_id in self._scheduler.clients and time.monotonic() < deadline_s:
             await asyncio.sleep(_POLL_S)
         if job.cancelled_tasks:
             job.stuck_workers |= await self._stop_tasks(job.cancelled_tasks)
@@ -763,10 +784,11 @@ class JobBoard(SchedulerPlugin):
         workers = list(self._scheduler.workers)
         requests = (run_on_worker(pool, worker, _STOP_S, stop_tasks, keys) for worker in workers)
         replies = await asyncio.gather(*requests)
+        # A reply says whether all tasks have ended, or is the error of a failed request.
         return {worker for worker, reply in zip(workers, replies, strict=True) if reply is False}
 
     async def _restart(self, worker: str, job: _JobState) -> str:
-        """Restart a worker and return "", or return the reason why that would do harm."""
+        """Restart a worker and return "", or return why that is impossible or would do harm."""
         scheduler = self._scheduler
         ws = scheduler.workers.get(worker)
         if ws is None:

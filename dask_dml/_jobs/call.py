@@ -82,6 +82,7 @@ def _is_file_or_url(item: object) -> bool:
 
 
 def _resolve_files(X: Any) -> object:
+    """Resolve X as the client would if it names files; return anything else unchanged."""
     if not names_files(X):
         return X
     if isinstance(X, list | tuple):

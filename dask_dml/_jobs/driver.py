@@ -137,7 +137,7 @@ class Driver:
             raise KeyboardInterrupt
 
     def forward(self, receiver: int | str, event: Event) -> None:
-        """Send an event to the client."""
+        """Send an event to the client's callback (by index) or progress bar (by name)."""
         # The totals are left out, because they can be large: histograms or a sample of the rows.
         if isinstance(event, RoundEnded):
             event = replace(event, result=replace(event.result, total=None, placement=None))
@@ -173,7 +173,11 @@ class Driver:
         return JobOutcome(FINISHED, received.pickle_result(), error)
 
     def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
-        """Run a call and return it. If its saved state is stale, run and return a fresh copy."""
+        """Run a call, and return the `ReceivedCall` that holds its result.
+
+        That is ``received``, unless a saved state proves stale. The states are then dropped, and a
+        freshly unpickled copy runs instead.
+        """
         if self._writer is not None:
             received.keep_random_state(self.replicas)
         try:
@@ -200,6 +204,7 @@ class Driver:
     # -- the thread that supervises the call ------------------------------------------------
 
     def _work(self) -> None:
+        """Run the job to its end, and leave its outcome for the last report."""
         try:
             self._check_folders()
             if pickled := self._assignment.settings.pickled_output:
@@ -219,6 +224,7 @@ class Driver:
                 )
 
     def _supervise_with_output(self, output: Output) -> JobOutcome:
+        """Run a job that has an output, and record its end there unless it moves elsewhere."""
         writer = output.create_writer(self._assignment, self.replicas, self._outbox)
         self._writer = writer
         outcome = None
@@ -234,23 +240,23 @@ class Driver:
 
     def _supervise(self, function: Callable[[Client], JobOutcome]) -> JobOutcome:
         """Call a function in a thread of its own, until it returns or the job should stop."""
-        outcome: Future[JobOutcome] = Future()
+        future_outcome: Future[JobOutcome] = Future()
 
         def call() -> None:
             try:
-                outcome.set_result(function(client))
+                future_outcome.set_result(function(client))
             except BaseException as error:  # noqa: BLE001 - the client raises it
                 if not self._should_stop:
                     self._outbox.log("".join(traceback.format_exception(error)))
-                    outcome.set_result(JobOutcome.of_error(error))
+                    future_outcome.set_result(JobOutcome.of_error(error))
 
         with self._outbox.capturing():
             with connect_from_worker(self._worker) as client, using_client(client):
                 self._client_id = client.id
                 thread = start_thread(call, "dml-driver-call")
                 while not self._should_stop:
-                    if wait([outcome], _REPORT_S).done:
-                        return outcome.result()
+                    if wait([future_outcome], _REPORT_S).done:
+                        return future_outcome.result()
             # Closing the client has cancelled the call's tasks, and ended any wait for them.
             self._is_stuck = not stop_thread(thread)
         return JobOutcome(CANCELLED)
@@ -288,6 +294,7 @@ class Driver:
             self._standby_copy.wait()  # The board then removes that copy.
         has_progressed = self._has_progressed
         self._has_progressed = False
+        # A job that has ended needs no state to resume from.
         scheduler_copy = self._scheduler_copy if outcome is None else None
         lines = self._outbox.take_lines()
         if lines and self._writer is not None:

@@ -63,7 +63,10 @@ def check_saved_part(estimator: BaseEstimator) -> None:
 
 
 def _iter_candidates(search: BaseEstimator) -> Iterator[BaseEstimator]:
-    """Yield a search's estimator with each of the listed values that is not a plain scalar."""
+    """Yield a search's estimator, and a copy for each non-scalar value that its grids list.
+
+    Such a value, for example a function or another estimator, may be impossible to save.
+    """
     yield search.estimator
     parameters = search.estimator.get_params()
     for grid in _list_grids(search):
@@ -100,7 +103,10 @@ def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
 
 
 def _list_varied_paths(steps: Mapping[str, object]) -> tuple[str, ...]:
-    """Return the paths of the parameters that the searches among the steps vary."""
+    """Return the paths of the parameters that the searches among the steps vary.
+
+    For example, a search over C at the top level gives "estimator__C__".
+    """
     paths = []
     for prefix, step in steps.items():
         if isinstance(step, get_search_base()):
@@ -123,7 +129,10 @@ def _collect_nested(estimator: BaseEstimator, prefix: str) -> dict[str, object]:
 
 
 def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
-    """Describe all that decides an estimator's result, by name, in the same way in any process."""
+    """Describe an estimator so that any process can tell whether a job is the same.
+
+    The result has the class, the plain parameters, and a digest that also covers the others.
+    """
     description = {"the estimator": type(estimator).__name__}
     for name, value in estimator.get_params().items():
         is_plain = isinstance(value, str | int | float | None)
@@ -138,7 +147,7 @@ def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
 
 
 def _get_identity(value: Any) -> Mapping[str, object]:
-    """Return what tells an object among the parameters from others of its class."""
+    """Return the data that distinguishes a parameter's value from others of its class."""
     if isinstance(value, BaseEstimator):
         return _get_estimator_identity(value)
     if isinstance(value, np.random.RandomState):

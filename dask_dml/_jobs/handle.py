@@ -282,14 +282,17 @@ class Job:
 
     @contextmanager
     def _withdrawn_on_error(self) -> Iterator[None]:
-        """Cancel and forget the job on Ctrl-C, SIGTERM or an error, which would end a local fit."""
+        """Cancel and forget the job on Ctrl-C, SIGTERM or an error, which would end a local fit.
+
+        If only the connection to the scheduler is lost, the job continues.
+        """
         with _deferring_termination():
             try:
                 yield
             except DisconnectedError:
                 raise
             except BaseException as error:
-                self._patience_s = 0.0
+                self._patience_s = 0.0  # Do not keep retrying if the scheduler is unreachable.
                 try:
                     self._ask("dml_job_withdraw", wait_s=_INTERRUPT_S)
                 except DisconnectedError as failure:
@@ -342,6 +345,7 @@ class Job:
                 callback.close()
 
     def _handle(self, message: ClientMessage) -> None:
+        """Replay in this process what the driver has reported, warned of, logged or printed."""
         match message:
             case EventMessage(str(name), event):
                 bar = self._bars.setdefault(name, ProgressBar())
@@ -358,27 +362,37 @@ class Job:
     def _poll(
         self, first: int | None, wait_s: float, deadline_s: float = math.inf
     ) -> tuple[Sequence[bytes], int]:
-        """Update the status. Returns the batches from number ``first`` on, and the next number."""
+        """Update the status. Return the driver's batches of messages, and the next one's number.
+
+        The batches begin at number ``first``. If that is None, there are none.
+        """
         reply = self._ask_about_job("dml_job_poll", deadline_s, first=first, wait_s=wait_s)
         self._status, batches, n_batches = reply
         return batches, n_batches
 
-    def _ask_about_job(self, request: str, deadline_s: float = math.inf, **message: object) -> Any:
-        reply = self._ask(request, deadline_s, **message)
+    def _ask_about_job(
+        self, handler: str, deadline_s: float = math.inf, **arguments: object
+    ) -> Any:
+        """Like `_ask`, but raise `UnknownJobError` if the board does not have this job."""
+        reply = self._ask(handler, deadline_s, **arguments)
         if reply is None:
             raise unknown_job_error(self._client, self.name)
         return reply
 
-    def _ask(self, request: str, deadline_s: float = math.inf, **message: object) -> Any:
-        """Call a handler of the job board, and keep trying while the scheduler is unreachable."""
+    def _ask(self, handler: str, deadline_s: float = math.inf, **arguments: object) -> Any:
+        """Call a handler of the job board, and keep trying while the scheduler is unreachable.
+
+        The reply is None for an unknown job. Raises TimeoutError after the caller's ``deadline_s``,
+        and `DisconnectedError` if the scheduler stays unreachable.
+        """
         client = self._client
         give_up_s = None
         cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
             if is_reconnecting(client) and self._read_stored_status() in ENDED:
                 break  # The caller can read the output instead of waiting.
-            call = call_scheduler(client, request, token=self._token, **message)
-            future = in_loop(client, call)
+            coroutine = call_scheduler(client, handler, token=self._token, **arguments)
+            future = in_loop(client, coroutine)
             self._enforce_deadline(future, deadline_s)
             try:
                 wait_for_reply(client, future, max(self._patience_s, FaultPolicy.unreachable_s))

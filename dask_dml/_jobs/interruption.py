@@ -46,6 +46,7 @@ def stop_thread(thread: threading.Thread) -> bool:
             return False
         return other is thread or is_in_family(get_parent_thread(other))
 
+    # `_stop` takes a context manager, because `stop_tasks` has to hold a lock.
     @contextmanager
     def list_threads() -> Iterator[list[int]]:
         yield [
@@ -62,7 +63,10 @@ async def stop_tasks(keys: Collection[Key], dask_worker: Worker) -> bool:
 
 
 def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool:
-    """Interrupt the listed threads until none is left. Return False if some are stuck."""
+    """Interrupt the listed threads until none is left. Return False if some are stuck.
+
+    ``list_threads()`` is a context that gives the IDs of the threads that are still running.
+    """
     due_s = time.monotonic() + _GRACE_S
     n_interruptions = 0
     while n_interruptions <= _MAX_INTERRUPTIONS:

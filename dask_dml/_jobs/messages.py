@@ -93,11 +93,11 @@ class JobOutcome(NamedTuple):
 
     def rebuild_error(self) -> BaseException:
         """Invert `of_error`. An error that cannot be rebuilt becomes a ClusterError."""
-        pickled, text = pickle.loads(self.content)  # noqa: S301 - from our driver
+        pickled, traceback_text = pickle.loads(self.content)  # noqa: S301 - from our driver
         error: BaseException = ClusterError(self.error)
         with suppress(Exception):
             error = pickle.loads(pickled)  # noqa: S301
-        error.__cause__ = DriverTracebackError(f"\n{text}")
+        error.__cause__ = DriverTracebackError(f"\n{traceback_text}")
         return error
 
 

@@ -108,6 +108,7 @@ class Outbox:
         self.log(record.getMessage())
 
     def _add_printed(self, text: str) -> None:
+        """Send printed text to the client at once, and log the lines that it completes."""
         self.send(OutputMessage(text))
         complete, _, rest = (self._open_line + text).rpartition("\n")
         self._open_line = rest[:MAX_LINE_LENGTH]
@@ -146,7 +147,10 @@ class _JobStdout:
         return len(text)
 
     def uninstall(self) -> None:
-        """Restore the real stream, also if a job ends before one that it has submitted."""
+        """Stop diverting, and take all stand-ins of ended jobs off the top of `sys.stdout`.
+
+        Stand-ins are nested if a job has submitted another, and either job may end first.
+        """
         self._driver = None
         while isinstance(sys.stdout, _JobStdout) and sys.stdout._driver is None:
             sys.stdout = sys.stdout._stream

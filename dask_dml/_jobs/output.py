@@ -104,7 +104,10 @@ class Output:
         storage_options: Mapping[str, object] | None,
         estimator: BaseEstimator,
     ) -> Output:
-        """Check the arguments of `submit`. A URL is left to the workers, which may have a role."""
+        """Check the arguments of `submit`, and return the output.
+
+        Only a local folder is inspected here, since access to a URL may be limited to the workers.
+        """
         if not (isinstance(url, str | Path) and str(url).strip()):
             raise TypeError(f"submit(output=...) must be a path, a URL or None, got {url!r}")
         location = resolve_location(resolve_path(url), storage_options)
@@ -127,7 +130,10 @@ class Output:
         return output
 
     def inspect(self) -> StoredJob | None:
-        """Return the job's status, or None if it can start anew. Refuses any other content."""
+        """Return this job's status file, or None if the job can start anew.
+
+        Raises a `StoreError` if the location holds another job or other data.
+        """
         if is_file(self.location):
             raise self.refusal("is a file")
         # The listing comes first, since another driver may create the status file meanwhile.
@@ -258,7 +264,10 @@ class OutputWriter:
     # -- beginning --------------------------------------------------------------------------
 
     def open(self, hash_data: Callable[[], str]) -> None:
-        """Check that the output is this job's, take its lease, and load the state in it."""
+        """Check that the output is this job's, take its lease, and load the state in it.
+
+        If the output already holds the finished model, it is only checked, and nothing is written.
+        """
         with self._explaining_errors():
             stored = self.output.inspect()
         is_same_submission = stored is not None and stored.token == self._job.token
@@ -271,7 +280,8 @@ class OutputWriter:
             self._job = replace(self._job, data_hash=stored.data_hash)
 
         if is_same_submission:
-            self._attempt("status", self._write_status)  # A disk that has filled up ends no job.
+            # A job that is already under way should not fail because the disk has filled up.
+            self._attempt("status", self._write_status)
         else:
             with self._explaining_errors():
                 self._write_status()
@@ -284,13 +294,14 @@ class OutputWriter:
         self._keep_writing("state", self._write_state, _POLL_S)
 
     def _continue_log(self) -> None:
+        """Keep the log of earlier drivers, and add a line that says why this one runs."""
         restart = self._replicas.restart
         cause = "" if restart is None else f" again, since {restart.worker} has left"
         started = as_log_lines(f"job {self._job.name!r} of {self._job.owner} is running{cause}")
         self._earlier_log = [*read_log(self._location).splitlines(), *started]
 
     def record_data(self, hash_data: Callable[[], str]) -> None:
-        """Tie the output to the data that this driver reads, before any state is kept."""
+        """Write the hash of the data to the status file, and drop states made from other data."""
         earlier_hash = self._job.data_hash
         self._job = replace(self._job, data_hash=hash_data())
         if self._job.data_hash == earlier_hash:
@@ -302,7 +313,11 @@ class OutputWriter:
             self._send_heartbeat()
 
     def _check_succession(self, stored: StoredJob, hash_data: Callable[[], str]) -> None:
-        """Raise an error unless an earlier submission has stopped, and had the same data."""
+        """Raise an error unless an earlier submission has stopped, and had the same data.
+
+        A driver that may be alive is watched for one lease period, in which it would rewrite the
+        status file.
+        """
         is_recent = time.time() - stored.updated_s < _CLOCK_SKEW_S
         may_be_alive = stored.status == RUNNING and is_recent
         deadline_s = time.monotonic() + (_LEASE_S if may_be_alive else 0.0)
@@ -317,6 +332,7 @@ class OutputWriter:
         self._check_unchanged(stored)
 
     def _check_unchanged(self, stored: StoredJob) -> None:
+        """Raise an error if another driver has rewritten the status file since it was read."""
         latest = read_stored_job(self._location)
         if latest is not None and latest != stored:
             raise StoreExistsError(
@@ -326,6 +342,7 @@ class OutputWriter:
             )
 
     def _load_state(self, stored: StoredJob) -> None:
+        """Load the records to resume from, and note why the job resumes if no driver was lost."""
         self._written_records = self._records.read_all()
         self._replicas.start_from(self._written_records)
         if self._replicas.restart is None:
@@ -452,6 +469,7 @@ class OutputWriter:
             self._attempt("status", partial(self._write_end, outcome))
 
     def _write_end(self, outcome: JobOutcome) -> None:
+        """Write the last log and status. After a success, first remove the state and leftovers."""
         self._check_lease()
         if outcome.is_success:
             leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))

@@ -75,6 +75,7 @@ class _Pickler(cloudpickle.Pickler):
         return self.references.get(id(value))
 
     def reducer_override(self, value: Any) -> Any:
+        """Note the estimators, and pickle Dask collections with this package's attributes."""
         if _is_estimator(value):
             self.estimators.append(value)
         if isinstance(value, EncodedRows) and value.is_rebuildable:
@@ -98,7 +99,9 @@ def _reduce(
     rebuild: Callable[..., object], arguments: tuple[object, ...], attributes: dict[str, object]
 ) -> tuple[object, ...]:
     """Tell pickle to call ``rebuild(*arguments)``, and then `_restore` the attributes."""
-    return rebuild, arguments, attributes, None, None, _restore
+    list_items = None
+    dict_items = None
+    return rebuild, arguments, attributes, list_items, dict_items, _restore
 
 
 def _rebuild_array(kind: type[da.Array], graph: Any, name: str, chunks: Any, meta: Any) -> da.Array:
@@ -131,6 +134,7 @@ class _CallPickler(_Pickler):
         return super().reducer_override(value)
 
     def _collect_parameters(self, parameters: dict[str, object]) -> None:
+        """Note an estimator's checkpoint and runtime, and have its callbacks pickled as indices."""
         callbacks = parameters.get("callbacks")
         # The callbacks of other libraries' estimators, which have no runtime, travel with the call.
         if "runtime" in parameters and isinstance(callbacks, list | tuple):
@@ -216,31 +220,33 @@ class ReceivedCall:
             callback=lambda index: self._callbacks.setdefault(index, make_callback(index)),
         )
         self.call, self._inputs = unpickler.load()
-        self._runtimes, self._generators, self._global_state = unpickler.load()
+        self._runtimes, self._generators, self._client_random_state = unpickler.load()
         self.keys = unpickler.keys
         self.result = CallResult()
 
     def keep_random_state(self, records: RecordStore) -> None:
         """Use the global random state of the job's first submission, so as to continue its fit."""
         if (record := records.get(RANDOM_STATE_KEY)) is None:
-            records.put(RANDOM_STATE_KEY, to_bytes(self._global_state))
+            records.put(RANDOM_STATE_KEY, to_bytes(self._client_random_state))
         else:
-            self._global_state = from_bytes(record)
+            self._client_random_state = from_bytes(record)
 
     def run(self) -> None:
         """Make the call with the client's global random state, and set ``result``."""
         global_generator = _global_generator()
-        previous_state = global_generator.get_state()
-        global_generator.set_state(self._global_state)
+        worker_state = global_generator.get_state()
+        global_generator.set_state(self._client_random_state)
         shared, private = self.call()
-        states = [generator.get_state() for generator in (global_generator, *self._generators)]
-        # A call that was stopped does not get here: the generator may serve the next job by now.
-        global_generator.set_state(previous_state)
-        self.result = CallResult(shared, private, states)
+        final_states = [
+            generator.get_state() for generator in (global_generator, *self._generators)
+        ]
+        # This is not in a `finally`: when a stopped call ends, the next job may use the generator.
+        global_generator.set_state(worker_state)
+        self.result = CallResult(shared, private, final_states)
 
     def pickle_result(self) -> bytes:
-        """Pickle ``result`` for `unpickle_result`."""
-        shared, private, states = self.result
+        """Pickle ``result`` in two parts: one for any client, and one only for the caller."""
+        shared, private, random_states = self.result
         pickler = _Pickler()
         for index, callback in self._callbacks.items():
             pickler.references[id(callback)] = "callback", index
@@ -252,9 +258,9 @@ class ReceivedCall:
         pickler.dump(shared)
 
         # Only the second part may refer to the input, which no other client has.
-        for index, part in enumerate(self._inputs):
-            pickler.references[id(part)] = "input", index
-        pickler.dump((private, states, self._list_lazy_attributes(pickler.estimators)))
+        for index, input_object in enumerate(self._inputs):
+            pickler.references[id(input_object)] = "input", index
+        pickler.dump((private, random_states, self._list_lazy_attributes(pickler.estimators)))
         return pickler.file.getvalue()
 
     def _list_lazy_attributes(
@@ -281,7 +287,7 @@ class CallResult(NamedTuple):
 
 
 def unpickle_result(content: bytes, client: Client, call: PickledCall | None) -> CallResult:
-    """Return the result of a job. Without the ``call``, only its first part can be read."""
+    """Return the result of a job. A client without the ``call`` gets only the shared part."""
     if call is None:
         unpickler = _Unpickler(
             content,
@@ -298,7 +304,7 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
         input=call.inputs.__getitem__,
     )
     shared = unpickler.load()
-    private, states, lazy = unpickler.load()
-    for estimator, name, value in lazy:
+    private, random_states, lazy_attributes = unpickler.load()
+    for estimator, name, value in lazy_attributes:
         vars(estimator)[name] = value
-    return CallResult(shared, private, states)
+    return CallResult(shared, private, random_states)

@@ -64,10 +64,11 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as result:
-            if result is None:
+        # The worker gets this wrapper, which can be pickled by name and does not move again.
+        with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as remote_result:
+            if remote_result is None:
                 return function(*args, **kwargs)
-            returned, _ = result
+            returned, _ = remote_result
             return cast(T, returned)
 
     return call
@@ -90,14 +91,14 @@ def _wrap_method(cls: type, name: str, method: Callable[..., object]) -> Callabl
     @wraps(method)
     def call(self: BaseEstimator, *args: object, **kwargs: object) -> object:
         on_worker = partial(_call_method, cls, name)
-        with _run_remotely_or_stay(on_worker, (self, *args), kwargs) as result:
-            if result is None:
+        with _run_remotely_or_stay(on_worker, (self, *args), kwargs) as remote_result:
+            if remote_result is None:
                 # This is `call_with_rollback`, without a frame that would misdirect warnings.
                 open_attempt = make_attempt_opener(self)
                 while True:  # until an attempt passes its audits
                     with open_attempt():
                         return method(self, *args, **kwargs)
-        fitted, returned = result
+        fitted, returned = remote_result
         _adopt_fitted_state(self, fitted)
         return self if returned is fitted else returned
 
@@ -115,12 +116,14 @@ def _adopt_fitted_state(estimator: BaseEstimator, fitted: BaseEstimator) -> None
 
 
 def _call_function(function: Callable[..., object], *args: object, **kwargs: object) -> ResultParts:
+    """Call a function on the driver. Its whole result is shared, and no part is private."""
     return function(*args, **kwargs), None
 
 
 def _call_method(
     cls: type, name: str, estimator: object, /, *args: object, **kwargs: object
 ) -> ResultParts:
+    """Call a method on the driver. Return the fitted estimator, and what the method returns."""
     return estimator, getattr(cls, name)(estimator, *args, **kwargs)
 
 
@@ -128,7 +131,10 @@ def _call_method(
 def _run_remotely_or_stay(
     function: Callable[..., ResultParts], args: tuple[object, ...], kwargs: Mapping[str, object]
 ) -> Iterator[ResultParts | None]:
-    """Open a call's scope, and yield its result from a worker, or None if it should run here."""
+    """Open a call's scope, and yield its result from a worker, or None if it should run here.
+
+    ``args[0]`` is the estimator. A call inside another wrapped call or a job always runs here.
+    """
     with open_scope(args[0] if args else None):
         may_move = bool(args) and not _is_placed.get() and current_driver() is None
         result = _try_as_job(function, args, kwargs) if may_move else None
@@ -166,7 +172,8 @@ def _try_as_job(
 
 def _run_as_job(client: Client, call: Call, max_queue_s: float) -> ResultParts:
     with claim_cluster(client) as claim:
-        WorkerRegistry(client, call.policy.wait_for_workers_s)  # waits for them, and checks them
+        # Creating a registry waits for workers, and checks them.
+        WorkerRegistry(client, call.policy.wait_for_workers_s)
         job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
         with job._withdrawn_on_error():
             result = job._collect(math.inf)
@@ -190,13 +197,15 @@ def _choose_cluster(
         refuse_parties(data, "Runtime(driver='worker')")
         return require_client(given_client, "Runtime(driver='worker')")
 
+    # Nobody has chosen a driver, so it moves only if the call needs a cluster that is far away.
     client = given_client or current_client()
     if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
         return None
     if runs_its_workers(client) or any(map(get_parties, data)):
         return None
     # Transformers and functions compute wherever Dask's configuration says.
-    if runtime is None and not hasattr(estimator, "runtime") and cluster_client() is None:
+    follows_dask_config = runtime is None and not hasattr(estimator, "runtime")
+    if follows_dask_config and cluster_client() is None:
         return None
     if not _needs_cluster(runtime, estimator, data):
         return None

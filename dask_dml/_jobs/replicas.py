@@ -112,14 +112,14 @@ def _list_states(records: Mapping[str, bytes]) -> list[str]:
 
 
 def compute_changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Changes:
-    """Return what turns one snapshot into another. The removals come last."""
+    """Return the new and replaced records, followed by None for each key that was removed."""
     changed = {key: record for key, record in new.items() if old.get(key) is not record}
     removed = dict.fromkeys(old.keys() - new.keys())
     return changed | removed
 
 
 def apply_changes(records: dict[str, bytes], changes: Changes) -> None:
-    """Update a copy of the records."""
+    """Update a copy of the records. A replaced record moves to the end, as the newest."""
     for key, record in changes.items():
         records.pop(key, None)
         if record is not None:
@@ -136,7 +136,10 @@ class SchedulerCopy:
         self._has_warned = False
 
     def take_changes(self, replicas: Replicas) -> Changes:
-        """Return the changes to send now, which the caller must deliver."""
+        """Return the changes to send now, which the caller must deliver.
+
+        There are none during the pause after an update, or if the records exceed the size limit.
+        """
         if time.monotonic() < self._due_s:
             return {}
         records = replicas.snapshot()
@@ -202,6 +205,7 @@ class StandbyCopy:
             wait([self._sending], _LAST_UPDATE_S)
 
     async def _send(self, standby: str, changes: Changes, records: Mapping[str, bytes]) -> None:
+        """Send the changes that lead to ``records``. After a failure, all are sent next time."""
         pool = self._worker.rpc
         reply = await run_on_worker(pool, standby, _SEND_S, _update_copy, self._token, changes)
         self.holder = "" if isinstance(reply, Exception) else standby

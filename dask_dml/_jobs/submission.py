@@ -89,7 +89,7 @@ def start_job(
 def _submit_to_board(client: Client, job: Job, pickled_call: bytes, settings: JobSettings) -> None:
     """Install the board and send it the job. Raise ClusterError if another job is in the way."""
     message = {"version": __version__, "call": pickled_call, "settings": dumps(settings)}
-    conflict = None
+    conflict = None  # The board replies with "" if it accepts the job, and None means no board.
     with job._withdrawn_on_error():
         try:
             import_on_scheduler(client, JobBoard.__module__)
@@ -121,6 +121,7 @@ def _name_owner() -> str:
 
 
 def _pickle(call: Call) -> PickledCall:
+    """Pickle a call. Raise `CannotDriveError` if that fails or the result is too large."""
     try:
         pickled = pickle_call(call, [*call.args[1:], *call.kwargs.values()])
     except IncompatibleError:
@@ -156,6 +157,7 @@ def _share_folder(client: Client, restriction: Restriction, argument: str, store
     """Raise an error if a store is a folder of this machine that the workers do not see.
 
     If no worker has started, this creates the folder and returns it, for the driver to look for.
+    In all other cases it returns "". ``argument`` names the store in the error message.
     """
     path = as_local_path(store) if isinstance(store, str | Path) else None
     if path is None:
