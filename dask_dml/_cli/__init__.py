@@ -24,6 +24,7 @@ class Commands(click.Group):
         return _commands().get(cmd_name) or super().get_command(ctx, cmd_name)
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run a command, and print its warnings and the errors that a user can fix as one line."""
         from dask_dml._cli.common import USER_ERRORS, one_line, print_error, print_status
 
         def shorten(message: object) -> str:
@@ -39,7 +40,7 @@ class Commands(click.Group):
             )
             try:
                 return super().invoke(ctx)
-            except BrokenPipeError:
+            except BrokenPipeError:  # Click exits quietly if a reader such as `head` has left.
                 raise
             except click.UsageError as error:
                 if as_json:

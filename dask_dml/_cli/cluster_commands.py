@@ -42,6 +42,7 @@ _EVENT = "{:<8}  {:<18} {:<27} {:>6} {:>6}  {}"
 
 
 def _parse_seeds(value: str) -> range:
+    """Parse "3", or a range such as "0-19" that includes its end."""
     first, dash, last = value.partition("-")
     if not first.isdecimal() or (dash and not last.isdecimal()):
         raise click.BadParameter(f"{value!r} is not a number or a range such as 0-19")
@@ -113,21 +114,23 @@ def chaos_command(
     """
     client: Any = use_cluster(default_workers=3)
     with TemporaryDirectory("-dml-chaos") as folder:
-        job = partial(_fit, store or _write_random_dataset(folder), FaultPolicy(audit=audit))
+        fit_model = partial(_fit, store or _write_random_dataset(folder), FaultPolicy(audit=audit))
         if not wants_json():
             click.echo(_TRIAL.format("seed", "faults", "seconds", "fits", "same"))
-        are_same = True
+        are_all_same = True
         trials = compare(
-            job, client, seeds=seeds, length_s=seconds, kinds=kinds, corrupt_rate=corrupt_rate
+            fit_model, client, seeds=seeds, length_s=seconds, kinds=kinds, corrupt_rate=corrupt_rate
         )
         for trial in trials:
-            are_same &= trial.is_same
+            are_all_same &= trial.is_same
             counts = Counter(fault.kind for fault in trial.faults)
-            faults = ", ".join(f"{n} {kind}" for kind, n in counts.items())
-            same = "yes" if trial.is_same else "NO"
-            row = _TRIAL.format(trial.seed, faults, f"{trial.seconds:.1f}", trial.n_runs, same)
+            fault_list = ", ".join(f"{n} {kind}" for kind, n in counts.items())
+            verdict = "yes" if trial.is_same else "NO"
+            row = _TRIAL.format(
+                trial.seed, fault_list, f"{trial.seconds:.1f}", trial.n_runs, verdict
+            )
             click.echo(json.dumps(asdict(trial)) if wants_json() else row)
-    if not are_same:
+    if not are_all_same:
         sys.exit(1)
 
 
@@ -141,8 +144,10 @@ def _write_random_dataset(folder: str) -> str:
 def _fit(path: str, policy: FaultPolicy, client: Client) -> tuple[Any, ...]:
     """Fit a linear model on a dataset, and return its coefficients and objective history."""
     dataset = open_single_dataset(path)
-    kind = LogisticRegression if dataset.classes is not None else LinearRegression
-    model = kind(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy)).fit(dataset)
+    estimator_class = LogisticRegression if dataset.classes is not None else LinearRegression
+    model = estimator_class(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy)).fit(
+        dataset
+    )
     return model.coef_, model.intercept_, model.history_["objective"].to_numpy()
 
 

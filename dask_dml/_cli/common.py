@@ -148,9 +148,9 @@ def one_line(message: object, command: click.Command | None) -> str:
     for option in options:
         if isinstance(option, click.Option):
             # The value is True, a quoted string or a list.
-            argument = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
-            text = re.sub(argument, partial(_as_option, option.opts[0]), text)
-    text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # The class around an argument goes too.
+            argument_pattern = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
+            text = re.sub(argument_pattern, partial(_as_option, option.opts[0]), text)
+    text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # "Class(--x y)" becomes "--x y".
     return text.replace("pass --", "use --")
 
 
@@ -188,6 +188,7 @@ def print_result(result: object, text: str | None = None) -> None:
 
 
 def _text(value: object) -> str:
+    """Format a JSON value for people to read, and shorten long lists."""
     if value is None:
         return "-"
     if isinstance(value, bool):

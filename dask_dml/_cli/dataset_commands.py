@@ -218,7 +218,10 @@ drop_option = columns_option("--drop", "Column of the input files to exclude.")
 
 
 def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
-    """Return the sources without some columns, each of which must be in at least one of them."""
+    """Read the files as frames without some columns, each of which at least one must have.
+
+    If there is nothing to drop, the paths are returned as they are.
+    """
     if not drop:
         return sources
     if not are_table_files(sources):
@@ -299,5 +302,5 @@ def _records(table: pd.DataFrame | None) -> list[dict[Any, Any]] | None:
     """Convert a table to records, with the index if it has a name."""
     if table is None:
         return None
-    named = table if table.index.names == [None] else table.reset_index()
-    return named.to_dict("records")
+    flat = table if table.index.names == [None] else table.reset_index()
+    return flat.to_dict("records")

@@ -81,7 +81,7 @@ def run_demo(
                 psutil.Process(pid).kill()
 
         log(f"fitting again, and killing {worker} (process {pid}) after round {KILL_AFTER_ROUND}")
-        pipeline, seconds = _fit(client, X, y, kill)
+        pipeline, disturbed_s = _fit(client, X, y, kill)
         log("predicting on the test set")
         scored = score_rows(pipeline, test_X, test_y)
         features = np.asarray(clone(pipeline[0]).fit_transform(X, y), np.float64)
@@ -97,7 +97,7 @@ def run_demo(
     metrics = compute_metrics(describe_outputs(pipeline), scored)
     _draw(folder / "flights.png", model, undisturbed[-1], scored)
     difference = np.abs(reference.coef_ - model.coef_).max() / np.abs(model.coef_).max()
-    lost = model.faults_[model.faults_["worker"] == worker]
+    worker_faults = model.faults_[model.faults_["worker"] == worker]
     return {
         "training_rows": len(labels),
         "features": model.n_features_in_,
@@ -107,11 +107,13 @@ def run_demo(
         "rounds": len(model.history_),
         "gap": model.gap_,
         # This list is empty if the fit ended before the worker was killed.
-        "killed": [f"round {row.round}: {row.evidence}; {row.action}" for row in lost.itertuples()],
+        "killed": [
+            f"round {row.round}: {row.evidence}; {row.action}" for row in worker_faults.itertuples()
+        ],
         "identical_to_undisturbed": model.coef_.tobytes() == undisturbed[-1].coef_.tobytes(),
         "seconds": {
             "undisturbed": round(undisturbed_s, 2),
-            "with a worker killed": round(seconds, 2),
+            "with a worker killed": round(disturbed_s, 2),
             "scikit-learn": round(reference_s, 2),
         },
         # The largest difference between the coefficients, relative to the largest coefficient.

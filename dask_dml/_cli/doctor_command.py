@@ -72,6 +72,7 @@ def doctor_command(dataset: str | None) -> None:
 
 
 def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, CheckResult]]:
+    """Yield the subject and result of each check, and then any worker lost during them."""
     with Scope() as scope:
         yield from _run_checks(client, dataset)
     # A check that waits for a frozen worker has it replaced, and then passes.
@@ -97,8 +98,8 @@ def _run_checks(
         yield "memory", _check_memory(client)
     if dataset is not None:
         yield "reading", _check_reading(client, dataset)
-        n_rows, n_columns = dataset.grid.shape
-        observation = f"{dataset.layout}, {n_rows} x {n_columns}"
+        n_row_blocks, n_column_blocks = dataset.grid.shape
+        observation = f"{dataset.layout}, {n_row_blocks} x {n_column_blocks}"
         yield "blocks", (observation, "; ".join(dataset.overview().advice))
 
 
@@ -112,19 +113,19 @@ def _run_on_workers(
 
 def _check_versions(client: Client | None) -> CheckResult:
     local_versions = _read_versions(get_versions(_PACKAGES))
-    listing = ", ".join(local_versions)
+    local_listing = ", ".join(local_versions)
     if client is None:
-        return listing, ""
-    reported: Any = client.get_versions(packages=_PACKAGES)
-    processes = {"the scheduler": reported["scheduler"], **reported["workers"]}
+        return local_listing, ""
+    cluster_versions: Any = client.get_versions(packages=_PACKAGES)
+    processes = {"the scheduler": cluster_versions["scheduler"], **cluster_versions["workers"]}
     for process, report in processes.items():
         differing = [version for version in _read_versions(report) if version not in local_versions]
         if differing:
             return (
-                f"{process} has {', '.join(differing)}, but this process has {listing}",
+                f"{process} has {', '.join(differing)}, but this process has {local_listing}",
                 "install the same versions everywhere, ideally from one container image",
             )
-    return f"identical on {len(processes) + 1} processes: {listing}", ""
+    return f"identical on {len(processes) + 1} processes: {local_listing}", ""
 
 
 def _read_versions(reported: Mapping[str, Any]) -> list[str]:
@@ -147,10 +148,10 @@ def _check_plugins(client: Client) -> CheckResult:
 
 def _check_ports(client: Client) -> CheckResult:
     addresses = list(fetch_workers(client))
-    for worker, missed in _run_on_workers(client, _list_unreachable, addresses).items():
-        if isinstance(missed, Exception) or missed:
+    for worker, unreachable in _run_on_workers(client, _list_unreachable, addresses).items():
+        if isinstance(unreachable, Exception) or unreachable:
             return (
-                f"{worker} cannot connect to {missed}",
+                f"{worker} cannot connect to {unreachable}",
                 "open the workers' ports; set them with `dask worker --worker-port 40000:40100`",
             )
     return f"{len(addresses)} workers can reach each other", ""
@@ -160,16 +161,16 @@ async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> li
     """Try to connect to the next few workers in the list, and return those that are unreachable."""
     position = addresses.index(dask_worker.address)
     following = [*addresses[position + 1 :], *addresses[:position]]
-    missed = []
+    unreachable = []
     for address in following[:_NEIGHBORS]:
         options = dask_worker.security.get_connection_args("worker")
         try:
             comm = await asyncio.wait_for(connect(address, **options), _CONNECT_S)
         except (OSError, TimeoutError):
-            missed.append(address)
+            unreachable.append(address)
         else:
             await comm.close()
-    return missed
+    return unreachable
 
 
 def _check_link(client: Client) -> CheckResult:
@@ -200,20 +201,20 @@ def _check_clocks(client: Client) -> CheckResult:
 
 
 def _check_memory(client: Client) -> CheckResult:
-    machines = _run_on_workers(client, memory_bytes)
-    host_limits: Counter[str] = Counter()
+    machine_bytes_by_worker = _run_on_workers(client, memory_bytes)
+    summed_limits: Counter[str] = Counter()
     for worker, info in fetch_workers(client).items():
         limit = info["memory_limit"]
         host = info["host"]
-        host_limits[host] += limit
+        summed_limits[host] += limit
         if not limit:
             return (
                 f"{worker} has no memory limit, so the operating system may kill it",
                 "start workers with --memory-limit",
             )
         # A worker that has just joined, or whose reply was an error, has no known machine size.
-        machine_bytes = machines.get(worker)
-        if isinstance(machine_bytes, int) and host_limits[host] > _MAX_OVERCOMMIT * machine_bytes:
+        machine_bytes = machine_bytes_by_worker.get(worker)
+        if isinstance(machine_bytes, int) and summed_limits[host] > _MAX_OVERCOMMIT * machine_bytes:
             return (
                 f"workers on {host} may use more than its {format_bytes(machine_bytes)}",
                 "lower --memory-limit, or start fewer workers there",
@@ -223,7 +224,7 @@ def _check_memory(client: Client) -> CheckResult:
                 f"{worker} has used more than half of its memory limit",
                 "release data with `del` or client.restart()",
             )
-    return f"{format_bytes(host_limits.total())} on {len(machines)} workers", ""
+    return f"{format_bytes(summed_limits.total())} on {len(machine_bytes_by_worker)} workers", ""
 
 
 def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:

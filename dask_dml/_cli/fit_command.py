@@ -106,13 +106,14 @@ def parameter_options(command: Command) -> Command:
 def _get_estimator_class(name: str) -> type[BaseEstimator]:
     """Look up an estimator class by its name, or by an alias such as linear-regression."""
 
-    def normalize(name: str) -> str:
-        return name.lower().replace("-", "").replace("regression", "regressor")
+    def normalize(spelling: str) -> str:
+        return spelling.lower().replace("-", "").replace("regression", "regressor")
 
     class_names = []
     for package in _PACKAGES:
         for public_name in package.__all__:
-            if not public_name[0].isupper():
+            is_class = public_name[0].isupper()
+            if not is_class:
                 continue
             if normalize(public_name) == normalize(name):
                 estimator_class: type[BaseEstimator] = getattr(package, public_name)
@@ -258,7 +259,7 @@ def fit_command(
         if is_classifier(predictor):
             _check_classes(X, y)
 
-    if y is None:  # A dataset has its target, and numeric features.
+    if y is None:  # X is a dataset, which includes its target and needs no vectorizer.
         pipeline = predictor
     else:
         for_trees = isinstance(predictor, TreeEstimator)
@@ -321,31 +322,31 @@ def summarize_fit(model: BaseEstimator) -> dict[str, object]:
 
     Transformers, loaded models and the estimators of other libraries have no history.
     """
-    *_, fitted = iter_steps(model)
+    *_, last_step = iter_steps(model)
     summary: dict[str, object] = {
-        "estimator": type(fitted).__name__,
+        "estimator": type(last_step).__name__,
         "stopped": None,
         "objective": None,
-        "gap": getattr(fitted, "gap_", None),
+        "gap": getattr(last_step, "gap_", None),
         "rounds": None,
-        "passes": getattr(fitted, "n_passes_", None),
+        "passes": getattr(last_step, "n_passes_", None),
         "seconds": None,
         "n_rows": None,
-        "n_features": getattr(fitted, "n_features_in_", None),
-        "classes": getattr(fitted, "classes_", None),
+        "n_features": getattr(last_step, "n_features_in_", None),
+        "classes": getattr(last_step, "classes_", None),
         "faults": None,
     }
-    if not isinstance(getattr(fitted, "_history", None), History):
+    if not isinstance(getattr(last_step, "_history", None), History):
         return summary
-    fit = fitted._history.describe()
-    rounds = fitted.history_
+    description = last_step._history.describe()
+    rounds = last_step.history_
     return summary | {
-        "stopped": fit["reason"],
+        "stopped": description["reason"],
         "objective": None if rounds.empty else rounds["objective"].iloc[-1],
         "rounds": len(rounds),
         "seconds": round(float(rounds["seconds"].sum()), 3),
-        "n_rows": fit["n_rows"],
-        "faults": fitted.faults_.astype({"when": str}).to_dict("records"),
+        "n_rows": description["n_rows"],
+        "faults": last_step.faults_.astype({"when": str}).to_dict("records"),
     }
 
 
@@ -368,7 +369,10 @@ def _print_progress(event: Event) -> None:
 
 
 def _check_classes(X: Any, y: Any) -> None:
-    """Raise a usage error if a classifier's target is numeric with too many distinct values."""
+    """Raise a usage error if a classifier's target is numeric with too many distinct values.
+
+    ``y`` is None if X is a dataset. A party's target is counted on that party's workers.
+    """
     if y is not None:
         name = y.name
         (first_partition,) = compute(y.partitions[0])

@@ -31,10 +31,10 @@ def stores_argument(command: Command) -> Command:
 
     STORE... may be table files, one Zarr store, or one store for each of several parties.
     """
-    key = "File with a secret shared by the parties; ids are then compared as keyed hashes."
-    owner = "Party that owns a STORE; only its workers read it. Give one per store, in order."
-    command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key)(command)
-    command = shared_option("--owner", multiple=True, metavar="NAME", help=owner)(command)
+    key_help = "File with a secret shared by the parties; ids are then compared as keyed hashes."
+    owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
+    command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
+    command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)
     return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 
@@ -57,8 +57,10 @@ def open_inputs(
 ) -> tuple[Any, Any]:
     """Open the inputs. Return (X, y) for table files, or (dataset, None) for Zarr stores.
 
-    A dataset already contains its target. If a ``fitted`` model is given, files are parsed in the
-    same way as its training data.
+    A dataset already contains its target, so the other arguments apply only to files. ``drop``
+    lists columns to leave out, and ``missing`` says what to do about rows without a target: "drop"
+    or "error". If a ``fitted`` model is given, files are parsed in the same way as its training
+    data.
     """
     if not are_table_files(stores):
         return open_stores(stores), None

@@ -102,16 +102,22 @@ def attach_command(name: str, model: str | None, scheduler: str, overwrite: bool
     else:
         check_model_free(destination, overwrite)
         fitted = _wait_for_model(job)
-        has_best = hasattr(fitted, "best_estimator_")
-        save(get_saved_part(fitted) if has_best else fitted, destination, overwrite=overwrite)
+        is_refitted_search = hasattr(fitted, "best_estimator_")
+        save(
+            get_saved_part(fitted) if is_refitted_search else fitted,
+            destination,
+            overwrite=overwrite,
+        )
     print_result({"model": without_secrets(destination), **summarize_fit(fitted)})
 
 
 def _is_output(location: str, job: Job) -> bool:
+    """Whether the job itself writes its model to this location."""
     return job.output is not None and _normalize(location) == _normalize(job.output)
 
 
 def _normalize(location: str) -> str:
+    """Spell a path or URL in a form that can be compared with others."""
     path = as_local_path(location)
     return without_secrets(location).rstrip("/") if path is None else str(path.resolve())
 

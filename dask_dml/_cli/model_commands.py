@@ -94,6 +94,7 @@ def split_command(
 
 
 def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
+    """Write rows as a dataset, with samples in their original shape, and return their number."""
     is_flattened = len(rows.sample_shape) > 1
     write_dataset(
         location,
@@ -146,7 +147,7 @@ def parse_pos_label(text: str | None, model: BaseEstimator) -> Label | None:
     classes = describe_outputs(model).classes
     if classes is not None and not isinstance(classes[0], str):
         with suppress(ValueError, SyntaxError):
-            label = ast.literal_eval(text.capitalize())
+            label = ast.literal_eval(text.capitalize())  # "true" becomes True.
     try:
         return describe_outputs(model, label).pos_label
     except ValueError as error:

@@ -20,14 +20,14 @@ def describe_model(model: BaseEstimator) -> str:
     steps = list(iter_unwrapped_steps(model))
     first = steps[0]
     last = steps[-1]
-    names = getattr(first, "feature_names_in_", None)
-    *_, outermost = iter_steps(model)
+    columns = getattr(first, "feature_names_in_", None)
+    *_, last_with_wrapper = iter_steps(model)
     environment = getattr(last, "environment_", {})
     fields = {
         "steps": _describe_steps(model),
-        "columns": getattr(first, "n_features_in_", None) if names is None else _shorten(names),
+        "columns": getattr(first, "n_features_in_", None) if columns is None else _shorten(columns),
         "features": getattr(last, "n_features_in_", None),
-        "classes": _shorten(getattr(outermost, "classes_", ())),
+        "classes": _shorten(getattr(last_with_wrapper, "classes_", ())),
         "iterations": getattr(last, "n_iter_", None),
         "privacy": ", ".join(f"{k} {v}" for k, v in getattr(last, "privacy_", {}).items()),
         "fitted with": ", ".join(f"{name} {value}" for name, value in environment.items()),
@@ -56,6 +56,7 @@ def _describe_steps(model: BaseEstimator) -> str:
 
 
 def _describe_step(step: BaseEstimator) -> str:
+    """Describe a step in one line. A wrapper shows its inner model and its main settings."""
     wrapped = get_wrapped(step)
     if not wrapped:
         return " ".join(repr(step).split())

@@ -92,14 +92,14 @@ def predict_command(
     use_cluster()
 
     if are_table_files(stores):
-        rows, columns = _open_files(stores, fitted, keep)
+        rows, outputs = _open_files(stores, fitted, keep)
     elif keep:
         raise click.UsageError(
             "--keep copies columns of CSV or Parquet files, but the input is a dataset: leave it "
             "out, since a dataset's ids are always written"
         )
     else:
-        rows, columns = _open_dataset(stores)
+        rows, outputs = _open_dataset(stores)
 
     if any(map(is_wrapper, iter_steps(fitted))):
         fitted = ParallelPostFit(fitted)  # scikit-learn's wrappers need each block in memory.
@@ -109,15 +109,17 @@ def predict_command(
         rows = fitted[:-1].transform(rows)
         fitted = fitted[-1]
     rows = _read_once(rows)
-    columns["prediction"] = fitted.predict(rows)
+    outputs["prediction"] = fitted.predict(rows)
     if proba:
-        columns["proba"] = fitted.predict_proba(rows)
+        outputs["proba"] = fitted.predict_proba(rows)
 
     if Path(out).suffix.lower() == ".npy":  # This format holds a single array.
         only = "proba" if proba else "prediction"
-        columns = {only: columns[only]}
-    labels = [f"proba_{label}" for label in fitted.classes_] if proba else []
-    n_rows = write_frames(out, (prediction_frame(block, labels) for block in _compute(columns)))
+        outputs = {only: outputs[only]}
+    proba_names = [f"proba_{label}" for label in fitted.classes_] if proba else []
+    n_rows = write_frames(
+        out, (prediction_frame(block, proba_names) for block in _compute(outputs))
+    )
     print_result({"predictions": without_secrets(out), "n_rows": n_rows})
 
 
@@ -132,7 +134,10 @@ def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
 def _open_files(
     paths: tuple[str, ...], model: BaseEstimator, keep: tuple[str, ...]
 ) -> tuple[Any, dict[str, Any]]:
-    """Return the rows to predict, and the lazy columns of --keep that go to the output."""
+    """Return the rows to predict, and the lazy columns of --keep that go to the output.
+
+    Those columns are a list of delayed DataFrames, one per partition, under the key "kept".
+    """
     frame, parts, read_verbatim = open_for_model(model, list(paths))
     require_columns(frame, "--keep", keep)
     if not keep:
@@ -164,22 +169,25 @@ def _read_once(rows: Any) -> Any:
 
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Compute lazy columns and yield their blocks in order, with only a few in memory at a time."""
+    """Compute lazy columns and yield their blocks in order, with only a few in memory at a time.
+
+    Each block is a dict with the keys of ``columns``, and their values for some of the rows.
+    """
     # Each column is a Dask collection, or already a list of delayed blocks.
     blocks_by_column = [
         values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
         for values in columns.values()
     ]
-    blocks = [
-        dict(zip(columns, block, strict=True)) for block in zip(*blocks_by_column, strict=True)
+    row_blocks = [
+        dict(zip(columns, pieces, strict=True)) for pieces in zip(*blocks_by_column, strict=True)
     ]
     client = current_client()
     n_threads = n_cores() if client is None else max(sum(client.nthreads().values()), 1)
     batch_size = 2 * n_threads
-    with click.progressbar(length=len(blocks), label="predicting", file=sys.stderr) as bar:
-        for start in range(0, len(blocks), batch_size):
+    with click.progressbar(length=len(row_blocks), label="predicting", file=sys.stderr) as bar:
+        for start in range(0, len(row_blocks), batch_size):
             with using_cluster():
-                computed = dask.compute(*blocks[start : start + batch_size])
+                computed = dask.compute(*row_blocks[start : start + batch_size])
             for block in computed:
                 yield block
                 bar.update(1)

@@ -63,8 +63,10 @@ def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     first = next(frames)
     # Columns with Arrow dtypes are left out of the pandas metadata in the file. pandas does not
     # need their entries, and sometimes fails to parse them.
-    named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
-    metadata = to_table(first[named], preserve_index=False).schema.metadata
+    non_arrow = [
+        name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)
+    ]
+    metadata = to_table(first[non_arrow], preserve_index=False).schema.metadata
     schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)
     with parquet.ParquetWriter(path, schema) as writer:
         for frame in chain([first], frames):
@@ -72,6 +74,7 @@ def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 
 
 def _write_npy(path: Path, frames: Iterator[pd.DataFrame]) -> None:
+    """Write the column "prediction" as a vector or, without it, all columns as a matrix."""
     values = np.concatenate([frame.get("prediction", frame).to_numpy() for frame in frames])
     if values.dtype.kind not in "biuf":
         raise DataError("predictions that are text cannot go to .npy: use .csv or .parquet")
