@@ -181,19 +181,22 @@ class _NaiveBayes(Estimator):
         return np.dtype(np.float64)
 
     def _check_priors(self, name: str) -> Array:
-        """Validate and return the class priors given by the parameter ``name``."""
+        """Validate and return the class priors given by the parameter ``name``.
+
+        As in scikit-learn, only the ``priors`` of `GaussianNB` have to add up to 1.
+        """
         priors = np.asarray(getattr(self, name), np.float64)
         n_classes = len(self.classes_)
         if priors.shape != (n_classes,):
-            fault = "Number of priors must match number of classes"
+            problem = "Number of priors must match number of classes"
         elif priors.min() < 0.0:
-            fault = "Priors must be non-negative"
+            problem = "Priors must be non-negative"
         elif name == "priors" and not np.isclose(priors.sum(), 1.0):
-            fault = "The sum of the priors should be 1"
+            problem = "The sum of the priors should be 1"
         else:
             return priors
         raise ValueError(
-            f"{fault}: {type(self).__name__}({name}=...) must be {n_classes} probabilities, one "
+            f"{problem}: {type(self).__name__}({name}=...) must be {n_classes} probabilities, one "
             f"for each class, that add up to 1, got {getattr(self, name)!r}"
         )
 
@@ -210,9 +213,9 @@ class _NaiveBayes(Estimator):
         the dtype and number of columns of its output; a width of 0 means a vector.
         """
         check_is_fitted(self)
-        joint = self._sum_log_likelihoods()
-        finish = partial(_convert_sums, joint.finish, transform, dtype)
-        return self._map_rows(replace(joint, finish=finish), X, dtype, width)
+        log_likelihoods = self._sum_log_likelihoods()
+        finish = partial(_convert_sums, log_likelihoods.finish, transform, dtype)
+        return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, width)
 
     def _sum_log_likelihoods(self) -> ColumnSum:
         """Return the function that computes log P(x, y), shape (n_samples, n_classes)."""
@@ -254,6 +257,7 @@ def _convert_sums(
     dtype: DTypeLike,
     sums: Array,
 ) -> NDArray[np.generic]:
+    """Turn sums over the features into log P(x, y), check it, and apply ``transform``."""
     joint = to_joint(sums)
     check_finite(joint)
     return transform(joint).astype(dtype, copy=False)
@@ -268,6 +272,7 @@ def _compute_probabilities(joint: Array) -> Array:
 
 
 def _normalize(joint: Array) -> Array:
+    """Convert log P(x, y) to log P(y | x)."""
     return np.asarray(joint - logsumexp(joint, axis=1, keepdims=True))
 
 

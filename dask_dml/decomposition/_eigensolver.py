@@ -81,6 +81,7 @@ class Projection(Query[ProjectedSums]):
         return total
 
     def phases(self, edges: tuple[int, ...]) -> ProjectionPhases:
+        """Treat the vectors as coefficients of linear models, whose scores are the projections."""
         return ProjectionPhases(Request(SquaredLoss(), self.vectors, self.mean, order=1), edges)
 
 
@@ -149,13 +150,13 @@ class Eigensolver(Solver[EigensolverState]):
         no_vectors = np.empty((0, n_columns))
         if self.n_vectors < n_columns:
             drawn = np.random.default_rng(self.seed).normal(size=(n_columns, self.n_vectors))
-            first = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
+            first_vectors = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
         else:
-            first = np.eye(n_columns)
+            first_vectors = np.eye(n_columns)
         return EigensolverState(
             basis=no_vectors,
             products=no_vectors,
-            asked=first,
+            asked=first_vectors,
             vectors=no_vectors,
             squares=np.empty(0),
         )
@@ -166,9 +167,15 @@ class Eigensolver(Solver[EigensolverState]):
     def tell(
         self, state: EigensolverState, query: Query[ProjectedSums], result: ProjectedSums
     ) -> EigensolverState:
+        """Take a Krylov step or, once those have ended, refine the small eigenvalues.
+
+        ``ending`` says why the Krylov steps have ended. The fit stops when it is copied to
+        ``reason``.
+        """
         state = replace(state, n_iter=state.n_iter + 1)
         projected_offset = state.asked @ self.offset
-        if state.ending:
+        is_refinement_pass = bool(state.ending)
+        if is_refinement_pass:
             gram = self.scale * result.gram + np.outer(projected_offset, projected_offset)
             return replace(_refine(state, gram), reason=state.ending)
 
@@ -195,6 +202,7 @@ class Eigensolver(Solver[EigensolverState]):
         products = np.concatenate([state.products, new_products])
         restricted = basis @ products.T
         eigenvalues, eigenvectors = np.linalg.eigh(0.5 * (restricted + restricted.T))
+        # Keep the largest eigenvalues, which are the squared singular values of the data.
         squares = np.maximum(eigenvalues[::-1][: self.n_vectors], 0.0)
         rotation = eigenvectors.T[::-1][: self.n_vectors]
         vectors = rotation @ basis
@@ -202,20 +210,20 @@ class Eigensolver(Solver[EigensolverState]):
         largest = squares[0] or 1.0
         wanted = slice(self.n_wanted)
         residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
-        asked = _extend_basis(new_products / largest, basis)
+        new_directions = _extend_basis(new_products / largest, basis)
         ending = check_convergence(
             left=np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest,
             enough=max(self.tol, _ROUNDING),
             n_iter=state.n_iter,
             max_iter=self.max_iter,
-            is_exact=not len(asked),
+            is_exact=not len(new_directions),
         )
         return replace(
             state,
             value=max(self.total - float(squares[wanted].sum()), 0.0),
             basis=basis,
             products=products,
-            asked=asked,
+            asked=new_directions,
             vectors=vectors,
             squares=squares,
             ending=ending,
@@ -224,6 +232,7 @@ class Eigensolver(Solver[EigensolverState]):
 
 def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
     """Refine the eigenvectors and eigenvalues using the Gram matrix of the scaled projections."""
+    # These are the numbers by which `tell` has divided the unit eigenvectors.
     divisors = 1.0 / np.linalg.norm(state.asked, axis=1)
     eigenvalues, eigenvectors = np.linalg.eigh(gram)
     # ``root.T @ root`` is the Gram matrix of the unscaled projections. Decomposing `root` instead
@@ -247,5 +256,6 @@ def _extend_basis(vectors: Array, basis: Array) -> Array:
     directions, triangle, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
     n_new = int(np.count_nonzero(np.abs(np.diag(triangle)) > _ROUNDING))
     directions = directions[:, :n_new].T
+    # Normalizing a short remainder magnifies its rounding error, so orthogonalize once more.
     directions = directions - (directions @ basis.T) @ basis
     return np.ascontiguousarray(directions / np.linalg.norm(directions, axis=1, keepdims=True))

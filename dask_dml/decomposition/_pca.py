@@ -68,8 +68,8 @@ _NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are r
 class Decomposed(NamedTuple):
     """The principal directions of a dataset, with its column statistics."""
 
-    # The mean and the sum of squared deviations of each column. `columns.weight` is the row count.
-    columns: Moments
+    # The mean and the sum of squared deviations of each column. `moments.weight` is the row count.
+    moments: Moments
     vectors: Array  # the directions, one per row, shape (l, p)
     squares: Array  # squared singular value of each direction, shape (l,)
 
@@ -146,7 +146,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         rows = open_rows(X)
         decomposed = self._decompose(rows)
         self._learn(decomposed)
-        self._check_rank(int(decomposed.columns.weight))
+        self._check_rank(int(decomposed.moments.weight))
         if self._keeps_float32 and rows.dtype == np.float32:
             for name in self._fitted:
                 setattr(self, f"{name}_", getattr(self, f"{name}_").astype(np.float32))
@@ -186,27 +186,30 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         """
         check_is_fitted(self)
         rows = open_rows(X)
-        names = tuple(self.get_feature_names_out())
-        features = rows.features(self)
-        if features.shape[1] != len(names):
+        component_names = tuple(self.get_feature_names_out())
+        projections = rows.features(self)
+        if projections.shape[1] != len(component_names):
             raise DataError(
-                f"X has {features.shape[1]} columns, but {type(self).__name__} has {len(names)} "
-                "components: pass the output of transform to inverse_transform"
+                f"X has {projections.shape[1]} columns, but {type(self).__name__} has "
+                f"{len(component_names)} components: pass the output of transform to "
+                "inverse_transform"
             )
-        if isinstance(features, da.Array):
-            features = with_whole_samples(features)
+        if isinstance(projections, da.Array):
+            projections = with_whole_samples(projections)
         # The inverse is computed as a linear model with one output per original feature. The last
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
         dtype = self._result_dtype(rows)
-        zeros = np.zeros(len(names))
-        restore = partial(_project_rows, vectors=vectors, mean=zeros, names=names, dtype=dtype)
-        columns = getattr(self, "feature_names_in_", range(self.n_features_in_))
+        zeros = np.zeros(len(component_names))
+        restore = partial(
+            _project_rows, vectors=vectors, mean=zeros, names=component_names, dtype=dtype
+        )
+        feature_names = getattr(self, "feature_names_in_", range(self.n_features_in_))
         if has_partitions(rows.X):
-            restored: Any = map_frame(restore, rows.X, dtype, columns)
+            restored: Any = map_frame(restore, rows.X, dtype, feature_names)
         else:
-            restored = map_row_blocks(restore, features, dtype, len(columns))
-        return like_rows(restored, X, self, columns)
+            restored = map_row_blocks(restore, projections, dtype, len(feature_names))
+        return like_rows(restored, X, self, feature_names)
 
     def _result_dtype(self, rows: Rows) -> np.dtype[Any]:
         return np.result_type(rows.dtype, self.components_.dtype)
@@ -236,35 +239,40 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         `partial_fit` passes ``n_known``, the number of components that the model already has.
         """
         self._check_arguments()
-        name = type(self).__name__
+        estimator_name = type(self).__name__
         is_federated = isinstance(rows.dataset, OwnedDataset)
         shape = getattr(rows.X, "shape", ())
-        width = sum(shape[1:])  # 0 if it is not known yet
+        width = sum(shape[1:])  # the number of features, or 0 if X has no shape
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
         may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
-        request = ColumnRequest(Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, name)
+        request = ColumnRequest(
+            Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, estimator_name
+        )
         with self._open_run(rows, request) as run:
-            names = run.source.feature_names
+            feature_names = run.source.feature_names
             if n_known:
-                self._feature_schema.check_width(len(names))
-            has_scatter = len(names) <= MAX_GRAM_FEATURES
+                self._feature_schema.check_width(len(feature_names))
+            has_scatter_matrix = len(feature_names) <= MAX_GRAM_FEATURES
             first_pass = run.summarize(
-                LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
+                LinearDataSummaryQuery(
+                    TargetKind.NONE, feature_names, with_moments=has_scatter_matrix
+                )
             )
             summary = first_pass.total
             moments = _compute_feature_moments(summary)
             solver = self._build_solver(summary, moments, n_known)
             if summary.moments is not None:
                 # The solver first projects onto the identity, which gives the scatter matrix.
+                # The summary already has that, with an extra row and column for a target.
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
                 first_sums = ProjectedSums(products=scatter, gram=scatter)
                 executor = PrecomputedSums(run.executor, Projection, first_sums, first_pass)
                 run = replace(run, executor=executor)
-            state, self.n_passes_ = run.train(solver, run.describe(name), first_pass)
+            state, self.n_passes_ = run.train(solver, run.describe(estimator_name), first_pass)
 
         self.n_iter_ = state.n_iter
-        vectors = np.zeros((len(state.vectors), len(names)))
+        vectors = np.zeros((len(state.vectors), len(feature_names)))
         used = slice(None) if solver.columns is None else solver.columns
         vectors[:, used] = state.vectors
         return Decomposed(moments, vectors, state.squares)
@@ -278,15 +286,15 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         n_wanted = (
             min(n_known, n_rows) if n_known else self._resolve_n_components(n_rows, n_columns)
         )
-        has_scatter = summary.moments is not None
-        if has_scatter:
+        has_scatter_matrix = summary.moments is not None
+        if has_scatter_matrix:
             n_vectors = n_columns
             columns = None
             # A float `n_components` keeps only the leading components, which are already
             # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
             if isinstance(self.n_components, float):
                 n_wanted = 0
-        else:
+        else:  # The data is too wide for that matrix, so the solver iterates on a few vectors.
             n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
             if n_vectors > MAX_GRAM_FEATURES:
                 raise IncompatibleError(
@@ -443,17 +451,17 @@ class PCA(_Decomposition):
     get_precision = sklearn.decomposition.PCA.get_precision
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
-        columns = decomposed.columns
-        n_rows = int(columns.weight)
+        moments = decomposed.moments
+        n_rows = int(moments.weight)
         n_components = self._count_components(decomposed) if n_known is None else n_known
         squares, discarded = np.split(decomposed.squares, [n_components])
-        total = float(columns.scatter.sum())
+        total_scatter = float(moments.scatter.sum())
         degrees_of_freedom = max(n_rows - 1, 1)
         self.components_ = _flip_signs(decomposed.vectors[:n_components])
         self.singular_values_ = np.sqrt(squares)
         self.explained_variance_ = squares / degrees_of_freedom
-        self.explained_variance_ratio_ = squares / (total or 1.0)
-        self.mean_ = columns.mean
+        self.explained_variance_ratio_ = squares / (total_scatter or 1.0)
+        self.mean_ = moments.mean
         self.n_components_ = n_components
         self.n_samples_ = n_rows
 
@@ -462,14 +470,16 @@ class PCA(_Decomposition):
             self.noise_variance_ = 0.0
             return
         are_all_computed = len(discarded) >= n_discarded
-        noise_scatter = discarded.sum() if are_all_computed else max(total - squares.sum(), 0.0)
+        noise_scatter = (
+            discarded.sum() if are_all_computed else max(total_scatter - squares.sum(), 0.0)
+        )
         self.noise_variance_ = float(noise_scatter) / degrees_of_freedom / n_discarded
 
     def _count_components(self, decomposed: Decomposed) -> int:
         """Return how many of the computed components `n_components` keeps."""
         wanted = self.n_components
         squares = decomposed.squares
-        n_rows = int(decomposed.columns.weight)
+        n_rows = int(decomposed.moments.weight)
         if isinstance(wanted, Integral):
             return int(wanted)
         if wanted == "mle":
@@ -477,6 +487,7 @@ class PCA(_Decomposition):
         if wanted is None:
             n_available = min(n_rows, len(squares))
             return n_available - 1 if self.svd_solver == "arpack" else n_available
+        # What remains is a fraction of the variance to explain.
         explained = np.cumsum(squares) / (squares.sum() or 1.0)
         return min(int(np.searchsorted(explained, wanted, side="right")) + 1, len(explained))
 
@@ -501,28 +512,30 @@ class PCA(_Decomposition):
         noise_precision = 1.0 / noise if n_components < len(variances) else 0.0
         precisions = 1.0 / variances[:n_components]
         dtype = self._result_dtype(open_rows(X))
-        constant = np.log(2.0 * np.pi * variances).sum()
+        log_normalizer = np.log(2.0 * np.pi * variances).sum()
         log_likelihood = ColumnSum(
             contribution=_project_with_distances,
             parameters={"vectors": self.components_.astype(np.float64), "mean": self._center},
             names=self._feature_schema.display_names,
             n_sums=n_components + 1,
-            finish=partial(_score_rows, np.append(precisions, noise_precision), constant, dtype),
+            finish=partial(
+                _score_rows, np.append(precisions, noise_precision), log_normalizer, dtype
+            ),
         )
         return self._map_rows(log_likelihood, X, dtype)
 
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        mean = self._choose_mean(X)
-        return float(mean(self.score_samples(X), None))
+        compute_mean = self._choose_mean(X)
+        return float(compute_mean(self.score_samples(X), None))
 
     @property
     def _max_iter(self) -> int:
-        power = (
+        n_power_iterations = (
             _AUTO_POWER_ITERATIONS if self.iterated_power == "auto" else int(self.iterated_power)
         )
-        return 1 + max(power, _MIN_POWER_ITERATIONS)
+        return 1 + max(n_power_iterations, _MIN_POWER_ITERATIONS)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
@@ -561,16 +574,16 @@ def _project_with_distances(X: BlockMatrix, vectors: Array, mean: Array) -> Arra
     return np.column_stack([_project(X, vectors, mean), _squared_distances(X, mean)])
 
 
-def _score_rows(precisions: Array, constant: float, dtype: DTypeLike, sums: Array) -> Array:
+def _score_rows(precisions: Array, log_normalizer: float, dtype: DTypeLike, sums: Array) -> Array:
     """Compute the log-likelihood of each sample under probabilistic PCA.
 
     ``precisions`` holds the inverse variance of each component, followed by that of the noise.
     ``sums`` is the result of `_project_with_distances`.
     """
-    squares = sums[:, :-1] ** 2
-    unexplained = np.maximum(sums[:, -1] - squares.sum(axis=1), 0.0)
-    mahalanobis2 = squares @ precisions[:-1] + precisions[-1] * unexplained
-    return np.asarray(-0.5 * (mahalanobis2 + constant), dtype)
+    squared_projections = sums[:, :-1] ** 2
+    unexplained = np.maximum(sums[:, -1] - squared_projections.sum(axis=1), 0.0)
+    mahalanobis2 = squared_projections @ precisions[:-1] + precisions[-1] * unexplained
+    return np.asarray(-0.5 * (mahalanobis2 + log_normalizer), dtype)
 
 
 def _squared_distances(X: BlockMatrix, mean: Array) -> Array:
@@ -578,13 +591,13 @@ def _squared_distances(X: BlockMatrix, mean: Array) -> Array:
     if isinstance(X, np.ndarray):
         norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
         return np.concatenate([np.empty(0), *norms])
-    # Start from the distance of a row of zeros, and correct it for each stored value.
+    # Start from the distance of a row that stores nothing, and correct it for each stored value.
+    # `implicit_mean` is the mean, but 0 for columns that store a value in every row.
     corrections = as_csr(X, np.float64).copy()
-    _, center = split_center(implicit_rows(corrections), mean)
-    corrections.data = (corrections.data - mean[corrections.indices]) ** 2 - center[
-        corrections.indices
-    ] ** 2
-    return np.asarray(corrections.sum(axis=1) + (center**2).sum())
+    _, implicit_mean = split_center(implicit_rows(corrections), mean)
+    columns = corrections.indices
+    corrections.data = (corrections.data - mean[columns]) ** 2 - implicit_mean[columns] ** 2
+    return np.asarray(corrections.sum(axis=1) + (implicit_mean**2).sum())
 
 
 @with_parameters
@@ -627,21 +640,21 @@ class IncrementalPCA(PCA):
         if not hasattr(self, "components_"):
             return self.fit(X)
         n_known = len(self.components_)
-        n_rows = int(self.n_samples_seen_)
+        n_rows_before = int(self.n_samples_seen_)
         if isinstance(self.n_components, Integral) and self.n_components != n_known:
             raise IncompatibleError(
                 f"IncrementalPCA(n_components={self.n_components}) has {n_known} components from "
                 "earlier batches: keep n_components unchanged, or call fit"
             )
-        before = Moments(n_rows, self.mean_, n_rows * self.var_)
-        decomposed = self._decompose(self._open_rows(X), n_known)
-        together = before + decomposed.columns
+        before = Moments(n_rows_before, self.mean_, n_rows_before * self.var_)
+        batch = self._decompose(self._open_rows(X), n_known)
+        together = before + batch.moments
         # The difference between the two means enters the SVD as one extra, weighted row.
-        weight = n_rows * decomposed.columns.weight / together.weight
+        shift_weight = n_rows_before * batch.moments.weight / together.weight
         parts = (
             self.singular_values_[:, None] * self.components_,
-            np.sqrt(decomposed.squares)[:, None] * decomposed.vectors,
-            np.sqrt(weight) * (before.mean - decomposed.columns.mean)[None],
+            np.sqrt(batch.squares)[:, None] * batch.vectors,
+            np.sqrt(shift_weight) * (before.mean - batch.moments.mean)[None],
         )
         with single_threaded_blas():
             _, singular_values, vectors = np.linalg.svd(np.concatenate(parts), full_matrices=False)
@@ -651,7 +664,7 @@ class IncrementalPCA(PCA):
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
         super()._learn(decomposed, n_known)
         self.n_samples_seen_ = self.n_samples_
-        self.var_ = decomposed.columns.variance
+        self.var_ = decomposed.moments.variance
 
 
 @init_accepts_dask_ml_arguments
@@ -693,16 +706,18 @@ class TruncatedSVD(_Decomposition):
     _is_centered = False
 
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
-        columns = decomposed.columns
-        kept = slice(min(int(self.n_components), decomposed.columns.weight))
+        moments = decomposed.moments
+        n_rows = moments.weight
+        kept = slice(min(int(self.n_components), n_rows))
         vectors = _flip_signs(decomposed.vectors[kept])
         squares = decomposed.squares[kept]
-        variance = np.maximum(squares / columns.weight - (vectors @ columns.mean) ** 2, 0.0)
-        total = float(columns.scatter.sum()) / columns.weight
+        # The projections are not centered, so their variance is E[z^2] - E[z]^2.
+        variance = np.maximum(squares / n_rows - (vectors @ moments.mean) ** 2, 0.0)
+        total_variance = float(moments.scatter.sum()) / n_rows
         self.components_ = vectors
         self.singular_values_ = np.sqrt(squares)
         self.explained_variance_ = variance
-        self.explained_variance_ratio_ = variance / (total or 1)
+        self.explained_variance_ratio_ = variance / (total_variance or 1)
 
     @property
     def _max_iter(self) -> int:
