@@ -213,11 +213,11 @@ class _NaiveBayes(Estimator):
         the dtype and number of columns of its output; a width of 0 means a vector.
         """
         check_is_fitted(self)
-        log_likelihoods = self._sum_log_likelihoods()
+        log_likelihoods = self._make_log_likelihood()
         finish = partial(_convert_sums, log_likelihoods.finish, transform, dtype)
         return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, width)
 
-    def _sum_log_likelihoods(self) -> ColumnSum:
+    def _make_log_likelihood(self) -> ColumnSum:
         """Return the function that computes log P(x, y), shape (n_samples, n_classes)."""
         raise NotImplementedError
 
@@ -335,7 +335,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     def _result_dtype(self, X: Any) -> np.dtype[Any]:
         return np.result_type(open_rows(X).dtype, self.theta_.dtype)
 
-    def _sum_log_likelihoods(self) -> ColumnSum:
+    def _make_log_likelihood(self) -> ColumnSum:
         means = self.theta_.astype(np.float64)
         variances = np.maximum(self.var_, _TINY, dtype=np.float64)
         priors = np.maximum(self.class_prior_, _TINY, dtype=np.float64)
@@ -421,7 +421,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
             self._update_feature_log_prob(self._check_alpha())
             self._update_class_log_prior(self.class_prior)
 
-    def _sum_log_likelihoods(self) -> ColumnSum:
+    def _make_log_likelihood(self) -> ColumnSum:
         floor = np.log(_TINY)
         return ColumnSum(
             contribution=_sum_log_probabilities,

@@ -153,7 +153,7 @@ class ServerHost:
         if message.values["generation"] > registration.view.generation:
             yield from registration.renew()
         if message.kind == "copy":
-            return self._copy(message)
+            return self._receive_copy(message)
         if not self._is_primary:
             return _MOVED
         if message.kind == "update" and self.state.update(message):
@@ -262,7 +262,7 @@ class ServerHost:
             self._needs_snapshot = reply is None or reply.kind != "copied"
             del unconfirmed[:n_sent]
 
-    def _copy(self, message: Message) -> Message:
+    def _receive_copy(self, message: Message) -> Message:
         """As the replica, apply the updates or the snapshot sent by the primary.
 
         Updates that do not follow on from this state are refused as "incomplete". The primary then

@@ -215,14 +215,14 @@ class PeerRunner:
             reply = self._send_heartbeat()
             if reply is None:
                 n_missed += 1
-                self._check_scheduler(n_missed)
+                self._note_missed_heartbeat(n_missed)
             elif reply.kind == "unknown":  # The fit was stopped.
                 self._has_ended.set()
             else:
                 n_missed = 0
                 self._has_ended.wait(reply.values["heartbeat_s"])
 
-    def _check_scheduler(self, n_missed: int) -> None:
+    def _note_missed_heartbeat(self, n_missed: int) -> None:
         """Log the first of ``n_missed`` unanswered heartbeats, and abort if there are too many."""
         if n_missed == 1:
             logger.info("the peer on %s is waiting for a reply from the scheduler", self._worker)

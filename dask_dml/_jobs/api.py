@@ -128,7 +128,7 @@ def submit(
             _warn_of_idle_timeout(client)
         job = start_job(client, call, claim.key, name=name, output=storage)
         if storage is not None:
-            job._raise_refusal()
+            job._raise_if_output_refused()
             job._functions = collect_functions(estimator)
         job._keep_workers()
     return job

@@ -227,7 +227,7 @@ class Job:
     def __repr__(self) -> str:
         return f"<Job {self.name!r}: {self._status}>"
 
-    def _raise_refusal(self) -> None:
+    def _raise_if_output_refused(self) -> None:
         """Wait briefly for the driver to open the output, and raise its error if that fails."""
         with self._withdrawn_on_error():
             reply = self._ask_about_job("dml_job_opening", wait_s=_REFUSAL_S)

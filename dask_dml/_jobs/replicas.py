@@ -59,7 +59,7 @@ class Replicas:
     def drop_states(self) -> None:
         """Forget the states of all fits, so that the call can be made afresh."""
         records = self.snapshot()
-        for key in _list_states(records):
+        for key in _list_state_keys(records):
             del records[key]
         self.start_from(records)
 
@@ -98,7 +98,7 @@ class Replicas:
             self._records.pop(key, None)
             self._records[key] = record
             self.has_new_state = True
-            for old in _list_states(self._records)[:-_MAX_STATES]:
+            for old in _list_state_keys(self._records)[:-_MAX_STATES]:
                 del self._records[old]
 
     def snapshot(self) -> dict[str, bytes]:
@@ -107,7 +107,7 @@ class Replicas:
             return dict(self._records)
 
 
-def _list_states(records: Mapping[str, bytes]) -> list[str]:
+def _list_state_keys(records: Mapping[str, bytes]) -> list[str]:
     return [key for key in records if key.startswith(_STATE_PREFIX)]
 
 
@@ -144,7 +144,7 @@ class SchedulerCopy:
             return {}
         records = replicas.snapshot()
         # Drop the oldest states until the rest fit, but never the latest.
-        for key in _list_states(records)[:-1]:
+        for key in _list_state_keys(records)[:-1]:
             if _count_bytes(records) > self._max_bytes:
                 del records[key]
         if _count_bytes(records) > self._max_bytes:

@@ -55,7 +55,7 @@ def start_job(
     """Give a call to the job board, without waiting for workers; see `JobSettings`."""
     pickled = _pickle(call)
     restriction = Restriction.current()
-    folders = _share_folders(client, restriction, pickled.checkpoints, output)
+    folders = _check_shared_folders(client, restriction, pickled.checkpoints, output)
     token = uuid.uuid4().hex
     parent = current_driver()
     settings = JobSettings(
@@ -140,20 +140,22 @@ def _pickle(call: Call) -> PickledCall:
     return pickled
 
 
-def _share_folders(
+def _check_shared_folders(
     client: Client, restriction: Restriction, checkpoints: Sequence[object], output: Output | None
 ) -> list[str]:
     """Check that the workers see a job's folders. Return those that the driver has to check."""
     folders = []
     for checkpoint in checkpoints:
         store = getattr(checkpoint, "store", checkpoint)  # It is a `Checkpoint` or a path.
-        folders.append(_share_folder(client, restriction, "checkpoint", store))
+        folders.append(_check_shared_folder(client, restriction, "checkpoint", store))
     if output is not None:
-        folders.append(_share_folder(client, restriction, "output", output.location.folder))
+        folders.append(_check_shared_folder(client, restriction, "output", output.location.folder))
     return [folder for folder in folders if folder]
 
 
-def _share_folder(client: Client, restriction: Restriction, argument: str, store: object) -> str:
+def _check_shared_folder(
+    client: Client, restriction: Restriction, argument: str, store: object
+) -> str:
     """Raise an error if a store is a folder of this machine that the workers do not see.
 
     If no worker has started, this creates the folder and returns it, for the driver to look for.

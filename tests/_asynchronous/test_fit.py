@@ -94,7 +94,7 @@ def test_a_peer_that_never_joins_ends_the_fit(runtime, monkeypatch):
 
 @pytest.mark.parametrize("runtime", ["async"], indirect=True)
 def test_an_error_in_a_request_handler_ends_the_fit(runtime, monkeypatch):
-    monkeypatch.setattr(ServerHost, "_copy", lambda *_: 1 / 0)
+    monkeypatch.setattr(ServerHost, "_receive_copy", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         make_endless_sgd(3, runtime=runtime).fit(X, Y)
 
