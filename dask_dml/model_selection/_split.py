@@ -116,43 +116,63 @@ def train_test_split(
     """
     if not arrays:
         raise ValueError("train_test_split needs data to split")
-    rules = {"stratify": stratify, "groups": groups, "time": time}
-    given = {name: column for name, column in rules.items() if column is not None}
-    _check_one_rule(given, shuffle)
+    columns_by_rule = {"stratify": stratify, "groups": groups, "time": time}
+    requested = {name: column for name, column in columns_by_rule.items() if column is not None}
+    _check_one_rule(requested, shuffle)
     opened = [_open(data) for data in arrays]
 
-    # The key is the column that the rule refers to, if any.
+    # The rule says how rows are assigned to the sets, and the key is the column that it needs.
     rule = "random" if shuffle else "position"
     key = None
-    if given:
-        rule, column = given.popitem()
+    if requested:
+        rule, column = requested.popitem()
         key = _get_column(opened[0], column, rule)
 
-    has_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
-    if has_fractions and _are_partitioned_alike(_with_key(opened, key)):
+    # Fractions of dask frames from one source can be taken partition by partition.
+    are_sizes_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
+    if are_sizes_fractions and _are_partitioned_alike(_with_key(opened, key)):
         seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
         fractions = _resolve_fractions(test_size, train_size)
         return _split_frames(opened, rule, key, fractions=fractions, seed=seed)
 
     warn_of_order(*opened, key)
     opened = _prepare_for_indexing(opened)
-    chunk_lengths = [_get_chunk_lengths(array) for array in opened]
-    n_rows = _count_common_rows(opened, chunk_lengths)
+    sizes = {"test_size": test_size, "train_size": train_size}
+    return _split_by_row_numbers(arrays, opened, rule, key, sizes=sizes, random_state=random_state)
+
+
+def _split_by_row_numbers(
+    originals: Sequence[Any],
+    opened: list[Any],
+    rule: str,
+    key: Any,
+    *,
+    sizes: dict[str, float | None],
+    random_state: Any,
+) -> list[Any]:
+    """Choose the row numbers of both sets; return the training and the test rows of each input.
+
+    ``originals`` are the inputs as the user passed them, and ``opened`` their indexable forms.
+    ``key`` is the column to stratify, group or order by, if the ``rule`` needs one.
+    """
+    chunks_by_input = [_get_chunk_lengths(array) for array in opened]
+    n_rows = _count_common_rows(opened, chunks_by_input)
     if key is not None:
         key = _read_column(key, rule, n_rows)
-    sizes = {"test_size": test_size, "train_size": train_size}
-    indices = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
+    train_and_test = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
 
     # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
     # lazy input. All inputs use this order, so their rows stay aligned.
-    leading_lengths = next((lengths for lengths in chunk_lengths if lengths is not None), [n_rows])
-    selections = [_group_by_chunk(rows, ends=np.cumsum(leading_lengths)) for rows in indices]
+    lazy_chunks = (chunks for chunks in chunks_by_input if chunks is not None)
+    chunk_ends = np.cumsum(next(lazy_chunks, [n_rows]))
+    selections = [_group_by_chunk(rows, chunk_ends) for rows in train_and_test]
     results = []
-    for original, array, lengths in zip(arrays, opened, chunk_lengths, strict=True):
-        for rows, row_chunks in selections:
+    for original, array, chunks in zip(originals, opened, chunks_by_input, strict=True):
+        for rows, n_taken_by_chunk in selections:
             if is_dask_frame(array):
                 # Dask would align frames by their divisions, which may differ between sources.
-                part = take_partitions(array, lengths or (), rows, row_chunks).clear_divisions()
+                part = take_partitions(array, chunks or (), rows, n_taken_by_chunk)
+                part = part.clear_divisions()
             else:
                 part = _take(original, array, rows)
             results.append(part)
@@ -213,6 +233,7 @@ def _open(data: Any) -> Any:
 
 
 def _are_partitioned_alike(given: Sequence[Any]) -> bool:
+    """Whether all inputs are dask frames from the same source."""
     if not all(map(is_dask_frame, given)):
         return False
     from dask_dml._compat.dask import share_source
@@ -242,7 +263,10 @@ def _get_chunk_lengths(array: Any) -> tuple[int, ...] | None:
 def _split_indices(
     n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
 ) -> list[NDArray[np.intp]]:
-    """Return the row indices of the training set and of the test set, in output order."""
+    """Return the row indices of the training set and of the test set, in output order.
+
+    ``key`` holds each row's label, group or time. It is None for the rules "random" and "position".
+    """
     indices = np.arange(n_rows)
     split = partial(sklearn.model_selection.train_test_split, **sizes)
     if rule == "groups":
@@ -298,16 +322,19 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
 
 
 def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
-    """Return a function that converts times to sortable values, and its result for ``column``."""
+    """Return a function that converts times to sortable values, and its result for ``column``.
+
+    Raises DataError unless every value that is present can be converted.
+    """
     unparsed = column.dropna()
     if unparsed.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
-    key = infer_sort_key(column)
-    if key is not None:
-        values = key(column)
+    sort_key = infer_sort_key(column)
+    if sort_key is not None:
+        values = sort_key(column)
         unparsed = column[pd.isna(values) & column.notna().to_numpy()]
         if unparsed.empty:
-            return key, values
+            return sort_key, values
     raise DataError(
         f"train_test_split(time={column.name!r}): the order of text such as "
         f"{unparsed.iloc[0]!r} is ambiguous; convert the column with pandas.to_datetime("
@@ -362,34 +389,35 @@ def _split_frames(
     """
     from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
 
-    given = _with_key(frames, key)
-    is_aligned = have_same_rows(given)
-    given = freeze_frames(*given)
-    test, train = fractions
+    frames_and_key = _with_key(frames, key)
+    is_aligned = have_same_rows(frames_and_key)
+    frames_and_key = freeze_frames(*frames_and_key)
+    test_fraction, train_fraction = fractions
+    # These defaults are for the random rules, whose `starts` only seed each partition's generator.
     to_values: SortKey | None = None
-    thresholds: Any = 1.0 - train, test
-    starts: Any = range(count_partitions(given[0]))
+    thresholds: Any = 1.0 - train_fraction, test_fraction
+    starts: Any = range(count_partitions(frames_and_key[0]))
     if rule == "position":
-        *starts, n_rows = accumulate(count_rows(given[-1]), initial=0)
-        n_test = math.ceil(round(test * n_rows, 6))
-        uses_all_rows = test + train > 1.0 - 1e-6
-        n_train = n_rows - n_test if uses_all_rows else math.floor(train * n_rows)
+        *starts, n_rows = accumulate(count_rows(frames_and_key[-1]), initial=0)
+        n_test = math.ceil(round(test_fraction * n_rows, 6))
+        uses_all_rows = test_fraction + train_fraction > 1.0 - 1e-6
+        n_train = n_rows - n_test if uses_all_rows else math.floor(train_fraction * n_rows)
         thresholds = n_train, n_train + n_test
     elif rule == "time":
         to_values, values = _to_sortable(
-            pd.concat(compute_tasks(given[-1].to_delayed(), is_local=False))
+            pd.concat(compute_tasks(frames_and_key[-1].to_delayed(), is_local=False))
         )
         thresholds = _compute_thresholds(values, fractions, f"time={key.name!r}")
     elif rule == "groups":
         to_values = partial(_hash_groups, seed=seed)
         hashes = compute_tasks(
-            [delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False
+            [delayed(to_values)(part) for part in frames_and_key[-1].to_delayed()], is_local=False
         )
         thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
     # Each task receives one partition of the frame to split, and the matching partitions of
     # `companions`. The last companion is the stratify, group or time column, if there is one. If
     # the frames may be misaligned, they are all companions, so that tasks can compare lengths.
-    companions = given[len(frames) :] if is_aligned else given
+    companions = frames_and_key[len(frames) :] if is_aligned else frames_and_key
     split = _PartitionSplit(rule, to_values, thresholds, seed)
     return [
         frame.map_partitions(
@@ -399,7 +427,7 @@ def _split_frames(
             is_test=is_test,
             meta=frame._meta,
         )
-        for frame in given[: len(frames)]
+        for frame in frames_and_key[: len(frames)]
         for is_test in (False, True)
     ]
 
@@ -427,11 +455,11 @@ def _compute_thresholds(
             f"train_test_split({argument}): the column has only one value, and rows with equal "
             "values stay together; use a column with more distinct values"
         )
-    ends = np.cumsum(counts)
+    cumulative_counts = np.cumsum(counts)
     test, train = fractions
-    wanted_ends = np.round(np.array([min(train, 1.0), 1.0 - test]) * ends[-1], 6)
+    wanted_counts = np.round(np.array([min(train, 1.0), 1.0 - test]) * cumulative_counts[-1], 6)
     # The largest value is no candidate, because it would leave the test set empty.
-    distances = np.abs(ends[:-1, None] - wanted_ends)
+    distances = np.abs(cumulative_counts[:-1, None] - wanted_counts)
     thresholds: NDArray[Any] = distinct[distances.argmin(axis=0)]
     return thresholds
 
@@ -473,6 +501,7 @@ class _PartitionSplit:
             # The negated comparison puts rows with a missing time in the training set.
             is_taken = values > test_limit if is_test else ~(values > train_limit)
         else:
+            # A plain random split is a stratified one with a single label.
             labels = np.zeros(len(part), int)
             if self.rule == "stratify":
                 labels = pd.factorize(companions[-1], use_na_sentinel=False)[0]
@@ -487,11 +516,11 @@ def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray
     """Assign the rows of each label evenly spaced values in [0, 1), in random order."""
     order = np.lexsort((generator.random(len(labels)), labels))
     counts = np.bincount(labels)
-    first = np.cumsum(counts) - counts
+    label_starts = np.cumsum(counts) - counts
     values = np.empty(len(labels))
     # A random offset gives small partitions the right number of test rows on average.
     offsets = generator.random(len(counts))
     sorted_labels = labels[order]
-    ranks = np.arange(len(labels)) - first[sorted_labels]  # among the rows of the same label
+    ranks = np.arange(len(labels)) - label_starts[sorted_labels]  # among the rows of the same label
     values[order] = (ranks + offsets[sorted_labels]) / counts[sorted_labels]
     return values
