@@ -23,7 +23,11 @@ _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function"
 
 
 def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
-    """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X."""
+    """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X.
+
+    A stand-in must know the shapes of its results in advance. There is one for regressors and for
+    classifiers of a single target; other models are returned unchanged.
+    """
     *_, last = iter_steps(model)
     # Inside `ParallelPostFit`, an encoder would check each chunk of an array by itself.
     wraps_encoder = is_wrapper(last) and is_vectorizer(list_first_steps(last)[0])
@@ -33,8 +37,8 @@ def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
     target_shape = np.shape(y)[1:]
     if target_shape == (1,):
         target_shape = ()
-    has_known_shapes = is_regressor(model) or (is_classifier(model) and not target_shape)
-    return _BlockwiseModel(model, X, target_shape) if has_known_shapes else model
+    has_known_result_shapes = is_regressor(model) or (is_classifier(model) and not target_shape)
+    return _BlockwiseModel(model, X, target_shape) if has_known_result_shapes else model
 
 
 class _BlockwiseModel:
@@ -62,6 +66,7 @@ class _BlockwiseModel:
         return predict_lazily
 
     def _map(self, method: str, X: Any) -> Any:
+        """Apply the model's method to each block of X, and return the lazy result."""
         rows = open_rows(self._checked_X if X is self._X else X)
         expects_names = hasattr(list_first_steps(self._fitted)[0], "feature_names_in_")
         names = rows.names if expects_names and rows.dataset is not None else None
@@ -74,6 +79,7 @@ class _BlockwiseModel:
         return map_row_blocks(predict, open_blocks(features), empty.dtype, empty.shape[1:])
 
     def _make_empty_result(self, method: str) -> NDArray[Any]:
+        """Return an array without rows that has the dtype and the columns of a method's result."""
         if not is_classifier(self._fitted):
             return np.empty((0, *self._target_shape))
         classes = np.asarray(self._fitted.classes_)

@@ -124,6 +124,7 @@ def score_rows(
 
 
 def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
+    """Return the fields of `ScoredSamples` by name, as arrays that may still be lazy."""
     # Parties that split the data by columns already share their predictions and labels.
     if not isinstance(rows.dataset, OwnedDataset):
         rows.require_poolable("an evaluation")
@@ -147,6 +148,7 @@ def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
 
 
 def _collect_scores(model: BaseEstimator, columns: dict[str, Any]) -> ScoredSamples:
+    """Load the result of `_open_scores` into this process."""
     columns = compute_known_columns(**columns)
     scored = ScoredSamples(**columns)
     return scored._replace(y=flatten_labels(model, scored.y))
@@ -199,6 +201,6 @@ def _returns_log_odds(model: BaseEstimator) -> bool:
 def compute_metrics(outputs: Outputs, scored: ScoredSamples) -> dict[str, float]:
     """Compute the metrics from the result of `score_rows`; see `evaluate`."""
     plan = Plan()
-    blocks = [scored if len(scored.y) else None]
+    blocks = [scored if len(scored.y) else None]  # None stands for a block without rows.
     totals = plan.compute(sum_metrics(plan, blocks, outputs))
     return finish_metrics(totals, outputs)

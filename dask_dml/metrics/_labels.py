@@ -36,7 +36,7 @@ def get_positive_index(classes: NDArray[Any], pos_label: Label | None) -> int:
 
 
 def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:
-    """Whether only the alphabet decides on the positive class, unlike for 0 and 1 or Booleans."""
+    """Whether there are two text labels, and nothing says which of them is the positive class."""
     if pos_label is not None or classes is None or len(classes) != 2:
         return False
     return isinstance(classes[1], str | bytes)

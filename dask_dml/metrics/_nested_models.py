@@ -45,9 +45,9 @@ class SplitModel(NamedTuple):
 
 
 def split_model(model: BaseEstimator) -> SplitModel:
-    """Take off all layers of a model that pass on its scores unchanged.
+    """Unwrap pipelines, searches and other wrappers, down to the estimator that gives the scores.
 
-    Calibration and a transformed target change the scores, so these remain as the predictor.
+    Calibration and a transformed target change the scores, so these are not unwrapped.
     """
     *transformers, last = flatten_pipeline(model) or [model]
     is_thresholded = isinstance(last, _THRESHOLD_CLASSIFIERS)
@@ -94,6 +94,7 @@ def skip_batch_checks(copied_step: BaseEstimator) -> None:
     constant.
     """
     if is_vectorizer(copied_step):
+        # Pretend that all training values were missing and rare, so that no batch can have more.
         copied_step._schema = {
             name: replace(column, missing=1.0, rare=1.0)
             for name, column in copied_step._schema.items()
@@ -113,18 +114,18 @@ def copy_for_blocks(model: Any) -> Any:
     if type(model) in (list, tuple):
         return type(model)(map(copy_for_blocks, model))
     if not any(hasattr(model, method) for method in ("fit", "predict", "predict_proba")):
-        return model
+        return model  # It is not an estimator, but a step's name, for example.
     is_column_transformer = hasattr(model, "transformers_")
     copied = deepcopy(model) if is_column_transformer else copy(model)
-    state = vars(copied)
-    for name in _NESTING_ATTRIBUTES & state.keys():
-        state[name] = copy_for_blocks(state[name])
+    attributes = vars(copied)
+    for name in _NESTING_ATTRIBUTES & attributes.keys():
+        attributes[name] = copy_for_blocks(attributes[name])
     resets = {
         "callbacks": (),
         "checkpoint": None,
         "_history": None,
         "runtime": Runtime(client="local"),
     }
-    state.update({name: value for name, value in resets.items() if name in state})
+    attributes.update({name: value for name, value in resets.items() if name in attributes})
     skip_batch_checks(copied)
     return copied

@@ -78,14 +78,14 @@ class Outputs:
         if self.classes is None:
             return scores.reshape(len(scores), -1)
         is_binary = scores.ndim == 1
-        outputs = np.zeros(scores.shape)
+        probabilities = np.zeros(scores.shape)
         if self.has_probabilities:
-            outputs[:] = expit(self.orient(scores)) if is_binary else softmax(scores, axis=1)
+            probabilities[:] = expit(self.orient(scores)) if is_binary else softmax(scores, axis=1)
         elif is_binary:
-            outputs[:] = self.classify(scores) == self.positive_index
+            probabilities[:] = self.classify(scores) == self.positive_index
         else:
-            outputs[np.arange(len(scores)), self.classify(scores)] = 1.0
-        return outputs[:, None] if is_binary else outputs
+            probabilities[np.arange(len(scores)), self.classify(scores)] = 1.0
+        return probabilities[:, None] if is_binary else probabilities
 
     def classify(self, scores: Array) -> NDArray[np.intp]:
         """Return the indices of the classes that a classifier without probabilities predicts."""
@@ -93,9 +93,9 @@ class Outputs:
             return np.asarray(scores.argmax(axis=1))
         if self.threshold is None:
             return (scores > 0.0).astype(np.intp)
-        index = self.threshold.index
-        class_scores = scores if index == 1 else -scores
-        return np.where(class_scores >= self.threshold.value, index, 1 - index)
+        class_index = self.threshold.index
+        class_scores = scores if class_index == 1 else -scores
+        return np.where(class_scores >= self.threshold.value, class_index, 1 - class_index)
 
 
 def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Outputs:
@@ -144,6 +144,7 @@ def _read_threshold(classifier: BaseEstimator) -> tuple[Threshold, Label | None]
 
 
 def _describe_regressor(model: BaseEstimator) -> Outputs:
+    """Infer from a regressor's loss whether it predicts a quantile or the mean."""
     if is_wrapper(model):
         check_is_fitted(model)
     *wrappers, regressor = (layer.predictor for layer in iter_layers(model))
@@ -155,6 +156,7 @@ def _describe_regressor(model: BaseEstimator) -> Outputs:
     if loss in _QUANTILE_LOSSES:
         names = ("quantile", "quantile_alpha", "alpha")
         quantile = float(np.squeeze(_get_first(parameters, names, _LIGHTGBM_QUANTILE)))
+        # A decreasing transformation of the target turns the quantile q into 1 - q.
         n_decreasing = sum(map(_is_decreasing, transformers))
         is_reversed = n_decreasing % 2 == 1
         return Outputs(quantile=1.0 - quantile if is_reversed else quantile)
@@ -165,9 +167,10 @@ def _describe_regressor(model: BaseEstimator) -> Outputs:
 
 
 def _get_loss_name(regressor: BaseEstimator, parameters: dict[str, Any]) -> str:
-    for kind in type(regressor).__mro__:
-        if kind.__name__ in _LOSSES_BY_CLASS:
-            return _LOSSES_BY_CLASS[kind.__name__]
+    """Return the name of the loss that a regressor minimizes, or "" if it is unknown."""
+    for base in type(regressor).__mro__:
+        if base.__name__ in _LOSSES_BY_CLASS:
+            return _LOSSES_BY_CLASS[base.__name__]
     if "estimator" in parameters:  # The loss of a meta-estimator such as RANSAC is not the model's.
         return ""
     loss = _get_first(parameters, _LOSS_PARAMETERS, "")

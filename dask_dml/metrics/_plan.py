@@ -68,7 +68,7 @@ class ScoredSamples(NamedTuple):
 
 
 def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
-    """Join blocks into one."""
+    """Join blocks into one. Those that are None are skipped; if all are, the result is None."""
     nonempty = [block for block in blocks if block is not None]
     if not nonempty:
         return None
@@ -79,7 +79,10 @@ def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
 
 
 def add_summaries(*summaries: Any) -> Any:
-    """Add summaries from left to right. Dicts are added key by key, and may have different keys."""
+    """Add summaries from left to right. Dicts are added key by key, and may have different keys.
+
+    Summaries that are None are skipped. If all are, the result is None.
+    """
     given = [summary for summary in summaries if summary is not None]
     if not given:
         return None
@@ -94,9 +97,10 @@ def add_summaries(*summaries: Any) -> Any:
 
 
 def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
-    """Divide blocks into groups of neighbors for a shuffle, and return the bounds of each group.
+    """Divide blocks into groups of neighbors for a shuffle; return each group's (start, stop).
 
-    A shuffle needs one task for each pair of groups, which comes to about two for each block.
+    A shuffle needs one task for each pair of groups. With sqrt(2 * n_blocks) groups, that is about
+    two tasks per block.
     """
     n_groups = min(n_blocks, math.ceil(math.sqrt(2 * n_blocks)))
     bounds = [n_blocks * group // n_groups for group in range(n_groups + 1)]
@@ -202,7 +206,7 @@ class GraphPlan(Plan):
         """
         lazy = {name: values for name, values in columns.items() if isinstance(values, da.Array)}
         leader = max(lazy, key=lambda name: lazy[name].numblocks[0])
-        lengths = known_lengths(lazy[leader])
+        block_lengths = known_lengths(lazy[leader])
         n_blocks = lazy[leader].numblocks[0]
 
         # Columns of known length are rechunked now. The others are realigned when the graph runs.
@@ -211,37 +215,39 @@ class GraphPlan(Plan):
             if values is None or name == leader:
                 continue
             has_known_length = not np.isnan(values.shape[0])
-            if lengths is not None and has_known_length:
-                _check_lengths(name, values.shape[0], leader, sum(lengths))
+            if block_lengths is not None and has_known_length:
+                _check_lengths(name, values.shape[0], leader, sum(block_lengths))
                 if name in lazy:
-                    lazy[name] = values.rechunk({0: lengths})
+                    lazy[name] = values.rechunk({0: block_lengths})
                 continue
-            are_both_unknown = lengths is None and not has_known_length
+            are_both_unknown = block_lengths is None and not has_known_length
             is_paired = assume_aligned and are_both_unknown and values.numblocks[0] == n_blocks
             if not is_paired:
                 unaligned.append(name)
 
+        # Get a task for each part of each column. Columns in memory are cut like the leader, or
+        # evenly if its chunk sizes are unknown.
         chunks = self.add_chunks(*lazy.values())
         parts = dict(zip(lazy, chunks, strict=True))
         starts: list[Any] = [np.nan] * n_blocks
-        if lengths is not None:
-            starts = np.cumsum([0, *lengths[:-1]]).tolist()
+        if block_lengths is not None:
+            starts = np.cumsum([0, *block_lengths[:-1]]).tolist()
         for name, values in columns.items():
             if isinstance(values, np.ndarray):
-                pieces = np.array_split(values, n_blocks if lengths is None else starts[1:])
+                pieces = np.array_split(values, n_blocks if block_lengths is None else starts[1:])
                 parts[name] = [self.call(np.asarray, piece) for piece in pieces]
 
         if unaligned:
-            wanted = self._locate(parts[leader])
+            block_offsets = self._locate(parts[leader])
             for name in unaligned:
                 parts[name] = self._align(
-                    parts[name], name, wanted=wanted, leader=leader, n_blocks=n_blocks
+                    parts[name], name, block_offsets=block_offsets, leader=leader, n_blocks=n_blocks
                 )
 
         parts_by_column = [parts.get(name, [None] * n_blocks) for name in columns]
         return [
-            self.call(_make_block, list(columns), number, starts[number], *block)
-            for number, block in enumerate(zip(*parts_by_column, strict=True))
+            self.call(_make_block, list(columns), number, starts[number], *parts_of_block)
+            for number, parts_of_block in enumerate(zip(*parts_by_column, strict=True))
         ]
 
     def _locate(self, parts: Sequence[TaskRef]) -> TaskRef:
@@ -250,15 +256,21 @@ class GraphPlan(Plan):
         return self.call(_accumulate, *lengths)
 
     def _align(
-        self, parts: Sequence[TaskRef], name: str, wanted: TaskRef, leader: str, n_blocks: int
+        self,
+        parts: Sequence[TaskRef],
+        name: str,
+        block_offsets: TaskRef,
+        leader: str,
+        n_blocks: int,
     ) -> list[TaskRef]:
-        """Redivide a column at the offsets ``wanted``, which are known only once the graph runs.
+        """Recut the ``parts`` of the column ``name`` into the blocks of the column ``leader``.
 
-        Counting the rows beforehand would compute the predictions twice. Any part may overlap any
-        new block, so the rows move between groups of them, which takes far fewer tasks.
+        The rows at which blocks start, ``block_offsets``, are known only once the graph runs, since
+        counting them beforehand would compute the predictions twice. Any part may thus overlap any
+        block. To save tasks, the rows move from groups of parts to groups of blocks.
         """
         check_offsets = partial(_check_offsets, name=name, other=leader)
-        offsets = self.call(check_offsets, self._locate(parts), wanted)
+        part_offsets = self.call(check_offsets, self._locate(parts), block_offsets)
         old_groups = {
             start: self.call(_concatenate, *parts[start:stop])
             for start, stop in group_blocks(len(parts))
@@ -266,13 +278,13 @@ class GraphPlan(Plan):
         aligned = []
         for start, stop in group_blocks(n_blocks):
             pieces = []
-            for first, old_group in old_groups.items():
-                cut_overlap = partial(_cut, first=first, start=start, stop=stop)
-                pieces.append(self.call(cut_overlap, old_group, offsets, wanted))
+            for first_part, old_group in old_groups.items():
+                cut_overlap = partial(_cut, first_part=first_part, start=start, stop=stop)
+                pieces.append(self.call(cut_overlap, old_group, part_offsets, block_offsets))
             new_group = self.call(_concatenate, *pieces)
             for block in range(start, stop):
-                cut_block = partial(_cut, first=start, start=block, stop=block + 1)
-                aligned.append(self.call(cut_block, new_group, wanted, wanted))
+                cut_block = partial(_cut, first_part=start, start=block, stop=block + 1)
+                aligned.append(self.call(cut_block, new_group, block_offsets, block_offsets))
         return aligned
 
 
@@ -291,6 +303,7 @@ def _check_lengths(name: str, n_rows: int, other: str, n_other_rows: int) -> Non
 def _check_offsets(
     offsets: NDArray[np.int64], other_offsets: NDArray[np.int64], *, name: str, other: str
 ) -> NDArray[np.int64]:
+    """Return ``offsets`` unchanged, after checking that both columns have equally many rows."""
     _check_lengths(name, offsets[-1], other, other_offsets[-1])
     return offsets
 
@@ -302,18 +315,19 @@ def _concatenate(*parts: NDArray[Any]) -> NDArray[Any]:
 
 def _cut(
     values: NDArray[Any],
-    offsets: NDArray[np.int64],
-    wanted: NDArray[np.int64],
+    part_offsets: NDArray[np.int64],
+    block_offsets: NDArray[np.int64],
     *,
-    first: int,
+    first_part: int,
     start: int,
     stop: int,
 ) -> NDArray[Any]:
-    """Return the rows of ``values`` that lie between ``wanted[start]`` and ``wanted[stop]``.
+    """Return the rows of ``values`` that belong to the blocks in ``range(start, stop)``, if any.
 
-    ``values`` holds consecutive rows of a column, beginning with row ``offsets[first]``.
+    ``values`` joins consecutive parts of a column, from ``first_part`` on. The offsets are the row
+    numbers at which the column's parts, and the new blocks, begin.
     """
-    low, high = np.maximum(wanted[[start, stop]] - offsets[first], 0)
+    low, high = np.maximum(block_offsets[[start, stop]] - part_offsets[first_part], 0)
     return values[low:high].copy()  # A view would keep all the values in memory.
 
 
@@ -322,7 +336,10 @@ class _UnalignedError(DataError):
 
 
 def _make_block(names: list[str], number: int, start: float, *columns: Any) -> ScoredSamples | None:
-    """Check and bundle the columns of block ``number``, whose first row is ``start``."""
+    """Check and bundle the columns of block ``number``, whose first row is ``start``.
+
+    ``start`` is NaN if it is unknown. Returns None for a block without rows.
+    """
     if len({len(column) for column in columns if column is not None}) > 1:
         raise _UnalignedError(f"the chunks of {names} differ in length, and need to be realigned")
     block_info = [{"chunk-location": [number], "array-location": [[start]]}]  # as in `map_blocks`

@@ -99,23 +99,23 @@ def plot_history(
 def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
     """Draw a labeled line at each round in which workers left or joined."""
     rounds: Any = faults[faults["round"] >= 0].groupby("round")
-    for i, (number, events) in enumerate(rounds):
+    for i, (round_number, events) in enumerate(rounds):
         lost = events[events["kind"] == "worker-lost"]
         n_joined = (events["kind"] == "worker-joined").sum()
-        lines = []
+        label_lines = []
         if len(lost):
-            lines.append(f"{_count(len(lost), 'worker')} lost")
-            lines.append(f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed")
-            lines.append(f"+{lost['cost_s'].max():.2f} s")
+            label_lines.append(f"{_count(len(lost), 'worker')} lost")
+            label_lines.append(f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed")
+            label_lines.append(f"+{lost['cost_s'].max():.2f} s")
         if n_joined:
-            lines.append(f"{_count(n_joined, 'worker')} joined")
+            label_lines.append(f"{_count(n_joined, 'worker')} joined")
 
         color = FAULT if len(lost) else JOINED
-        ax.axvline(number, color=color, linestyle=(0, (4, 3)), linewidth=1.2, zorder=1)
-        is_late = number > 0.7 * last_round
+        ax.axvline(round_number, color=color, linestyle=(0, (4, 3)), linewidth=1.2, zorder=1)
+        is_late = round_number > 0.7 * last_round
         ax.annotate(
-            "\n".join(lines),
-            (number, 0.78 - 0.24 * i),  # the labels are stacked below the legend
+            "\n".join(label_lines),
+            (round_number, 0.78 - 0.24 * i),  # the labels are stacked below the legend
             xycoords=("data", "axes fraction"),
             xytext=(-7 if is_late else 7, 0),
             textcoords="offset points",
@@ -174,13 +174,13 @@ def plot_roc(
     >>> plot_roc([0, 0, 1, 1], [0.1, 0.4, 0.35, 0.8]).get_title()
     'ROC curve'
     """
-    rows = compute_known_columns(y_true=y_true, score=score)
-    y = rows["y_true"]
-    score = rows["score"]
+    columns = compute_known_columns(y_true=y_true, score=score)
+    y = columns["y_true"]
+    score = columns["score"]
     classes = np.unique(y)
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
-    positive = _is_positive(y, pos_label)
+    is_positive = _is_positive(y, pos_label)
     ax = _plot_unit_square(
         ax,
         "chance, AUC 0.5",
@@ -188,8 +188,8 @@ def plot_roc(
         xlabel="false positive rate",
         ylabel="true positive rate",
     )
-    area = roc_auc_score(positive, score)
-    fpr, tpr = roc_points(positive, score).T
+    area = roc_auc_score(is_positive, score)
+    fpr, tpr = roc_points(is_positive, score).T
     ax.plot(fpr, tpr, color=LINE, linewidth=2, label=f"model, AUC {area:.4f}")
     ax.legend(loc="lower right", frameon=False)
     return ax
@@ -228,9 +228,9 @@ def plot_calibration(
     >>> plot_calibration([0, 0, 1, 1], [0.1, 0.4, 0.35, 0.8]).get_xlabel()
     'predicted probability'
     """
-    rows = compute_known_columns(y_true=y_true, probability=probability)
-    y = rows["y_true"]
-    probability = rows["probability"]
+    columns = compute_known_columns(y_true=y_true, probability=probability)
+    y = columns["y_true"]
+    probability = columns["probability"]
     predicted, observed = calibration_points(_is_positive(y, pos_label), probability).T
     ax = _plot_unit_square(
         ax,
@@ -245,6 +245,7 @@ def plot_calibration(
 
 
 def _is_positive(y: NDArray[Any], pos_label: Label | None) -> NDArray[np.bool_]:
+    """Return a mask of the samples of class ``pos_label``, by default of the greatest label."""
     classes = np.unique(y)
     if is_guess(classes, pos_label):
         warn_of_guess(classes)
@@ -277,9 +278,9 @@ def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
     >>> plot_confusion(["a", "b", "b"], ["a", "b", "a"]).get_ylabel()
     'true label'
     """
-    rows = compute_known_columns(y_true=y_true, y_pred=y_pred)
-    classes = np.unique(np.concatenate([rows["y_true"], rows["y_pred"]]))
-    counts = confusion_matrix(rows["y_true"], rows["y_pred"], labels=classes)
+    columns = compute_known_columns(y_true=y_true, y_pred=y_pred)
+    classes = np.unique(np.concatenate([columns["y_true"], columns["y_pred"]]))
+    counts = confusion_matrix(columns["y_true"], columns["y_pred"], labels=classes)
     fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
     ax = _axes(ax)
     ax.imshow(fractions, cmap="Blues", vmin=0.0, vmax=1.0)

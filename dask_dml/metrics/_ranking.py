@@ -52,7 +52,10 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
 
 
 def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: Array) -> Table:
-    """Return the weights of the positive and the negative samples, from the highest score down."""
+    """Tabulate the weights of the positive and of the negative samples, in two columns.
+
+    The table's values are the negated scores, so that the highest score comes first.
+    """
     # The masks put each weight into the column of its class.
     weights = np.column_stack([weight * is_positive, weight * ~is_positive])
     return tabulate(-np.asarray(scores, np.float64), weights)
@@ -74,19 +77,23 @@ def _measure_in_order(
     ``cumulative`` holds the weights up to and including each row of the range's table, counted from
     the smallest value of all blocks. ``total`` holds the weights of all blocks.
     """
+    # Merge neighboring blocks, and choose the values that separate the ranges.
     groups = [plan.call(_merge, *tables[start:stop]) for start, stop in group_blocks(len(tables))]
     n_ranges = len(groups)
     sketches = plan.sum(plan.map(_sketch, groups, _OVERSAMPLING * n_ranges))
     splitters = plan.call(_choose_splitters, sketches, n_ranges)
+
+    # Each range collects its values from all groups.
     ranges = []
     for number in range(n_ranges):
         pieces = plan.map(_select_range, groups, splitters, number)
         ranges.append(plan.call(_merge, *pieces))
-    weights = plan.sum(plan.map(_weigh, ranges))
+
+    weights_by_range = plan.sum(plan.map(_weigh, ranges))
     results = []
     for number, range_tables in enumerate(ranges):
         measure_range = partial(_measure_range, measure=measure, number=number)
-        results.append(plan.call(measure_range, range_tables, weights))
+        results.append(plan.call(measure_range, range_tables, weights_by_range))
     return plan.sum(results)
 
 
@@ -110,7 +117,10 @@ def _join_tables(tables: Sequence[Table]) -> Table:
 
 
 def _sketch(tables: Tables, size: int) -> dict[Any, list[Table]]:
-    """Return evenly spaced values of each table, weighted by the number of rows they stand for."""
+    """Return evenly spaced values of each table, weighted by the number of rows they stand for.
+
+    Each sketch has at most ``size`` values, and comes in a list that `Plan.sum` concatenates.
+    """
     sketches = {}
     for key, (values, _) in tables.items():
         step = len(values) // size + 1
@@ -126,11 +136,12 @@ def _choose_splitters(sketches: dict[Any, list[Table]], n_ranges: int) -> dict[A
         values, counts = _join_tables(tables)
         ranks = counts.sum() * np.arange(1, n_ranges) / n_ranges
         positions = np.searchsorted(counts.cumsum(), ranks)
-        splitters[key] = np.append(values, np.inf)[positions]
+        splitters[key] = np.append(values, np.inf)[positions]  # inf if the table is empty
     return splitters
 
 
 def _select_range(tables: Tables, splitters: dict[Any, Array], number: int) -> Tables:
+    """Return the rows of each table in the range ``number``. Splitters separate the ranges."""
     selected = {}
     for key, (values, weights) in tables.items():
         bounds = [0, *np.searchsorted(values, splitters[key]), len(values)]
@@ -198,14 +209,15 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
 
 
 def _normalize_areas(sums: dict[Any, Array], max_fpr: float | None) -> dict[Any, Areas]:
+    """Convert the totals of `_sum_areas`, which are in units of weight, to areas from 0 to 1."""
     areas = {}
     for key, totals in sums.items():
-        roc, precision, positive, negative = map(float, totals)
-        auc = roc / (positive * negative) if positive > 0.0 and negative > 0.0 else np.nan
+        roc_area, precision_area, positive, negative = map(float, totals)
+        auc = roc_area / (positive * negative) if positive > 0.0 and negative > 0.0 else np.nan
         if max_fpr is not None:  # McClish's correction maps the area of a random ranking to 0.5.
             chance = 0.5 * max_fpr**2
             auc = 0.5 * (1.0 + (auc - chance) / (max_fpr - chance))
-        average_precision = precision / positive if positive else 0.0
+        average_precision = precision_area / positive if positive else 0.0
         areas[key] = Areas(auc, average_precision, positive, negative)
     return areas
 
@@ -226,7 +238,11 @@ def compute_exact_quantiles(plan: Plan, tables: Sequence[Any], fractions: Sequen
 def _bracket_quantiles(
     fractions: Sequence[float], table: Table, cumulative: Array, total: Array
 ) -> list[Array]:
-    """Return the first values that reach and that exceed each fraction, or infinity if none do."""
+    """Return a range's first values whose cumulative weight reaches, and exceeds, each fraction.
+
+    Infinity means that the range has no such value. The array of shape (len(fractions), 2) comes in
+    a list that `Plan.sum` concatenates.
+    """
     values = np.append(table.values, np.inf)
     brackets = []
     for fraction in fractions:
@@ -237,7 +253,12 @@ def _bracket_quantiles(
 
 
 def _average_brackets(candidates: dict[Any, list[Array]]) -> dict[Any, list[float]]:
-    """Return the midpoint of each quantile's bracket, whose ends are the lowest of any range."""
+    """Return the quantiles, given each range's result of `_bracket_quantiles`.
+
+    Each range proposes a lower and an upper value for a quantile. The smallest proposals are the
+    true ones, and the quantile is their mean.
+    """
     return {
-        key: np.min(brackets, axis=0).mean(axis=1).tolist() for key, brackets in candidates.items()
+        key: np.min(brackets_by_range, axis=0).mean(axis=1).tolist()
+        for key, brackets_by_range in candidates.items()
     }

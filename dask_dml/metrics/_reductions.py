@@ -59,7 +59,10 @@ Reduction = Callable[[Metric, Plan, list[Any]], LastStep]
 
 
 def select_reduction(metric: Metric, y: Any, scores: Any) -> Reduction:
-    """Return the reduction for a metric and the shapes of its lazy or in-memory arguments."""
+    """Return the reduction for a metric and the shapes of its lazy or in-memory arguments.
+
+    The fallback is `_gather`, which collects all rows in one task.
+    """
     is_from_sklearn = getattr(sklearn.metrics, metric.name, None) is metric.function
     if not is_from_sklearn or max(y.ndim, scores.ndim) > 2:
         return _gather
@@ -91,7 +94,7 @@ def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
 def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: Sequence[NDArray[Any]]) -> None:
     """Let scikit-learn reject fractional labels now, since they would make summaries very large."""
     if any(column.dtype.kind == "f" and np.any(column != np.trunc(column)) for column in labels):
-        record_warnings(metric, rows)
+        record_warnings(metric, rows)  # It is called only for its error.
 
 
 # -- metrics of predicted labels, and curves ----------------------------------------------------
@@ -111,8 +114,9 @@ class _Groups(NamedTuple):
 
 
 def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
-    labels = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
-    _refuse_continuous(metric, rows, labels)
+    """Group a block's equal rows. Its scores are predicted labels, unless the metric is a curve."""
+    label_columns = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
+    _refuse_continuous(metric, rows, label_columns)
     return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
 
 
@@ -133,11 +137,11 @@ def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
         codes, distinct = pd.factorize(column)
         groups = pd.factorize(groups * len(distinct) + codes)[0]
     weight = np.bincount(groups, rows.weight)
-    examples = np.empty(len(weight), np.intp)
-    examples[groups] = np.arange(len(groups))  # the last row of each group
+    representatives = np.empty(len(weight), np.intp)
+    representatives[groups] = np.arange(len(groups))  # the last row of each group
     # Integer weights stay integers, because they determine the dtype of a confusion matrix.
     is_count = rows.sample_weight is None or rows.sample_weight.dtype.kind in "biu"
-    return rows.take(examples)._replace(
+    return rows.take(representatives)._replace(
         sample_weight=weight.astype(np.int64 if is_count else float)
     )
 
@@ -165,7 +169,10 @@ def _check_and_select_examples(rows: ScoredSamples, metric: Metric) -> ScoredSam
 
 
 def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
-    """Keep the heaviest row of each label, and the rows with the extreme scores and row sums."""
+    """Keep the rows that could make scikit-learn raise or warn; None if there are no rows.
+
+    These are the heaviest row of each label, and the rows with the extreme scores and row sums.
+    """
     rows = concatenate_samples(*blocks)
     if rows is None:
         return None
@@ -196,11 +203,12 @@ def _reduce_probabilities(metric: Metric, plan: Plan, blocks: list[Any]) -> Last
 
 
 def _sum_losses_by_label(rows: ScoredSamples, metric: Metric) -> dict[str, Any]:
+    """Return a block's total weight, and the weighted `_compute_losses` summed for each label."""
     scores = _as_columns(rows.scores)
     # Invalid probabilities are reported by scikit-learn in the last step.
     with np.errstate(all="ignore"):
         if scores.dtype.kind != "f":
-            scores = scores + 0.0
+            scores = scores + 0.0  # converts to floats
         losses = _compute_losses(scores, metric)
         losses = losses * rows.weight[:, None]
     codes, labels = pd.factorize(rows.y.ravel())
@@ -209,7 +217,10 @@ def _sum_losses_by_label(rows: ScoredSamples, metric: Metric) -> dict[str, Any]:
 
 
 def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
-    """Return the loss of each row if its class were that of each column."""
+    """Return a matrix whose entry (i, k) is the loss that row i would have if its class were k.
+
+    For the top-k accuracy, the "loss" is whether the class is among the best-scoring ones.
+    """
     if metric.name == "top_k_accuracy_score":
         ranks = np.argsort(scores, axis=1, kind="stable")[:, ::-1].argsort(axis=1)
         return np.asarray(ranks < metric.options.get("k", 2))
@@ -224,21 +235,26 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
 
 
 def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
+    """Return the metric, given the total of `_sum_losses_by_label`.
+
+    Each label has a loss for every class that it could be. Now that all classes are known, we pick
+    the right one.
+    """
     metric(examples)  # for scikit-learn's errors and warnings
     options = metric.options
     n_columns = _as_columns(examples.scores).shape[1]
     is_brier = metric.name == "brier_score_loss"
-    by_label = sums["by_label"]
+    losses_by_label = sums["by_label"]
     if is_brier and n_columns == 1:
-        positive = options.get("pos_label")
-        if positive is None:
-            has_only_negatives = set(by_label) in ({-1}, {0})
-            positive = 1 if has_only_negatives else max(by_label)
-        column_of = {label: 1 if label == positive else 0 for label in by_label}
+        pos_label = options.get("pos_label")
+        if pos_label is None:
+            has_only_negatives = set(losses_by_label) in ({-1}, {0})
+            pos_label = 1 if has_only_negatives else max(losses_by_label)
+        column_of = {label: 1 if label == pos_label else 0 for label in losses_by_label}
     else:
         classes = _get_classes(examples, metric).tolist()
         column_of = {label: column for column, label in enumerate(classes)}
-    total = sum(losses[column_of[label]] for label, losses in by_label.items())
+    total = sum(losses[column_of[label]] for label, losses in losses_by_label.items())
 
     scale_by_half = options.get("scale_by_half", "auto")
     if scale_by_half == "auto":
@@ -282,31 +298,36 @@ def _list_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
 
 
 def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metric) -> Tables:
-    """Return a table for each binary problem: a pair of classes, one class, or all pooled."""
+    """Return a table of scores for each binary problem that the metric averages over.
+
+    One-vs-one has a problem for each ordered pair of classes, and the micro average pools all
+    scores into a single one. Otherwise there is one for each column of scores.
+    """
     y = _as_columns(rows.y)
     scores = _as_columns(rows.scores)
     weight = rows.weight
     is_multilabel = y.shape[1] != 1
-    is_member = (y == 1) if is_multilabel else (y == classes)
+    is_of_class = (y == 1) if is_multilabel else (y == classes)
     if _is_one_vs_one(rows, metric):
         tables = {}
         for first, second in permutations(range(len(classes)), 2):
-            pair = is_member[:, first] | is_member[:, second]
+            is_in_pair = is_of_class[:, first] | is_of_class[:, second]
             tables[first, second] = tabulate_scores(
-                scores[pair, first], is_member[pair, first], weight[pair]
+                scores[is_in_pair, first], is_of_class[is_in_pair, first], weight[is_in_pair]
             )
         return tables
     if metric.options.get("average") == "micro":
         weight = np.repeat(weight, scores.shape[1])
-        return {0: tabulate_scores(scores.ravel(), is_member.ravel(), weight)}
+        return {0: tabulate_scores(scores.ravel(), is_of_class.ravel(), weight)}
     return {
-        n: tabulate_scores(scores[:, n], is_member[:, n], weight) for n in range(scores.shape[1])
+        n: tabulate_scores(scores[:, n], is_of_class[:, n], weight) for n in range(scores.shape[1])
     }
 
 
 def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Metric) -> Any:
-    result_of_examples = metric(examples)
-    auc, precision, positive, negative = np.array(list(areas.values())).T
+    """Combine the areas of the binary problems, as the metric's option ``average`` says."""
+    result_of_examples = metric(examples)  # This also gives scikit-learn's warnings.
+    auc, precision, positive_weight, negative_weight = np.array(list(areas.values())).T
     values = auc if metric.name == "roc_auc_score" else precision
     average = metric.options.get("average", "macro")
     if _is_binary(examples):
@@ -315,12 +336,12 @@ def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Met
         return values
 
     if _is_one_vs_one(examples, metric):
-        is_counted = (positive > 0.0) & (negative > 0.0)
-        weights = positive + negative
+        is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
+        weights = positive_weight + negative_weight
     else:
-        is_counted = (positive != 0.0) | (average != "weighted")
-        weights = positive
-    if not is_counted.any():
+        is_counted = (positive_weight != 0.0) | (average != "weighted")
+        weights = positive_weight
+    if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
         return result_of_examples
     weights = weights[is_counted] if average == "weighted" else None
     return float(np.average(values[is_counted], weights=weights))
@@ -347,7 +368,7 @@ def _as_floats(rows: ScoredSamples) -> tuple[Array, Array]:
 
 
 def sum_errors(rows: ScoredSamples, mean_error: Callable[..., Any]) -> Any:
-    """Return the weighted sum of the errors whose mean a function of scikit-learn computes."""
+    """Return the weighted sum of the rows' errors, given a metric that computes their mean."""
     y, predicted = _as_floats(rows)
     sums = [
         sign * weight.sum() * mean_error(y, predicted, sample_weight=weight)
@@ -364,8 +385,8 @@ def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
     "squares" is the sum of squared errors. The keys 1 and -1 hold the `Moments` of the targets
     that have positive and negative weights.
     """
-    squares = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
-    sums: dict[Any, Any] = {"squares": sum_errors(rows, squares)}
+    mean_squared_error = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
+    sums: dict[Any, Any] = {"squares": sum_errors(rows, mean_squared_error)}
     y, _ = _as_floats(rows)
     for sign, weight in _split_weights(rows):
         # Measuring from one of the values gives a constant target a variance of exactly 0.
@@ -378,6 +399,7 @@ def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
 
 def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
     """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
+    # Rows with positive weights add to the moments, and rows with negative weights subtract.
     added = sums.get(1, Moments())
     removed = sums.get(-1, Moments())
     net_weight = added.weight - removed.weight
@@ -416,11 +438,13 @@ def tabulate_errors(rows: ScoredSamples) -> Tables:
 
 
 def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
+    """Return a block's number of rows, its weight, and the sums that the metric needs."""
     sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()}
     if metric.name == "r2_score":
         return sums | sum_squares(rows)
     if metric.name == "median_absolute_error":
         return sums
+    # Any square root, and the average over the outputs, are taken after adding up the blocks.
     function = getattr(sklearn.metrics, metric.name.removeprefix("root_"))
     options = metric.options
     if not metric.name.endswith("_deviance"):
@@ -431,30 +455,33 @@ def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
 def _average_outputs(
     sums: dict[Any, Any], medians: dict[int, list[float]] | None, metric: Metric
 ) -> Any:
-    """Compute the metric of each output, and combine them as ``multioutput`` says."""
+    """Compute the metric of each output, and combine them as ``multioutput`` says.
+
+    ``sums`` is the total of `_sum_regression`. Only the median absolute error has ``medians``.
+    """
     n_outputs = len(medians) if medians else np.size(sums.get("errors", sums.get("squares", 0)))
     # These rows let scikit-learn check the options, the number of samples and the total weight.
-    y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
-    result_of_examples = metric(ScoredSamples(y, y, np.full(len(y), sums["weight"])))
+    dummy_y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
+    dummy_result = metric(ScoredSamples(dummy_y, dummy_y, np.full(len(dummy_y), sums["weight"])))
     is_r2 = metric.name == "r2_score"
-    if is_r2 and sums["n_rows"] < 2:
-        return result_of_examples
+    if is_r2 and sums["n_rows"] < 2:  # R2 is undefined.
+        return dummy_result
 
     multioutput = metric.options.get("multioutput", "uniform_average")
-    weights = None if isinstance(multioutput, str) else multioutput
+    output_weights = None if isinstance(multioutput, str) else multioutput
     if medians:
         values = np.ravel(list(medians.values()))
     elif is_r2:
         values = compute_r2(sums, metric.options.get("force_finite", True))
         _, scatter = compute_target_moments(sums)
-        if weights is None and multioutput == "variance_weighted" and scatter.any():
-            weights = scatter
+        if output_weights is None and multioutput == "variance_weighted" and scatter.any():
+            output_weights = scatter
     else:
         values = np.atleast_1d(sums["errors"] / sums["weight"])
         if metric.name.startswith("root_"):
             values = np.sqrt(values)
-    is_raw = weights is None and multioutput == "raw_values"
-    return values if is_raw else float(np.average(values, weights=weights))
+    is_raw = output_weights is None and multioutput == "raw_values"
+    return values if is_raw else float(np.average(values, weights=output_weights))
 
 
 # -- metrics in one pass ------------------------------------------------------------------------

@@ -51,6 +51,7 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(metric)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
         options = signature.bind(*args, **kwargs).arguments
+        # Take the targets, predictions and weights out of the arguments; the rest are options.
         first_two = list(signature.parameters)[:2]
         data_names = [name for name in options if name in first_two or name.startswith("y_")]
         data = {name: options.pop(name) for name in data_names}
@@ -59,6 +60,8 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
         columns = open_columns(**given, sample_weight=weight)
         if len(given) == 2 and can_reduce(columns):
             return _reduce_metric(Metric(metric, list(given), options), columns, compute)
+
+        # Otherwise scikit-learn gets all rows at once.
         if not compute:
             for name, values in columns.items():
                 refuse_party_results(values, name)
@@ -70,18 +73,19 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> Any:
+    """Compute a metric on the workers and repeat its warnings here, or return it lazily."""
     y, scores = (columns[name] for name in metric.names)
     reduction = select_reduction(metric, y, scores)
     if not compute:
         graph = GraphPlan()
         blocks = graph.add_samples(columns, assume_aligned=False)
-        function, *arguments = reduction(metric, graph, blocks)
-        lazy_result = graph.apply(function, *arguments)
+        last_step, *arguments = reduction(metric, graph, blocks)
+        lazy_result = graph.apply(last_step, *arguments)
         return _as_array(graph.to_delayed(lazy_result), columns, metric.options)
 
     def reduce_with_warnings(plan: Plan, blocks: list[Any]) -> Any:
-        function, *arguments = reduction(metric, plan, blocks)
-        return plan.apply(partial(record_warnings, function), *arguments)
+        last_step, *arguments = reduction(metric, plan, blocks)
+        return plan.apply(partial(record_warnings, last_step), *arguments)
 
     result, caught = reduce_columns(columns, reduce_with_warnings)
     for message, category in caught:
@@ -90,6 +94,7 @@ def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> An
 
 
 def _as_array(result: Delayed, columns: dict[str, Any], options: dict[str, Any]) -> Any:
+    """Wrap a lazy metric in a dask array: a scalar, or one value per target for "raw_values"."""
     multioutput = options.get("multioutput")
     is_raw = isinstance(multioutput, str) and multioutput == "raw_values"
     shape = columns["y_true"].shape[1:] if is_raw else ()
@@ -201,6 +206,7 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
 
 
 def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:
+    """Call a user's metric, after loading its arguments into memory."""
     return _call_in_memory(metric, y_true, compute_columns(y=y_pred)["y"], **metadata)
 
 

@@ -84,6 +84,11 @@ def _select_counted(rows: ScoredSamples) -> ScoredSamples:
 
 
 def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str, Any]:
+    """Sum a block's losses, and its counts by class. A block without usable rows lacks these.
+
+    Labels that the model does not know are left out, and a few of them become the keys of
+    "unknown", for `check_totals` to report.
+    """
     counted = _select_counted(block)
     unknown = []
     is_known = is_known_class(classes, counted.y)
@@ -97,11 +102,11 @@ def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str
     if not len(y):
         return sums
     codes = np.searchsorted(classes, y)
-    losses, squares = _compute_log_and_brier_losses(scores, codes)
+    log_losses, brier_losses = _compute_log_and_brier_losses(scores, codes)
     predicted = compute_class_indices(classes, scores, counted.predicted_labels)
     return sums | {
-        "log_loss": (weight * losses).sum(),
-        "brier": (weight * squares).sum(),
+        "log_loss": (weight * log_losses).sum(),
+        "brier": (weight * brier_losses).sum(),
         "by_class": np.array(count_by_class(codes, predicted, weight, len(classes))),
     }
 
@@ -119,6 +124,7 @@ def _compute_log_and_brier_losses(scores: Array, codes: NDArray[np.intp]) -> tup
 
 
 def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outputs) -> Tables:
+    """Tabulate binary scores for `compute_areas`. A matrix of scores gives no table."""
     rows = _select_counted(block)
     if rows.scores.ndim > 1:
         return {}
@@ -134,15 +140,15 @@ def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[
     f1 = divide(2.0 * true_positives, support + n_predicted)
     is_binary = areas is not None
     occurs = support + n_predicted > 0.0
-    averaged = [positive_index] if is_binary else occurs
+    averaged_classes = [positive_index] if is_binary else occurs
     values = {
         "log_loss": totals["log_loss"] / totals["weight"],
         "brier": totals["brier"] / totals["weight"],
         "accuracy": true_positives.sum() / support.sum(),
         "balanced_accuracy": recall[support > 0.0].mean(),
-        "precision": precision[averaged].mean(),
-        "recall": recall[averaged].mean(),
-        "f1": f1[averaged].mean(),
+        "precision": precision[averaged_classes].mean(),
+        "recall": recall[averaged_classes].mean(),
+        "f1": f1[averaged_classes].mean(),
     }
     if areas is not None:
         values["roc_auc"] = areas.roc_auc
@@ -211,6 +217,7 @@ def regression_metrics(
 
 
 def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, Any]:
+    """Return a block's sums for `_finish_regression`. A model of the mean has no ``quantile``."""
     sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()} | sum_squares(rows)
     y = rows.y.astype(np.float64, copy=False)
     # An undefined deviance stays NaN, and a NaN from a single block makes the total NaN.

@@ -67,11 +67,11 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         options |= options.pop("kwds", {})
         if not (X_rows.is_lazy or Y_rows.is_lazy):
             return function(X_rows.X, Y_rows.X, **options)
-        needed = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
-        if needed and needed not in options:
+        variance_argument = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
+        if variance_argument and variance_argument not in options:
             raise IncompatibleError(
                 f"{function.__name__}(metric={options['metric']!r}) needs the variances of the "
-                f"whole dataset, but the data is lazy: pass {needed}=..."
+                f"whole dataset, but the data is lazy: pass {variance_argument}=..."
             )
         X = None if X_rows.X is None else _as_lazy(X_rows.features())
         Y = X if Y_rows.X is None else _as_lazy(Y_rows.features())
@@ -168,6 +168,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
 
 
 def _find_nearest(X: Any, points: Any, options: dict[str, Any]) -> NDArray[np.float64]:
+    """Return two columns of floats: the index of each row's nearest point, and its distance."""
     if not X.shape[0]:
         return np.empty((0, 2))
     return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
