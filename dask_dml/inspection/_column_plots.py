@@ -64,20 +64,21 @@ def plot_columns(profiles: Mapping[str, ProfiledTable], titles: Mapping[str, str
 
 
 def _draw_column(ax: Axes, name: str, profiles: Mapping[str, ProfiledTable]) -> None:
-    """Draw one column of each profile that has it. Below, profiles are keyed by their colors."""
-    by_color = {}
+    """Draw the column ``name`` of each profile that has it, in that profile's color."""
+    profiles_by_color = {}
     for (label, profile), color in zip(profiles.items(), _COLORS, strict=False):
         if name not in profile.features.names:
             continue
-        by_color[color] = profile
+        profiles_by_color[color] = profile
         missing_fraction = profile.columns["missing"][name] / profile.n_rows
         missing = f"{missing_fraction:.1%} missing"
         legend_entry = f"{label}, {missing}" if label else missing
+        # This draws nothing, but adds the entry to the legend.
         ax.fill_between([], [], color=color, alpha=0.6, label=legend_entry)
     ax.legend(frameon=False, fontsize="small")
 
     # If the column has changed its type, only the first type is drawn.
-    columns = {color: profile.get_raw_column(name) for color, profile in by_color.items()}
+    columns = {color: profile.get_raw_column(name) for color, profile in profiles_by_color.items()}
     family = next((column.family for column in columns.values() if column.kind != "empty"), "empty")
     columns = {color: column for color, column in columns.items() if column.family == family}
     if family == "category":
@@ -87,12 +88,13 @@ def _draw_column(ax: Axes, name: str, profiles: Mapping[str, ProfiledTable]) -> 
     elif family == "number":
         samples = {}
         for color in columns:
-            quantiles = by_color[color].features.select([name]).quantiles
+            quantiles = profiles_by_color[color].features.select([name]).quantiles
             samples[color] = quantiles.values[2:-2, 0]  # from 1 % to 99 %
         _draw_histograms(ax, samples)
 
 
 def _draw_categories(ax: Axes, columns: Mapping[str, RawColumn]) -> None:
+    """Draw bars for the most frequent categories and the rest. ``columns`` is keyed by color."""
     by_color = {color: column.counts / column.counts.sum() for color, column in columns.items()}
     fractions = pd.DataFrame(by_color).fillna(0.0)
     largest = fractions.max(axis=1).nlargest(_N_CATEGORIES).index
@@ -101,7 +103,10 @@ def _draw_categories(ax: Axes, columns: Mapping[str, RawColumn]) -> None:
 
 
 def _draw_times(ax: Axes, columns: Mapping[str, RawColumn]) -> None:
-    """Draw the weekdays or hours if they have changed, and otherwise the dates."""
+    """Draw the weekdays or hours if they have changed, and otherwise the dates.
+
+    ``columns`` is keyed by color.
+    """
     cycles = {color: column.count_cycles(columns.values()) for color, column in columns.items()}
     for cycle in ("weekday", "hour"):
         counts = pd.DataFrame(
@@ -142,8 +147,9 @@ def _draw_histograms(ax: Axes, samples: Mapping[str, Array]) -> None:
 
 
 def _draw_steps(ax: Axes, edges: Array, counts: Mapping[str, Any]) -> None:
-    for color, n in counts.items():
-        ax.stairs(100 * n / max(n.sum(), 1), edges, color=color, alpha=0.6, fill=True)
+    for color, histogram in counts.items():
+        percentages = 100 * histogram / max(histogram.sum(), 1)
+        ax.stairs(percentages, edges, color=color, alpha=0.6, fill=True)
     ax.set_xlim(edges[0], edges[-1])
     ax.set_ylim(0.0, 1.3 * ax.get_ylim()[1])  # room for the legend
     ax.set_ylabel("% of the values")

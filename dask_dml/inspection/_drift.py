@@ -202,40 +202,42 @@ def compare(old: Any, new: Any) -> Drift:
 
 
 def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
+    """Return the table `Drift.columns`, which begins with the columns that cannot be compared."""
     old = before.features
     new = after.features
-    shared = set(old.names) & set(new.names)
-    common = [name for name in old.names if name in shared]
-    if not common:
+    in_both = set(old.names) & set(new.names)
+    names = [name for name in old.names if name in in_both]
+    if not names:
         raise DataError(
             f"old and new have no column in common: old has {shorten_list(old.names)}, new has "
             f"{shorten_list(new.names)}"
         )
-    raw_pairs = [(before.get_raw_column(name), after.get_raw_column(name)) for name in common]
-    table = _drift(old.select(common), new.select(common), raw_pairs)
-    incomparable = {name: "only in old" for name in old.names if name not in shared}
-    incomparable |= {name: "only in new" for name in new.names if name not in shared}
-    for name, pair in zip(common, raw_pairs, strict=True):
-        has_changed = len({column.family for column in pair} - {"empty"}) > 1
-        if has_changed and not all(column.has_numbers for column in pair):
+    raw_pairs = [(before.get_raw_column(name), after.get_raw_column(name)) for name in names]
+    table = _drift(old.select(names), new.select(names), raw_pairs)
+    incomparable = {name: "only in old" for name in old.names if name not in in_both}
+    incomparable |= {name: "only in new" for name in new.names if name not in in_both}
+    for name, pair in zip(names, raw_pairs, strict=True):
+        has_changed_type = len({column.family for column in pair} - {"empty"}) > 1
+        if has_changed_type and not all(column.has_numbers for column in pair):
             incomparable[name] = _TYPE_CHANGED
     if not incomparable:
         return table
-    first = pd.DataFrame(
+    incomparable_rows = pd.DataFrame(
         {"verdict": incomparable.values()}, index=pd.Index(incomparable, dtype=object)
     )
-    others = table.drop(list(incomparable), errors="ignore")
-    return pd.concat([first, others])[table.columns].rename_axis("column")
+    compared_rows = table.drop(list(incomparable), errors="ignore")
+    return pd.concat([incomparable_rows, compared_rows])[table.columns].rename_axis("column")
 
 
 def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
+    """Return the table `Drift.target`, or None unless both targets are numeric or both classes."""
     if old.response is not None and new.response is not None:
         # The two targets are compared even if their names differ.
         return _drift(old.response, new.response)
     if old.class_counts is None or new.class_counts is None:
         return None
-    pair = [old.class_counts.sum(), new.class_counts.sum()]
-    counts = pd.concat(pair, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
+    totals_by_class = [old.class_counts.sum(), new.class_counts.sum()]
+    counts = pd.concat(totals_by_class, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
     before, after = (
         indicator_statistics(by_class.to_numpy(), np.full(len(by_class), by_class.sum()))
         for by_class in (counts["old"], counts["new"])
@@ -256,60 +258,65 @@ def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
 def _drift(
     old: Columns, new: Columns, raw: Sequence[tuple[RawColumn, RawColumn]] = ()
 ) -> pd.DataFrame:
-    """Return the `Drift.columns` table for two datasets that have the same columns."""
+    """Return the `Drift.columns` table for two datasets that have the same columns.
+
+    ``raw`` pairs the old and the new description of each column. Without it, all are taken as
+    measurements.
+    """
     before = old.statistics
     after = new.statistics
     missing_before = before.missingness
     missing_after = after.missingness
     mean = mean_difference(before, after)
     missing = proportion_difference(missing_before, missing_after)
-    index = _measure_stability(old.quantiles, new.quantiles)
+    stability = _measure_stability(old.quantiles, new.quantiles)
     rare = compare_rare_numbers(old, new)
 
     # These effects suit only measurements. Replace them for the other kinds of columns.
-    for j, (one, other) in enumerate(raw):
-        if _are_measurements(one, other):
+    for j, (old_column, new_column) in enumerate(raw):
+        if _are_measurements(old_column, new_column):
             continue
-        mean.size[j], mean.p_value[j] = _compare_times(one, other)
-        index.size[j], index.p_value[j] = _compare_cycles(one, other)
+        mean.size[j], mean.p_value[j] = _compare_times(old_column, new_column)
+        stability.size[j], stability.p_value[j] = _compare_cycles(old_column, new_column)
         rare.size[j], rare.p_value[j] = NOT_COMPARED
-        has_counts = not (one.counts.empty or other.counts.empty)
-        if has_counts and "category" in (one.kind, other.kind):
-            counts = one.align_counts(other)
+        has_counts = not (old_column.counts.empty or new_column.counts.empty)
+        if has_counts and "category" in (old_column.kind, new_column.kind):
+            counts = old_column.align_counts(new_column)
             n_values = np.array([before.count[j], after.count[j]])
-            index.size[j], index.p_value[j] = _compare_categories(counts, n_values)
+            stability.size[j], stability.p_value[j] = _compare_categories(counts, n_values)
             rare.size[j], rare.p_value[j] = compare_rare_categories(counts, n_values)
 
     # Each column has three effects, and some have a fourth for their rare values.
     n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
-    index_severity = index.severities(STABILITY, n_comparisons)
-    is_rare_worse = rare.severities(STABILITY, n_comparisons) > index_severity
-    index = Effect(
-        size=np.where(is_rare_worse, rare.size, index.size),
-        p_value=np.where(is_rare_worse, rare.p_value, index.p_value),
+    stability_severity = stability.severities(STABILITY, n_comparisons)
+    is_rare_worse = rare.severities(STABILITY, n_comparisons) > stability_severity
+    stability = Effect(
+        size=np.where(is_rare_worse, rare.size, stability.size),
+        p_value=np.where(is_rare_worse, rare.p_value, stability.p_value),
     )
     severities = [
         mean.severities(COHEN, n_comparisons),
         missing.severities(COHEN, n_comparisons),
-        index.severities(STABILITY, n_comparisons),
+        stability.severities(STABILITY, n_comparisons),
     ]
-    severity = np.max(severities, axis=0)
+    worst_severity = np.max(severities, axis=0)
 
     with np.errstate(divide="ignore", invalid="ignore"):
-        ratio = after.sample_variance / before.sample_variance
+        variance_ratio = after.sample_variance / before.sample_variance
     table = pd.DataFrame(
         {
             "mean_difference": mean.size,
-            "variance_ratio": ratio,
+            "variance_ratio": variance_ratio,
             "missing_change": missing_after.mean - missing_before.mean,
             "missing_effect": missing.size,
-            "stability_index": index.size,
-            "verdict": SEVERITIES[severity],
+            "stability_index": stability.size,
+            "verdict": SEVERITIES[worst_severity],
         },
         index=pd.Index(old.names, name="column"),
     )
-    sizes = np.abs(np.nan_to_num([mean.size, missing.size, index.size], nan=0.0)).max(axis=0)
-    return table.iloc[np.lexsort((-sizes, -severity))]
+    sizes = np.nan_to_num([mean.size, missing.size, stability.size], nan=0.0)
+    largest_size = np.abs(sizes).max(axis=0)
+    return table.iloc[np.lexsort((-largest_size, -worst_severity))]
 
 
 def _are_measurements(old: RawColumn, new: RawColumn) -> bool:
@@ -329,17 +336,17 @@ def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
 
 
 def _compare_cycles(old: RawColumn, new: RawColumn) -> tuple[float, float]:
-    """Return the stability index of weekdays or hours and its p-value, if these are times."""
+    """Return the larger stability index of weekdays and hours, and its p-value, for times."""
     if old.kind != "time" or new.kind != "time":
         return NOT_COMPARED
     before = old.count_cycles([new])
     after = new.count_cycles([old])
-    indices = [
+    results = [
         stability_index(np.asarray(before[cycle], float), np.asarray(after[cycle], float))
         for cycle in before
         if cycle in after
     ]
-    return max(indices, default=NOT_COMPARED)
+    return max(results, default=NOT_COMPARED)
 
 
 def _compare_categories(counts: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
@@ -372,17 +379,17 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
     with np.errstate(over="ignore"):
         old = old._replace(values=old.values.astype(np.float32))
         new = new._replace(values=new.values.astype(np.float32))
-    indices = []
+    results = []
     for j, deciles in enumerate(old.values[_DECILES].T):
         edges = np.append(np.unique(deciles), np.inf)
+        # If the deciles up to the median are all equal, smaller values get a bin of their own.
         has_tied_lower_half = deciles[0] == old.values[MEDIAN_RANK, j]
         if has_tied_lower_half and min(old.values[1, j], new.values[1, j]) < deciles[0]:
-            # The smaller values would otherwise share the bin of the constant.
             edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
-        indices.append(
+        results.append(
             stability_index(_estimate_histogram(old, j, edges), _estimate_histogram(new, j, edges))
         )
-    size, p_value = np.transpose(indices)
+    size, p_value = np.transpose(results)
     return Effect(size, p_value)
 
 

@@ -102,9 +102,9 @@ def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Arra
     """
     both = one + other
     has_values = (one.n_finite > 0) & (other.n_finite > 0)
-    noise = _ROUNDING * np.maximum(np.abs(one.mean), np.abs(other.mean))
+    rounding_error = _ROUNDING * np.maximum(np.abs(one.mean), np.abs(other.mean))
     difference = other.mean - one.mean
-    difference = np.where(has_values & (np.abs(difference) > noise), difference, 0.0)
+    difference = np.where(has_values & (np.abs(difference) > rounding_error), difference, 0.0)
     reach = np.maximum(both.maximum - both.mean, both.mean - both.minimum)
     with np.errstate(divide="ignore", invalid="ignore"):
         variance_of_difference = both.variance * (1.0 / one.n_finite + 1.0 / other.n_finite)

@@ -94,6 +94,7 @@ def analyze_predictions(
 
 
 def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
+    """Return the totals unchanged, or raise DataError if they define no metrics."""
     check_totals(totals, outputs.classes)
     return totals
 
@@ -123,6 +124,7 @@ def _tabulate_targets(scored: ScoredSamples) -> Tables:
 
 
 def _choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
+    """Return the baseline's prediction for each target: its quantile if given, or its mean."""
     mean, _ = compute_target_moments(totals)
     return mean if quantiles is None else np.ravel(list(quantiles.values()))
 
@@ -132,6 +134,7 @@ def _predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
 
 
 def _tabulate_errors(scored: ScoredSamples) -> Tables:
+    """Tabulate the absolute errors without weights. There is no table unless y is a vector."""
     return tabulate_errors(scored._replace(sample_weight=None)) if scored.y.ndim == 1 else {}
 
 
@@ -142,21 +145,22 @@ def _describe_metrics(
     outputs: Outputs,
     target: str,
 ) -> dict[str, Any]:
-    metrics, baseline = _compare_with_baseline(totals, constant, outputs)
-    loss, is_worse = _compare_losses(metrics, outputs)
+    """Return the report's section on metrics, under the keys that `report.html` reads."""
+    metrics, baseline_description = _compare_with_baseline(totals, constant, outputs)
+    loss_name, is_worse = _compare_losses(metrics, outputs)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
     return {
         "target": target,
         "answer": _name_predicted_quantity(outputs, target),
-        "summary": _summarize(metrics, baseline, totals["n_rows"], outputs),
+        "summary": _summarize(metrics, baseline_description, totals["n_rows"], outputs),
         "statistic": _name_statistic(outputs),
         "metrics": metrics,
-        "constant": baseline,
+        "constant": baseline_description,
         "rows": totals["n_rows"],
         "missing": overview["missing"],
         "unknown": unknown.most_common(),
         "uncompared": overview["uncompared"],
-        "loss": loss,
+        "loss": loss_name,
         "is_worse": is_worse,
     }
 
@@ -188,28 +192,28 @@ def _compare_with_baseline(
     of `_evaluate_constant`. Returns one row per metric and a description of the baseline.
     """
     classes = outputs.classes
-    model = finish_metrics(totals, outputs)
+    model_metrics = finish_metrics(totals, outputs)
     if classes is not None:
         _, support, _ = totals["by_class"]
-        baseline = _evaluate_priors(classes, support, outputs.positive_index)
+        baseline_metrics = _evaluate_priors(classes, support, outputs.positive_index)
         description = f"always {classes[support.argmax()]}"
         if not outputs.has_probabilities:
             for key in _PROBABILITY_METRICS:
-                del model[key]
+                del model_metrics[key]
     else:
         assert constant is not None
-        baseline = finish_metrics(constant.totals, outputs)
+        baseline_metrics = finish_metrics(constant.totals, outputs)
         # The R2 of the mean is 0, and should not be displayed as a rounding error such as -2e-16.
-        if "r2" in baseline:
-            baseline["r2"] = round(baseline["r2"], 9) + 0.0
+        if "r2" in baseline_metrics:
+            baseline_metrics["r2"] = round(baseline_metrics["r2"], 9) + 0.0  # and not -0.0
         if len(constant.values) == 1:
             description = f"always the {_name_statistic(outputs)}, {_format(constant.values[0])}"
         else:
             description = f"always the {_name_statistic(outputs)}s"
     rows = [
-        _MetricRow(name, explanation, model[key], baseline[key])
+        _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
         for key, (name, explanation) in _METRICS.items()
-        if key in model
+        if key in model_metrics
     ]
     return rows, description
 
@@ -234,11 +238,14 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     Classifiers without probabilities are compared by error rate. A baseline with zero loss means
     that the test target is constant. In that case the model is never reported as worse.
     """
-    by_name = {row.name: row for row in metrics}
-    rows = {key: by_name[name] for key, (name, _) in _METRICS.items() if name in by_name}
-    loss = next((rows[key] for key in ("log_loss", "pinball_loss", "rmse") if key in rows), None)
+    by_display_name = {row.name: row for row in metrics}
+    by_key = {
+        key: by_display_name[name] for key, (name, _) in _METRICS.items() if name in by_display_name
+    }
+    loss_keys = ("log_loss", "pinball_loss", "rmse")
+    loss = next((by_key[key] for key in loss_keys if key in by_key), None)
     if loss is None:
-        accuracy = rows["accuracy"]
+        accuracy = by_key["accuracy"]
         loss = _MetricRow(
             name="error rate",
             description="",
@@ -248,7 +255,7 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     is_worse = loss.model > loss.baseline > 1e-12
     if is_worse and outputs.target_transformers:
         # A model of logarithms does not aim at the mean, so squared errors alone would be unfair.
-        is_worse = rows["mae"].model > rows["mae"].baseline
+        is_worse = by_key["mae"].model > by_key["mae"].baseline
     return loss.name, is_worse
 
 
@@ -259,7 +266,10 @@ def _format(number: float) -> str:
 
 
 def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: Outputs) -> str:
-    """Summarize the model's performance against the baseline in words."""
+    """Summarize the model's performance against the baseline in words.
+
+    The first of ``metrics`` is the main one. For a quantile, the second is the coverage.
+    """
     name, _, model_value, baseline_value = metrics[0]
     if name == "accuracy":
         return (
@@ -333,7 +343,11 @@ def _compare_for_plots(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, 
 def _sample(
     scored: ScoredSamples, totals: dict[Any, Any], outputs: Outputs, *, number: int
 ) -> list[Array] | None:
-    """Return predicted and actual values of random rows, in a list that `Plan.sum` concatenates."""
+    """Return predicted and actual values of random rows, in a list that `Plan.sum` concatenates.
+
+    ``number`` is the block's, and seeds the draw. Returns None if no row is drawn, or if there are
+    several targets.
+    """
     if not has_one_target(scored, outputs):
         return None
     draws = np.random.default_rng([_SAMPLE_SEED, number]).random(len(scored.y))
@@ -342,7 +356,12 @@ def _sample(
 
 
 def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs) -> dict[str, Any]:
-    """Choose what the plots count: ranges of residuals, frequent classes, or thresholds."""
+    """Choose what the plots count, from the results of `_sample`.
+
+    For a regressor, these are the "edges" of a histogram of residuals; it also gets its "curve" of
+    actual against predicted values. For many classes, the most frequent ones are "kept". For two,
+    there are decision "thresholds", and "deciles" for the calibration curve.
+    """
     predicted, actual = np.concatenate(samples, axis=1)
     if outputs.classes is None:
         errors = actual - predicted
@@ -368,12 +387,12 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
 
 
 def _describe_bin(predicted: Array, actual: Array, outputs: Outputs) -> list[float]:
-    """Return a bin's mean prediction, its actual counterpart, and the spread of its targets."""
-    counterpart = actual.mean()
+    """Return a bin's mean prediction, the observed value, and its targets' 1st and 9th decile."""
+    observed = actual.mean()
     if outputs.quantile is not None:
         # The quantile of the targets themselves would also reflect the width of the bin.
-        counterpart = predicted.mean() + np.quantile(actual - predicted, outputs.quantile)
-    return [predicted.mean(), counterpart, *np.quantile(actual, [0.1, 0.9])]
+        observed = predicted.mean() + np.quantile(actual - predicted, outputs.quantile)
+    return [predicted.mean(), observed, *np.quantile(actual, [0.1, 0.9])]
 
 
 def _convert_threshold(outputs: Outputs) -> float | None:
@@ -391,7 +410,7 @@ def _convert_threshold(outputs: Outputs) -> float | None:
 def _count_in_bins(
     scored: ScoredSamples, bins: dict[str, Any] | None, outputs: Outputs
 ) -> dict[str, Any] | None:
-    """Count a block's rows in the bins of `_choose_bins`."""
+    """Count a block's rows in the bins of `_choose_bins`; return None if there are no bins."""
     if bins is None:
         return None
     classes = outputs.classes
@@ -441,6 +460,7 @@ def _add_plots(
     overview: dict[str, Any],
     outputs: Outputs,
 ) -> dict[str, Any]:
+    """Return ``results`` with the data of the report's plots. Without ``bins``, there are none."""
     if bins is None:
         return results
     plots: dict[str, Any] = {}
@@ -469,7 +489,11 @@ def _add_plots(
 def _describe_binary_plots(
     totals: dict[Any, Any], thresholds: Array, counts: dict[str, Array], outputs: Outputs
 ) -> dict[str, Any]:
-    """Return the outcome of each threshold and of the model's own, and the calibration curve."""
+    """Return the outcome of each threshold and of the model's own, and the calibration curve.
+
+    "flagged" counts the predicted positives, "hits" the true positives, and "cases" the actual
+    positives.
+    """
     # The first entry counts all rows, and the others those at or above each threshold.
     flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
     model_hits, _, model_flagged = totals["by_class"][:, outputs.positive_index]

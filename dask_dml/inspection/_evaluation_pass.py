@@ -213,7 +213,7 @@ def run_test_pass(
     steps = FittedSteps(model, pos_label)
     names = _get_column_names(opened)
     plan = Plan()
-    test = partial(_test_part, steps=steps, names=names)
+    test_part = partial(_test_part, steps=steps, names=names)
     outcomes: list[Any]
     if opened.is_pinned or isinstance(opened.dataset, OwnedDataset):
         # In federated data, the features must stay with their parties. Only the model's outputs are
@@ -225,9 +225,10 @@ def run_test_pass(
         target, weight = opened.target_and_weight(model)
         if opened.is_lazy:
             plan = GraphPlan()
-            outcomes = _test_lazy(plan, test, rows=opened, y=target, weight=weight)
+            outcomes = _test_lazy(plan, test_part, rows=opened, y=target, weight=weight)
         else:
-            outcomes = list(_test_local(test, opened, target, weight))
+            outcomes = list(_test_local(test_part, opened, target, weight))
+    # Each outcome is a pair: the scored rows of one part, and its summary.
     blocks = plan.map(getitem, outcomes, 0)
     summary = plan.sum(plan.map(getitem, outcomes, 1))
     overview = plan.call(_unwrap_tables, summary)
@@ -240,7 +241,10 @@ def run_test_pass(
 
 
 def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
-    """Return the overview that `analyze_predictions` takes."""
+    """Return the overview that `analyze_predictions` takes, with plain tables for `_GroupSums`.
+
+    Columns with too many categories have no table, and are left out.
+    """
     overview = {name: summary[name] for name in ("missing", "unknown")}
     overview["uncompared"] = summary.get("uncompared", 0)
     for name in summary.keys() & {"groups", "times"}:
@@ -252,6 +256,7 @@ def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
 def _finish(
     results: dict[str, Any] | None, summary: dict[str, Any], outputs: Outputs, names: list[Any]
 ) -> tuple[dict[str, Any], EvaluationSample | None]:
+    """Return the results and the sampled rows, if any. Raises if no row had a usable target."""
     if results is None:
         if outputs.classes is not None and summary["unknown"]:
             raise unknown_classes_error(outputs.classes, np.array(list(summary["unknown"]), object))
@@ -275,8 +280,9 @@ def _get_column_names(rows: Rows) -> list[Any]:
 
 
 def _test_local(
-    test: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+    test_part: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
 ) -> Iterator[_Outcome]:
+    """Apply ``test_part`` to slices of in-memory data in threads; yield the outcomes in order."""
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
@@ -286,24 +292,25 @@ def _test_local(
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
         part_weight = None if weight is None else weight[part]
-        return test(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
+        return test_part(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
 
     with ThreadPoolExecutor(n_cores()) as pool:
         yield from pool.map(test_from, starts)
 
 
 def _test_lazy(
-    plan: GraphPlan, test: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+    plan: GraphPlan, test_part: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
 ) -> list[Any]:
+    """Add a task of ``test_part`` for each chunk to the plan, and return references to them."""
     X = rows.X if rows.dataset is None else widen_integers(rows.dataset.X)
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])
     # The model is a task of its own, so that it is sent to each worker only once.
-    shared_test = plan.call(unchanged, partial(test, n_parts=n_parts))
+    shared_function = plan.call(unchanged, partial(test_part, n_parts=n_parts))
     weights = chunks.get("sample_weight", [None] * n_parts)
     parts = zip(chunks["X"], chunks["y"], weights, strict=True)
-    return [plan.call(call, shared_test, number, *part) for number, part in enumerate(parts)]
+    return [plan.call(call, shared_function, number, *part) for number, part in enumerate(parts)]
 
 
 def _test_part(
@@ -322,11 +329,11 @@ def _test_part(
     chunk, and seeds the random sampling.
     """
     y = flatten_labels(steps.last, y)
-    is_known, summary = _screen_targets(steps, y)
-    if not is_known.all():
-        X = safe_indexing(X, is_known)
-        y = y[is_known]
-        weight = None if weight is None else weight[is_known]
+    is_usable, summary = _screen_targets(steps, y)
+    if not is_usable.all():
+        X = safe_indexing(X, is_usable)
+        y = y[is_usable]
+        weight = None if weight is None else weight[is_usable]
     if not len(y):
         return None, summary
 
@@ -347,12 +354,12 @@ def _test_part(
     # Each row gets a random key, and the rows with the smallest keys across all chunks form a
     # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
     # such as 0, and with the same seed the keys could equal the data's first column.
-    ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
+    keys = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     # A chunk offers far more than its average contribution, since it may be larger than others.
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
-    kept = np.argsort(ranks)[:n_kept]
+    kept = np.argsort(keys)[:n_kept]
     summary["sample"] = _RankedRows(
-        ranks=ranks[kept],
+        ranks=keys[kept],
         table=table[steps.select_columns(table.columns)].iloc[kept],
         y=y[kept],
         like=safe_indexing(X, slice(1)),
@@ -367,31 +374,32 @@ def _screen_targets(
     is_missing = pd.isna(y)
     if y.ndim > 1:
         is_missing = np.asarray(is_missing.any(axis=1))
-    is_known = ~is_missing
+    is_usable = ~is_missing
     if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
-        is_known &= is_known_class(steps.last.classes_, y)
-    unknown = y[~is_known & ~is_missing].tolist()
-    return is_known, {"missing": int(is_missing.sum()), "unknown": Counter(unknown)}
+        is_usable &= is_known_class(steps.last.classes_, y)
+    unknown = y[~is_usable & ~is_missing].tolist()
+    return is_usable, {"missing": int(is_missing.sum()), "unknown": Counter(unknown)}
 
 
 def _sum_by_columns(
     steps: FittedSteps, table: pd.DataFrame, terms: dict[str, Array]
 ) -> dict[str, dict[str, _GroupSums]]:
     """Sum the terms by the categories of each column, and by the hours of the first time column."""
-    groups: dict[str, _GroupSums] = {}
-    times: dict[str, _GroupSums] = {}
+    by_category: dict[str, _GroupSums] = {}
+    by_hour: dict[str, _GroupSums] = {}
     fitted_columns = steps.select_columns(table.columns)
     for name in table.columns:
         column = table[name]
         datetimes = steps.read_times(column)
         if datetimes is not None:
-            if not times:
+            if not by_hour:
                 hours, codes = np.unique(datetimes.astype("M8[h]"), return_inverse=True)
-                times[str(name)] = _GroupSums(_sum_by_code(terms, codes, hours))
+                by_hour[str(name)] = _GroupSums(_sum_by_code(terms, codes, hours))
         elif name in fitted_columns:
             sums = _sum_by_category(column, terms)
-            groups[str(name)] = _GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)  # with `MISSING`
-    return {"groups": groups, "times": times}
+            # The extra row is for missing values.
+            by_category[str(name)] = _GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)
+    return {"groups": by_category, "times": by_hour}
 
 
 def _sum_by_category(column: pd.Series[Any], terms: dict[str, Array]) -> pd.DataFrame | None:
@@ -417,6 +425,7 @@ def _sum_by_code(terms: dict[str, Array], codes: NDArray[np.integer], names: Any
     one array of per-row values for each column of the table.
     """
     sums = {name: np.bincount(codes, values, len(names)) for name, values in terms.items()}
+    # Groups that have the same name are merged.
     return pd.DataFrame(sums, index=pd.Index(names)).groupby(level=0).sum()
 
 

@@ -74,6 +74,8 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
         weight = np.where(is_defined, weight, 0.0)
         terms["rows"] = np.where(is_defined, 1.0, 0.0)
     if outputs.quantile is not None:
+        # A target that ties with its prediction may count as covered or not, which gives a lower
+        # and an upper bound on the coverage.
         is_covered = is_at_or_below(actual, predicted)
         is_tied = _is_tied(predicted, actual)
         terms["least_actual"] = np.where(is_covered & ~is_tied, weight, 0.0)
@@ -101,6 +103,7 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
 
 
 def _predicts_rates(outputs: Outputs) -> bool:
+    """Whether the actual values are 0 or 1: a class, or whether a quantile covers the target."""
     return outputs.has_probabilities or outputs.quantile is not None
 
 
@@ -135,6 +138,7 @@ def _transform_target(values: Array, outputs: Outputs) -> Array:
 
 
 def _apply_to_finite(function: Callable[[Array], Any], values: Array) -> Array:
+    """Apply a function to the finite values, as a matrix of one column. The others give NaN."""
     result = np.full(len(values), np.nan)
     is_finite = np.isfinite(values)
     if is_finite.any():
@@ -199,18 +203,19 @@ def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
         if _predicts_rates(outputs):
             return _test_rates(sums)
         if outputs.variance_power != 1.0 and not sums["actual"].any():
-            return np.ones(len(table))  # Unless events are counted, nothing tells their size.
-        as_amounts = _test_amounts(sums)
-        as_means = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / np.sqrt(sums["squares_w2"]))
+            # All targets are 0. Unless they are counts, we cannot tell how large an event would be.
+            return np.ones(len(table))
+        poisson_p = _test_amounts(sums)
+        normal_p = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / np.sqrt(sums["squares_w2"]))
     if outputs.variance_power > 0.0:
-        return np.where(np.isnan(as_amounts), as_means, as_amounts)
+        return np.where(np.isnan(poisson_p), normal_p, poisson_p)
     # This model says nothing about the variance, but a target that is mostly 0 has rare events.
     is_mostly_zero = sums["zeros"] > 0.5 * sums["weight"]
-    return np.asarray(np.where(is_mostly_zero, np.fmax(as_amounts, as_means), as_means))
+    return np.asarray(np.where(is_mostly_zero, np.fmax(poisson_p, normal_p), normal_p))
 
 
 def _test_rates(sums: _Sums) -> Array:
-    """Test outcomes of 0 or 1 against their predicted probabilities."""
+    """Return each group's p-value for outcomes of 0 or 1, given their predicted probabilities."""
     expected = sums["predicted"]
     actual = sums["actual"]
     if "least_actual" in sums:  # A target that equals its quantile may count on either side.
@@ -219,7 +224,7 @@ def _test_rates(sums: _Sums) -> Array:
     n_events = actual / event_weight
     n_others = np.maximum(sums["weight"] - actual, 0.0) / event_weight
     rate = np.clip(expected / sums["weight"], 0.0, 1.0)
-    binomial = np.where(
+    binomial_p = np.where(
         actual > expected,
         betainc(n_events, n_others + 1.0, rate),
         betainc(n_others, n_events + 1.0, 1.0 - rate),
@@ -227,8 +232,8 @@ def _test_rates(sums: _Sums) -> Array:
     # The binomial tail is exact for equal probabilities, and otherwise too large (Hoeffding 1956).
     # If they differ widely, the tail of a Poisson count with the same variance is tighter.
     variance = sums["variance"] / event_weight
-    poisson = gammainc(variance + np.abs(actual - expected) / event_weight, variance)
-    return np.where(actual == expected, 1.0, np.fmin(binomial, poisson))
+    poisson_p = gammainc(variance + np.abs(actual - expected) / event_weight, variance)
+    return np.where(actual == expected, 1.0, np.fmin(binomial_p, poisson_p))
 
 
 def _estimate_event_weight(sums: _Sums) -> Array:
@@ -245,10 +250,10 @@ def _estimate_event_weight(sums: _Sums) -> Array:
 
 
 def _test_amounts(sums: _Sums) -> Array:
-    """Test totals of counts or amounts as multiples of a Poisson count (Bohm & Zech 2014).
+    """Return each group's p-value for its total of counts or amounts; NaN if that is negative.
 
-    The multiple is estimated, which allows for overdispersion. The result is NaN for a group with
-    a negative total.
+    The total is modeled as a Poisson number of events of equal size (Bohm & Zech 2014). That size
+    is estimated, which allows for overdispersion.
     """
     actual = sums["actual"]
     # For a group without events, a linear model may predict slightly less than nothing.

@@ -128,18 +128,18 @@ def _compute_permutation_importance(
     if table.shape[1] > _MAX_SHUFFLED:
         predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
         strengths = [_correlate(table[name], predicted) for name in table]
-        order = np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
+        positions = np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
     else:
-        order = np.arange(table.shape[1])
-    chosen = table.iloc[:, order]
-    others = table.drop(columns=table.columns[order])
+        positions = np.arange(table.shape[1])
+    chosen = table.iloc[:, positions]
+    others = table.drop(columns=table.columns[positions])
 
-    def score(_: BaseEstimator, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
+    def negative_loss(_: BaseEstimator, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
         whole = pd.concat([shuffled, others], axis=1)[table.columns]
         return -_compute_loss(steps, y, _score(steps, sample, whole))
 
     result = permutation_importance(
-        steps.last, chosen, y, scoring=score, n_repeats=_N_SHUFFLES, random_state=0
+        steps.last, chosen, y, scoring=negative_loss, n_repeats=_N_SHUFFLES, random_state=0
     )
     means = result.importances_mean
     deviations = result.importances_std
@@ -147,6 +147,7 @@ def _compute_permutation_importance(
 
 
 def _score(steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame) -> Array:
+    """Return the model's scores for ``table``, which has the columns of the sample."""
     return np.asarray(compute_scores(steps.last, steps.encode(sample.rebuild(table))))
 
 
@@ -203,19 +204,21 @@ class _Grid(NamedTuple):
 def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Iterator[_Grid]:
     """Yield the partial dependence grids for the column ``name``.
 
-    Most columns have one grid. A datetime column has up to three: hour, weekday and date.
+    Most columns have one grid. A datetime column has up to three: hour, weekday and date. Free text
+    and constant columns have none.
     """
     column = sample.table[name]
-    base = column[:_EFFECT_ROWS]
-    times = steps.read_times(base)
+    averaged_rows = column[:_EFFECT_ROWS]
+    times = steps.read_times(averaged_rows)
     if times is not None:
-        yield from _build_time_grids(base, times)
+        yield from _build_time_grids(averaged_rows, times)
         return
     codes, categories = factorize(column)
     numbers = steps.read_numbers(column)
 
     def repeat_values(rows: NDArray[np.intp]) -> list[pd.Series[Any]]:
-        return [column.take(np.full(len(base), row)) for row in rows]
+        """For each of ``rows``, return a constant column with that row's value."""
+        return [column.take(np.full(len(averaged_rows), row)) for row in rows]
 
     if numbers is not None and len(categories) > _MAX_CATEGORIES:
         rows = _select_grid_rows(numbers)
@@ -226,6 +229,7 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
     if is_free_text:
         return
 
+    # What remains are categories, and numbers with so few values that we treat them as such.
     distinct_codes, first_rows, counts = np.unique(codes, return_index=True, return_counts=True)
     shown = np.argsort(-counts, kind="stable")[:_MAX_CANDIDATES]
     if len(shown) > _MAX_CATEGORIES:
@@ -247,9 +251,9 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
 
 
 def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
-    """Return rows with distinct, ascending values from the 2nd to the 98th percentile.
+    """Return the indices of distinct, ascending numbers from the 2nd to the 98th percentile.
 
-    Half of the values are quantiles, to cover the dense regions, and the others are evenly spaced.
+    Half of them are quantiles, to cover the dense regions, and the others are evenly spaced.
     """
     n_finite = int(np.isfinite(numbers).sum())
     order = np.argsort(numbers)[:n_finite]
@@ -308,9 +312,9 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
     distinct_hours = np.unique(hours[is_present].astype(int))
     if len(distinct_hours) > 1:
         spaced = np.unique(np.linspace(0, len(distinct_hours) - 1, _MAX_POINTS).astype(int))
-        at = distinct_hours[spaced].tolist()
-        columns = [shift_by((hour - hours).astype("m8[h]")) for hour in at]
-        yield _Grid("number", "hour", at, columns)
+        points = distinct_hours[spaced].tolist()
+        columns = [shift_by((hour - hours).astype("m8[h]")) for hour in points]
+        yield _Grid("number", "hour", points, columns)
 
     if len(np.unique(weekdays[is_present])) > 1:
         columns = [shift_by((weekday - weekdays) * _DAY) for weekday in range(7)]
@@ -320,10 +324,10 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
     first_day = ascending[int(0.02 * len(ascending))]
     last_day = ascending[int(0.98 * (len(ascending) - 1))]
     if last_day - first_day > 14:
-        at = np.linspace(first_day, last_day, _MAX_POINTS).astype(int).tolist()
+        points = np.linspace(first_day, last_day, _MAX_POINTS).astype(int).tolist()
         # Dates are shifted by whole weeks, so that each row keeps its weekday.
-        columns = [shift_by((day + (days - day) % 7 - days) * _DAY) for day in at]
-        yield _Grid("date", "date", at, columns)
+        columns = [shift_by((day + (days - day) % 7 - days) * _DAY) for day in points]
+        yield _Grid("date", "date", points, columns)
 
 
 def _compute_partial_dependence(
@@ -385,13 +389,13 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
     encoded = steps.encode(sample.rebuild(sample.table))
     y = sample.y
     n_rows = len(sample.y)
-    options = {}
-    factor = 1.0
+    weights = {}
+    error_factor = 1.0
     if n_fitted is not None and has_fit_parameter(last, "sample_weight"):
         # Scale the sample weights so that they sum to the size of the training set. The penalty is
         # then as strong, relative to the loss, as in the original fit.
-        options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
-        factor = min(n_rows / n_fitted, 1.0) ** 0.5
+        weights = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
+        error_factor = min(n_rows / n_fitted, 1.0) ** 0.5
 
     replicates = []
     template = _copy_for_refit(last)
@@ -401,9 +405,10 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
             break
         rows = np.random.default_rng(seed).integers(0, n_rows, n_rows)
         try:
-            replicate = deepcopy(template).fit(safe_indexing(encoded, rows), y[rows], **options)
+            replicate = deepcopy(template).fit(safe_indexing(encoded, rows), y[rows], **weights)
         except (ValueError, ArithmeticError):  # the resample may have only one class
             continue
+        # Once a fit has shown that the solver is Newton's, the later ones need only a few steps.
         if _is_warm_newton(replicate):
             template.set_params(max_iter=_NEWTON_STEPS)
         if not steps.is_classifier or len(replicate.classes_) == len(last.classes_):
@@ -414,9 +419,9 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
         f"twice the standard deviation of {len(replicates)} bootstrap fits on a sample of "
         f"{n_rows:,} rows"
     )
-    if options:
+    if weights:
         caption += f", scaled to the {n_fitted:,} training rows"
-    return _Replicates(replicates, factor, caption)
+    return _Replicates(replicates, error_factor, caption)
 
 
 def _copy_for_refit(last: BaseEstimator) -> BaseEstimator:
@@ -480,22 +485,22 @@ def _explain_trees(
     if not (hasattr(last, "shap_values") and columns):
         return None
     table = sample.table[:_SHAP_ROWS]
-    values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
+    shap_values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
     label = ""
-    if values.ndim == 3:
+    if shap_values.ndim == 3:
         classes, counts = np.unique(sample.y, return_counts=True)
         label = classes[counts.argmax()]
-        values = values[:, :, np.flatnonzero(last.classes_ == label)[0]]
+        shap_values = shap_values[:, :, np.flatnonzero(last.classes_ == label)[0]]
     elif steps.outputs.pos_label is not None:
         label = str(steps.outputs.pos_label)
-        values = steps.outputs.orient(values)
-    features = getattr(last, "feature_names_in_", default_names(values.shape[1]))
+        shap_values = steps.outputs.orient(shap_values)
+    features = getattr(last, "feature_names_in_", default_names(shap_values.shape[1]))
     column_names = [str(name) for name in table.columns]
     sources = np.array([_infer_source_column(str(feature), column_names) for feature in features])
     explanations = [
         {
             "column": str(name),
-            "values": values[:, sources == str(name)].sum(axis=1),
+            "values": shap_values[:, sources == str(name)].sum(axis=1),
             "ranks": _rank_values(steps, table[name]),
         }
         for name in columns
@@ -513,7 +518,10 @@ def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> NDArray[np.float
 
 
 def _infer_source_column(feature: str, columns: Sequence[str]) -> str:
-    """Return the input column behind a feature name like "country=NL" or "encoder__country_NL"."""
+    """Return the input column behind a feature name like "country=NL" or "encoder__country_NL".
+
+    The longest matching name wins. If none matches, the feature's own name is returned.
+    """
     plain = feature.rpartition("__")[2]
     matches = []
     for name in columns:

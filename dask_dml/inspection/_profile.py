@@ -145,6 +145,7 @@ class Profile(Printed):
         self.outliers = _detect_outliers(features, response, class_counts)
         self.categories = self._list_categories()
         self.times = self._list_times()
+        # Categories and times were summarized as zeros, so only their counts mean anything.
         if raw_columns:
             non_numeric = [
                 name for name, column in raw_columns.items() if column.family != "number"
@@ -200,13 +201,13 @@ class Profile(Printed):
             f"in {len(self.features.blocks):,} row blocks"
         )
         tables = (self.columns, self.categories, self.times, self.class_fractions, self.target)
-        words = self.outliers["words"][: self._max_rows].tolist()
-        if len(words) < len(self.outliers):
-            words.append(f"... and {len(self.outliers) - len(words):,} more in .outliers")
+        sentences = self.outliers["words"][: self._max_rows].tolist()
+        if len(sentences) < len(self.outliers):
+            sentences.append(f"... and {len(self.outliers) - len(sentences):,} more in .outliers")
         return [
             head,
             *(table for table in tables if table is not None),
-            "\n".join(words) or "No block differs from the rest.",
+            "\n".join(sentences) or "No block differs from the rest.",
         ]
 
 
@@ -300,29 +301,33 @@ def _table(summaries: Sequence[StatisticsTable], index: pd.Index) -> pd.DataFram
 def _list_block_statistics(
     features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
 ) -> tuple[list[tuple[str, Any]], list[ColumnStatistics]]:
-    """Return the (what, name) of each quantity to compare, and each block's statistics of them."""
-    labels: list[tuple[str, Any]] = []
+    """Return the quantities in which blocks may differ, and each block's statistics of them.
+
+    A quantity is a pair such as ("mean", "age"), ("missing", "age") or ("class", "spam").
+    """
+    quantities: list[tuple[str, Any]] = []
     parts: list[list[ColumnStatistics]] = []  # by group of quantities, then by block
     for columns in (features, response):
         if columns is None:
             continue
-        labels += [("mean", name) for name in columns.names]
+        quantities += [("mean", name) for name in columns.names]
         parts.append([block.statistics for block in columns.blocks])
-        labels += [("missing", name) for name in columns.names]
+        quantities += [("missing", name) for name in columns.names]
         parts.append([block.statistics.missingness for block in columns.blocks])
     if class_counts is not None:
-        labels += [("class", label) for label in class_counts]
-        rows = class_counts.to_numpy()
-        parts.append([indicator_statistics(row, np.full(len(row), row.sum())) for row in rows])
-    return labels, [ColumnStatistics.concatenate(of_block) for of_block in zip(*parts, strict=True)]
+        quantities += [("class", label) for label in class_counts]
+        counts = class_counts.to_numpy()
+        parts.append([indicator_statistics(row, np.full(len(row), row.sum())) for row in counts])
+    by_block = [ColumnStatistics.concatenate(of_block) for of_block in zip(*parts, strict=True)]
+    return quantities, by_block
 
 
 def _detect_outliers(
     features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
 ) -> pd.DataFrame:
     """Detect the blocks that differ from the rest of the data; see `Profile.outliers`."""
-    labels, blocks = _list_block_statistics(features, response, class_counts)
-    is_mean = np.array([what == "mean" for what, _ in labels])
+    quantities, blocks = _list_block_statistics(features, response, class_counts)
+    is_mean = np.array([what == "mean" for what, _ in quantities])
 
     def compare_blocks_with(others: ColumnStatistics) -> Effect:
         sizes = []
@@ -331,22 +336,24 @@ def _detect_outliers(
             mean = mean_difference(others, block)
             proportion = proportion_difference(others, block)
             sizes.append(np.where(is_mean, mean.size, proportion.size))
-            p_values.append(mean.p_value)
+            p_values.append(mean.p_value)  # Both effects have the same p-value.
         return Effect(np.array(sizes), np.array(p_values))
 
     # Outliers are detected against the typical blocks, and then measured against all non-outliers.
-    is_core = _select_core_blocks(blocks)
-    core = _merge_selected(blocks, is_core)
-    severity = compare_blocks_with(core).severities(COHEN, is_core.size)
-    is_outlier = (severity > 0) & ~is_core
+    is_typical = _select_core_blocks(blocks)
+    typical = _merge_selected(blocks, is_typical)
+    severity = compare_blocks_with(typical).severities(COHEN, is_typical.size)
+    is_outlier = (severity > 0) & ~is_typical
     rest = _merge_selected(blocks, ~is_outlier)
     effect = compare_blocks_with(rest)
 
-    block_numbers, quantities = np.nonzero(is_outlier)
-    outliers = pd.DataFrame([labels[j] for j in quantities], columns=["what", "name"], dtype=object)
+    block_numbers, quantity_indices = np.nonzero(is_outlier)
+    outliers = pd.DataFrame(
+        [quantities[j] for j in quantity_indices], columns=["what", "name"], dtype=object
+    )
     outliers.insert(0, "block", block_numbers)
     outliers["value"] = np.array([block.mean for block in blocks])[is_outlier]
-    outliers["rest"] = rest.mean[quantities]
+    outliers["rest"] = rest.mean[quantity_indices]
     outliers["effect"] = effect.size[is_outlier]
     outliers["p_value"] = effect.p_value[is_outlier]
     outliers["words"] = [_describe(row) for row in outliers.itertuples()]

@@ -18,7 +18,11 @@ _MIN_ROWS_PER_CATEGORY = 2
 
 
 def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
-    """Return the stability index of the other values, in columns that mostly have one value."""
+    """Return the stability index of each column's rare values, or NaN if it is not compared.
+
+    If most rows of a column have one value, such as 0, all its other values are rare. That dominant
+    value is the median, and must be the same in both tables.
+    """
     before = old.rare_quantiles
     after = new.rare_quantiles
     old_medians = _round(old.quantiles.values[MEDIAN_RANK])
@@ -27,8 +31,8 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
     for j in np.flatnonzero(is_compared):
         effect.size[j], effect.p_value[j] = _compare_quantiles(before, after, column=int(j))
-    is_in_one_only = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
-    for j in np.flatnonzero(is_in_one_only):
+    is_constant_in_one = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
+    for j in np.flatnonzero(is_constant_in_one):
         effect.size[j], effect.p_value[j] = _compare_one_sided(
             n_rare=np.array([before.n_values[j], after.n_values[j]], np.float64),
             n_rows=np.array([old.quantiles.n_values[j], new.quantiles.n_values[j]], np.float64),
@@ -37,7 +41,10 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
 
 
 def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[float, float]:
-    """Return a column's stability index and p-value, in bins of equally many pooled quantiles."""
+    """Return a column's stability index and p-value, estimated from its quantiles.
+
+    The old and the new quantiles are pooled, and divided into bins of about equally many.
+    """
     points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
     values, n_points = np.unique(points, return_counts=True)
     bins = assign_to_bins(n_points, _N_BINS)[np.searchsorted(values, points)]
@@ -53,7 +60,10 @@ def _is_constant(columns: Columns) -> NDArray[np.bool_]:
 
 
 def _compare_one_sided(n_rare: Array, n_rows: Array) -> tuple[float, float]:
-    """Return the stability index and p-value of rare values that are all in one of two tables."""
+    """Return the stability index and p-value of rare values that are all in one of two tables.
+
+    Both arguments are pairs (old, new).
+    """
     index, _ = stability_index(n_rare, n_rows)
     # Without drift, each rare value would fall into a table with this probability.
     probabilities = n_rows / n_rows.sum()
@@ -76,18 +86,18 @@ def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[fl
     if are_ids.all():
         return NOT_COMPARED
     # Some categories grow by chance, so the rows that choose the bins must not also fill them.
-    choosing = np.random.default_rng(0).binomial(counts, 0.5)
-    filling = counts - choosing
-    if len(counts) < 2 or not filling.any(axis=0).all():
+    ranking_half = np.random.default_rng(0).binomial(counts, 0.5)
+    tested_half = counts - ranking_half
+    if len(counts) < 2 or not tested_half.any(axis=0).all():
         return NOT_COMPARED
 
     # Sort the categories by the smoothed fraction of their rows that are new.
     prior = counts[:, 1].sum() / counts.sum()
-    new_fractions = (choosing[:, 1] + prior) / (choosing.sum(axis=1) + 1)
-    filling = filling[np.argsort(new_fractions, kind="stable")]
-    filling = filling[filling.any(axis=1)]
-    bins = assign_to_bins(filling.sum(axis=1), _N_BINS)
-    old, new = np.array([np.bincount(bins, column) for column in filling.T], np.float64)
+    new_fractions = (ranking_half[:, 1] + prior) / (ranking_half.sum(axis=1) + 1)
+    tested_half = tested_half[np.argsort(new_fractions, kind="stable")]
+    tested_half = tested_half[tested_half.any(axis=1)]
+    bins = assign_to_bins(tested_half.sum(axis=1), _N_BINS)
+    old, new = np.array([np.bincount(bins, column) for column in tested_half.T], np.float64)
     return _compare_ordered_bins(old, new)
 
 

@@ -77,9 +77,9 @@ class RawColumn:
         return pd.concat(both, axis=1, sort=True).fillna(0.0)
 
     def count_cycles(self, others: Iterable[RawColumn]) -> dict[str, pd.Series[int]]:
-        """Count the sampled times by weekday and by hour, if they span enough days.
+        """Count the sampled times by "weekday" and by "hour"; omit either if the span is short.
 
-        The times are local, unless the columns that they are compared with have another time zone.
+        Local times are counted, or UTC if any of ``others`` has another time zone.
         """
         days = self.sampled_days
         if self.zone and any(other.zone != self.zone for other in others):
@@ -123,32 +123,33 @@ def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
 
 
 def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
+    """Determine a column's kind, from the encoder that `TableVectorizer` would give it."""
     name = choice.column
     encoder = choice.encoder
-    column = table.columns[name]
-    if column.n_missing == table.n_rows:
+    summary = table.columns[name]
+    if summary.n_missing == table.n_rows:
         return RawColumn("empty", ANY_FORM)
     has_categories = isinstance(encoder, CategoryEncoder | HighCardinalityEncoder)
-    n_counted = _MAX_CATEGORIES if has_categories else _MAX_IDS
-    counts = pd.Series(column.categories.most_common(n_counted), dtype=np.int64)
+    max_categories = _MAX_CATEGORIES if has_categories else _MAX_IDS
+    counts = pd.Series(summary.categories.most_common(max_categories), dtype=np.int64)
     if isinstance(encoder, NumberEncoder):
         # The vectorizer keeps a counter of days, but like an id it is expected to advance.
         is_id = resembles_row_numbers(encoder, table)
-        return RawColumn("id" if is_id else "number", encoder.form, column.is_id_like, counts)
+        return RawColumn("id" if is_id else "number", encoder.form, summary.is_id_like, counts)
     # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
     form = encoder.form if isinstance(encoder, TimeEncoder) else ISO
     times = table.times(name, form)
-    n_known = table.n_rows - column.n_missing
-    if isinstance(encoder, TimeEncoder) or times.days.n_finite == n_known:
+    n_present = table.n_rows - summary.n_missing
+    if isinstance(encoder, TimeEncoder) or times.days.n_finite == n_present:
         sample = table.sampled_days(name, form)
         return RawColumn(
-            "time", form, zone=column.zone, days=times.days, sampled_days=sample[~np.isnan(sample)]
+            "time", form, zone=summary.zone, days=times.days, sampled_days=sample[~np.isnan(sample)]
         )
-    if column.numbers.n_finite + column.n_infinite == n_known:
+    if summary.numbers.n_finite + summary.n_infinite == n_present:
         # The vectorizer drops a column of numbers only if it is a constant or an id.
-        is_id = column.numbers.minimum < column.numbers.maximum
-        return RawColumn("id" if is_id else "number", ANY_FORM, column.is_id_like, counts)
-    number_form = guess_number_format(column.text) if len(counts) == 1 else None
+        is_id = summary.numbers.minimum < summary.numbers.maximum
+        return RawColumn("id" if is_id else "number", ANY_FORM, summary.is_id_like, counts)
+    number_form = guess_number_format(summary.text) if len(counts) == 1 else None
     if number_form:
         return RawColumn("number", number_form, counts=counts)
     is_text = encoder is None and len(counts) > 1
@@ -156,7 +157,10 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
 
 
 def _as_numbers(kinds: Mapping[str, tuple[str, Any]], part: pd.DataFrame) -> pd.DataFrame:
-    """Convert a partition to floats. ``kinds`` has the family and the format of each column."""
+    """Convert a partition to floats. ``kinds`` has the family and the format of each column.
+
+    A time or a category becomes 0, or NaN if it is missing.
+    """
     numbers = {}
     for j, (name, (family, form)) in enumerate(kinds.items()):
         column = part.iloc[:, j]

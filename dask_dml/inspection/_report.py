@@ -117,9 +117,9 @@ def write_report(
     if history is not None:
         board.record("", history.describe())
         n_fitted = getattr(history.run, "n_rows", None)
-    name = " of a ".join(type(layer.predictor).__name__ for layer in iter_layers(model))
+    model_name = " of a ".join(type(layer.predictor).__name__ for layer in iter_layers(model))
     report: dict[str, Any] = {
-        "model": name,
+        "model": model_name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
         "chosen": {key: str(value) for key, value in getattr(model, "best_params_", {}).items()},
         **_describe_predictions(steps.outputs),
@@ -127,14 +127,14 @@ def write_report(
         "version": __version__,
     }
     if X is not None:
-        target = y if isinstance(y, str) else getattr(y, "name", None)
-        subject = _Subject(model, str(target or "y"), n_fitted, pos_label)
+        target_name = y if isinstance(y, str) else getattr(y, "name", None)
+        subject = _Subject(model, str(target_name or "y"), n_fitted, pos_label)
         report["results"] = _test_model(subject, X, y, sample_weight)
-        if target and not title:
-            title = f"Predictions of {target}"
+        if target_name and not title:
+            title = f"Predictions of {target_name}"
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
-    report["title"] = title or f"Report on {name}"
+    report["title"] = title or f"Report on {model_name}"
     data = {"now_s": time.time(), "fits": board.fits(()), "report": plain_json(report)}
     template = files("dask_dml.inspection").joinpath("report.html").read_text(encoding="utf-8")
     with atomic_path(path) as temporary:
@@ -206,12 +206,15 @@ def _get_feature_names(steps: FittedSteps) -> Any:
 
 
 def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
-    """Return the largest coefficients or importances, with the names of their features."""
+    """Return the largest coefficients or importances, with the names of their features.
+
+    Returns None if the model has neither.
+    """
     model = steps.last
     attribute = next((name for name in _ATTRIBUTES if hasattr(model, name)), None)
     if attribute is None:
         return None
-    title, kind = _ATTRIBUTES[attribute]
+    title, value_heading = _ATTRIBUTES[attribute]
     weights = getattr(model, attribute)
     weights = np.atleast_2d(as_dense(weights))
     if attribute == "coef_" and steps.outputs.pos_label is not None and len(weights) == 1:
@@ -227,4 +230,4 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
         row, column = np.unravel_index(position, weights.shape)
         name = str(names[column]) if len(weights) == 1 else f"{labels[row]}: {names[column]}"
         values.append((name, float(weights[row, column])))
-    return {"title": title, "kind": kind, "values": values}
+    return {"title": title, "kind": value_heading, "values": values}
