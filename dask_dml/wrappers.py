@@ -83,7 +83,10 @@ def _by_blocks(name: str, result: str) -> Any:
 
 
 def _may_cross_fit(wrapper: ParallelPostFit) -> bool:
-    """Whether a wrapped transformer's `transform` may reveal the targets of its training rows."""
+    """Whether the wrapper needs `fit_transform`, because it may encode by target means.
+
+    Calling `fit` and then `transform` would leak the training rows' targets into their features.
+    """
     if isinstance(wrapper, Incremental) or not hasattr(wrapper.estimator, "fit_transform"):
         return False
     nested = wrapper.get_params(deep=True).values()
@@ -165,6 +168,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def _fit_in_memory(
         self, method: Callable[..., Any], X: Any, y: Any, options: dict[str, Any]
     ) -> Any:
+        """Load the data and the options, and call the estimator's `fit` or `fit_transform`."""
         rows = _open_rows(X, y)
         names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
@@ -250,6 +254,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return getattr(model, method)(widen_and_fill(X))
         with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
             model = deepcopy(model)  # so that refitting does not change lazy results
+        # A leading `TableVectorizer` checks the whole frame instead of each partition. This changes
+        # the model, so it needs the copy.
         if model is not self._model and is_dask_frame(rows.X):
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):
@@ -268,25 +274,29 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         names: list[str] | None,
         keeps_index: bool,
     ) -> Any:
-        """Return a method's lazy result: a frame if it gives frames or can keep X's index."""
+        """Apply a method to each block lazily.
+
+        The result is a Dask frame if the method returns pandas objects. Dense vectors and matrices
+        keep X's index if ``keeps_index`` is true. Anything else gives a plain dask array.
+        """
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
-        frame = encoding.frame if encoding is not None and encoding.is_raw else None
-        empty = self._infer_meta(model, method, blocks, frame=frame, names=names)
-        apply = partial(_apply, model, method, names=names, empty=empty)
-        if hasattr(empty, "iloc"):
+        input_frame = encoding.frame if encoding is not None and encoding.is_raw else None
+        meta = self._infer_meta(model, method, blocks, frame=input_frame, names=names)
+        apply = partial(_apply, model, method, names=names, empty=meta)
+        if hasattr(meta, "iloc"):
             import dask.dataframe as dd
 
-            frame = dd.from_dask_array(blocks) if frame is None else frame
-            shared = as_partition_argument(sent_once_if_large(apply))
-            return frame.map_partitions(M.pipe, shared, meta=empty)
-        if keeps_index and isinstance(empty, np.ndarray) and empty.ndim <= 2:
-            columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None
-            mapped = map_frame(apply, blocks, empty.dtype, columns)
+            input_frame = dd.from_dask_array(blocks) if input_frame is None else input_frame
+            shared_apply = as_partition_argument(sent_once_if_large(apply))
+            return input_frame.map_partitions(M.pipe, shared_apply, meta=meta)
+        if keeps_index and isinstance(meta, np.ndarray) and meta.ndim <= 2:
+            columns = pd.RangeIndex(meta.shape[1]) if meta.ndim == 2 else None
+            mapped = map_frame(apply, blocks, meta.dtype, columns)
             return as_predictions(mapped, self._model) if method == "predict" else mapped
-        result = map_row_blocks(apply, blocks, empty.dtype, empty.shape[1:])
-        if scipy.sparse.issparse(empty):
-            return da.Array(result.dask, result.name, result.chunks, meta=empty)
+        result = map_row_blocks(apply, blocks, meta.dtype, meta.shape[1:])
+        if scipy.sparse.issparse(meta):
+            return da.Array(result.dask, result.name, result.chunks, meta=meta)
         return result
 
     def _infer_meta(
@@ -297,7 +307,11 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         frame: Any,
         names: list[str] | None,
     ) -> Any:
-        """Return an empty result of a method, which Dask uses as ``meta``."""
+        """Return an empty result of a method, which Dask uses as ``meta``.
+
+        It comes from the user's example, or else a dummy row, or else the first block with rows.
+        ``frame`` is the Dask frame behind ``blocks``, or None for an array.
+        """
         given = getattr(self, f"{method}_meta", None)
         if given is not None:
             return given[:0]
@@ -411,14 +425,14 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
             )
             return
 
-        shape = ()
+        sample_shape = ()
         if rows.X.ndim > 2:  # Images travel as flat rows.
-            shape = rows.X.shape[1:]
+            sample_shape = rows.X.shape[1:]
             rows = replace(rows, X=flatten_samples(rows.X))
         source, classes = self._open_source(rows, needs_classes)
         if needs_classes:
             options["classes"] = classes
-        learn = partial(_learn, options=options, has_target=rows.y is not None, shape=shape)
+        learn = partial(_learn, options=options, has_target=rows.y is not None, shape=sample_shape)
         with closing(_open_executor(source)) as executor:
             self.estimator_ = executor.chain(learn, model)
 
@@ -426,6 +440,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         """Return the blocks in training order, and the classes if they are needed."""
         blocks = open_blocks(rows.X)
         classes = None
+        # A source always has a target, so an unsupervised model gets a placeholder.
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])
@@ -452,7 +467,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         source = dask_source(
             arrays["X"], arrays["y"], arrays.get("sample_weight"), feature_names=None
         )
-        return replace(source, min_parts=0), classes
+        return replace(source, min_parts=0), classes  # Chunks are not split into smaller blocks.
 
 
 def _require_partial_fit(model: BaseEstimator) -> None:
@@ -549,6 +564,7 @@ def _compute_meta(apply: Callable[[Any], Any], parts: Iterable[Delayed]) -> Any:
 
 
 def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:
+    """Return ``apply(X)`` cut to zero rows, or None if it returns None."""
     result = apply(X)
     return None if result is None else result[:0]
 
@@ -567,11 +583,11 @@ def _learn(
     has_target: bool,
     shape: tuple[int, ...] = (),
 ) -> BaseEstimator:
-    """Call `partial_fit` for a block, whose samples get the ``shape`` unless it is empty."""
+    """Call `partial_fit` for a block. A ``shape`` restores samples, such as images, from rows."""
     X = block.X.reshape(-1, *shape) if shape else as_standard(block.X)
     weight = block.sample_weight
-    given = options if weight is None else {**options, "sample_weight": weight}
-    model.partial_fit(X, block.y if has_target else None, **given)
+    arguments = options if weight is None else {**options, "sample_weight": weight}
+    model.partial_fit(X, block.y if has_target else None, **arguments)
     return model
 
 

@@ -72,6 +72,7 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
             names = [name for name in fields if getattr(dataset, name) is not None]
             arrays = [getattr(dataset, name) for name in names]
             cached = _cache_collections([*arrays, *aligned], files)
+            # The first cached arrays replace the dataset's own, in a copy. The rest are `aligned`.
             dataset = copy(dataset)
             vars(dataset).update(zip(names, cached, strict=False))
             yield [dataset, *cached[len(names) :]]
@@ -83,12 +84,17 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     check_partition_sizes(*filter(is_dask_frame, inputs))
     opened = [_open_collection(values) for values in inputs]
     # The inputs' graphs are left unoptimized, so that a task shared by X and y runs only once.
-    grids = {n: _to_parts(values) for n, values in enumerate(opened) if is_dask_collection(values)}
+    grids = {
+        position: _to_parts(values)
+        for position, values in enumerate(opened)
+        if is_dask_collection(values)
+    }
     parts = [part for grid in grids.values() for part in grid.ravel()]
 
     with using_cluster() as client:
         graph = merge_graphs([tuple(parts)])
-        estimates = [_estimate_nbytes(opened[n], grid) for n, grid in grids.items()]
+        estimates = [_estimate_nbytes(opened[position], grid) for position, grid in grids.items()]
+        # A lost file is recomputed by a single worker, which not every graph allows.
         must_persist = client is not None and (
             needs_cluster(graph) or _is_shuffled(graph, grids.values())
         )
@@ -99,14 +105,15 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
             cached_parts = iter(_write_parts(parts, graph, prefix))
 
     cached = list(inputs)
-    for n, grid in grids.items():
+    for position, grid in grids.items():
         for index in np.ndindex(grid.shape):
             grid[index] = next(cached_parts)
-        cached[n] = _assemble(opened[n], grid)
+        cached[position] = _assemble(opened[position], grid)
     return cached
 
 
 def _open_collection(values: Any) -> Any:
+    """Prepare an input to be taken apart into its chunks or partitions."""
     if is_dask_frame(values):
         return freeze_frames(values)[0]
     values = unwrap_array(values, "X")
@@ -124,6 +131,7 @@ def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
     """Load chunks or partitions, and wait, so that a failed read does not fail every fit anew."""
     persisted: Sequence[Delayed] = dask.persist(*parts)
     try:
+        # Calling `id` waits for each part without fetching it.
         compute_tasks([delayed(id, pure=False)(part) for part in persisted], is_local=False)
     except BaseException:
         for future in futures_of(persisted):  # The traceback would keep them.
@@ -133,6 +141,7 @@ def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
 
 
 def _to_parts(values: Any) -> NDArray[Any]:
+    """Return the chunks or partitions as an array of Delayed objects, laid out like the chunks."""
     return np.array(values.to_delayed(optimize_graph=False))
 
 
@@ -142,9 +151,11 @@ def _is_shuffled(graph: Mapping[Any, Any], grids: Iterable[NDArray[Any]]) -> boo
     A single worker could not recompute such a partition on its own. ``grids`` holds one array of
     delayed chunks or partitions per input. Only the first element of each array is checked.
     """
-    parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
+    first_parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
     max_tasks = len(graph) / _FEW_PARTS
-    return any(len(GraphLoader(graph, (part.key,)).culled().graph) > max_tasks for part in parts)
+    return any(
+        len(GraphLoader(graph, (part.key,)).culled().graph) > max_tasks for part in first_parts
+    )
 
 
 def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
@@ -162,6 +173,7 @@ def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
 
 
 def _measure_nbytes(part: object, n_parts: int) -> int:
+    """Extrapolate the size of ``n_parts`` parts from one of them."""
     return n_parts * int(sizeof(part))
 
 
@@ -232,9 +244,10 @@ class _PartFile:
     def read(self) -> Any:
         """Load the cached data from any worker's file on this machine, or else recompute it."""
         own_path = worker_folder() / self.name
+        # Without a cluster the name is absolute, and outside a task there is no worker folder.
         is_on_worker = own_path != self.name
-        neighbors = own_path.parent.parent.glob(f"*/{self.name}") if is_on_worker else ()
-        for path in chain([own_path], neighbors):
+        other_workers_paths = own_path.parent.parent.glob(f"*/{self.name}") if is_on_worker else ()
+        for path in chain([own_path], other_workers_paths):
             with suppress(OSError):
                 return _read(path)
         part = self._compute().X
@@ -243,6 +256,7 @@ class _PartFile:
 
 
 def _write(name: Path, part: object) -> None:
+    """Pickle a part to its temporary file, if possible. Without the file, it is recomputed."""
     path = worker_folder() / name
     # There is no directory to write to on the client, or after the search has ended.
     if not (path.is_absolute() and path.parent.is_dir()):

@@ -68,16 +68,17 @@ class CandidateFit:
     def with_seeds(self) -> CandidateFit:
         """Return a copy in which scikit-learn's estimators get seeds from the global generator.
 
-        In a task, they would otherwise draw from the worker's, which may belong to someone's job.
+        In a task, they would otherwise draw from the worker's global generator, and so disturb any
+        job that runs there.
         """
         estimator = self._configure(self.parameters)
         parameters = estimator.get_params()
         seeds = {}
         for name, value in parameters.items():
-            step, _, parameter = name.rpartition("__")
-            if parameter != "random_state" or value is not None:
+            step_name, _, short_name = name.rpartition("__")
+            if short_name != "random_state" or value is not None:
                 continue
-            step_class = type(parameters.get(step, estimator))
+            step_class = type(parameters.get(step_name, estimator))
             if _uses_global_generator(step_class):
                 seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
         return replace(self, options=self.options | {"parameters": self.parameters | seeds})
@@ -139,7 +140,7 @@ class CandidateFit:
 
     @property
     def suits_a_task(self) -> bool:
-        """Whether the candidate is from another library, and none of it has to run here."""
+        """Whether the fit can be a Dask task: another library's, in memory, without callbacks."""
         estimator = self._configure(self.parameters)
         if takes_lazy_data(estimator) or self.is_lazy:
             return False
@@ -229,9 +230,9 @@ class LastStepFit(CandidateFit):
     def run(self) -> dict[str, Any]:
         """Fit and score the last step, and return the same as `fit_and_score`."""
         train, test = self.split
-        scored = {"test_scores": (self.X.test, test)}
+        sets_to_score = {"test_scores": (self.X.test, test)}
         if self.options["return_train_score"]:
-            scored["train_scores"] = self.X.scored_train, train
+            sets_to_score["train_scores"] = self.X.scored_train, train
         scorer = self.options["scorer"]
         error_score = self.options["error_score"]
         model = self._configure(self.parameters)
@@ -247,7 +248,7 @@ class LastStepFit(CandidateFit):
             result["fit_error"] = traceback.format_exc()
         fitted_s = time.perf_counter()
 
-        for name, (features, rows) in scored.items():
+        for name, (features, rows) in sets_to_score.items():
             if result["fit_error"]:
                 scorers = get_scorers(scorer)
                 result[name] = dict.fromkeys(scorers, error_score) if scorers else error_score
@@ -264,6 +265,10 @@ class LastStepFit(CandidateFit):
     def _select_arguments(
         self, features: Any, rows: NDArray[np.intp], option: str
     ) -> tuple[Any, Any, dict[str, Any]]:
+        """Return X, y and the metadata in ``option``, "fit_params" or "score_params", for rows.
+
+        ``features`` already holds only these rows.
+        """
         # A model such as ``Ridge(copy_X=False)`` overwrites its input.
         X = features if self.is_lazy else deepcopy(features)
         params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
@@ -281,6 +286,9 @@ def get_split_key(fit: CandidateFit) -> tuple[int, int]:
 
 
 def _uses_global_generator(cls: type) -> bool:
-    """Whether a class's ``random_state`` is scikit-learn's. For LightGBM, None is a fixed seed."""
+    """Whether ``random_state=None`` means NumPy's global generator, as in scikit-learn.
+
+    For LightGBM, by contrast, None is a fixed seed.
+    """
     bases = (base for base in cls.__mro__ if base.__module__.startswith("sklearn."))
     return any("random_state" in signature(base).parameters for base in bases)

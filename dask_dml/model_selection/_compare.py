@@ -142,19 +142,20 @@ def _compare(
     pos_label: Label | None,
     is_classification: bool,
 ) -> pd.DataFrame:
+    """Split the cached data, score every model on every split, and return the result table."""
     rows = open_rows(X, y)
-    first = next(iter(models.values()))
-    target, _ = rows.target_and_weight(first)
-    labels = flatten_labels(first, compute_known_columns(y=target)["y"])
+    first_model = next(iter(models.values()))
+    target, _ = rows.target_and_weight(first_model)
+    labels = flatten_labels(first_model, compute_known_columns(y=target)["y"])
     classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
     check_pos_label(classes, pos_label)
     if classes is not None and is_guess(classes, pos_label):
         warn_of_guess(classes)
     splitter = check_cv(cv, labels, classifier=is_classification)
-    by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
+    groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
     splits = [
         (as_indices(train), as_indices(test))
-        for train, test in splitter.split(X, labels, **by_group)
+        for train, test in splitter.split(X, labels, **groups_argument)
     ]
     if is_classification:
         splits = _without_unknown_classes(splits, labels)
@@ -162,9 +163,9 @@ def _compare(
     scores = _score_on_splits(
         models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
     )
-    folds = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
-    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in folds)
-    return _summarize(folds, splits, main_metric).reindex(list(models))
+    by_fold = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
+    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in by_fold)
+    return _summarize(by_fold, splits, main_metric).reindex(list(models))
 
 
 def _score_on_splits(
@@ -176,7 +177,10 @@ def _score_on_splits(
     pos_label: Label | None,
     is_lazy: bool,
 ) -> dict[str, pd.DataFrame]:
-    """Return the metrics by fold of each model that has not failed on any."""
+    """Return a table of metrics by fold for each model.
+
+    A model that fails is left out with a warning. If all fail, the first model's error is raised.
+    """
     scores: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
     for split in splits:
@@ -286,18 +290,18 @@ def _summarize(folds: pd.DataFrame, splits: list[Split], main_metric: str) -> pd
     (its difference from the best model), and its median fit time. ``folds`` is modified in place:
     it gains the ``_behind`` column and loses ``fit_s``.
     """
-    best = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
-    behind = folds[main_metric].sub(folds[main_metric].xs(best, level="model"), level="fold")
+    best_model = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
+    behind = folds[main_metric].sub(folds[main_metric].xs(best_model, level="model"), level="fold")
     folds.insert(list(folds).index(main_metric) + 1, f"{main_metric}_behind", behind)
     seconds = folds.pop("fit_s").groupby("model").median()
     by_model = folds.groupby("model")
     test_train_ratio = np.mean([len(test) / len(train) for train, test in splits])
     means = by_model.mean()
     # The ratio is Nadeau and Bengio's correction for overlapping training sets.
-    errors = by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
+    standard_errors = by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
     columns: dict[str, pd.Series[Any]] = {}
     for name in map(str, folds):
-        columns |= {name: means[name], f"{name}_se": errors[name]}
+        columns |= {name: means[name], f"{name}_se": standard_errors[name]}
         if name.endswith("_behind"):
             columns["fit_s"] = seconds
     return pd.DataFrame(columns).rename_axis(None)

@@ -41,28 +41,28 @@ def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, 
     with using_cluster() as client, ExitStack() as stack:
         assert client is not None
         try:
-            numbers = _submit_fits(client, fits, stack)
+            index_by_future = _submit_fits(client, fits, stack)
         except (pickle.PicklingError, TypeError) as error:
             logger.warning("the search runs in this process, as it cannot be pickled: %s", error)
             return
-        completed = as_completed(numbers, loop=client.loop)
-        for _ in numbers:
+        completed = as_completed(index_by_future, loop=client.loop)
+        for _ in index_by_future:
             future = client.sync(anext, completed)  # Unlike `next`, this has the scope's deadline.
             if (driver := current_driver()) is not None:
                 driver.record_progress()
-            number = numbers[future]
+            index = index_by_future[future]
             try:
                 # If the result has been lost meanwhile, this waits until Dask has it again.
-                result, caught = future.result()
+                result, caught_warnings = future.result()
             except (KilledWorker, CancelledError, ClusterError):
                 raise  # A fit that has killed workers might kill this process too.
             except Exception as error:  # noqa: BLE001 - the caller repeats the fit
-                logger.info("%s failed on a worker, and runs here: %r", fits[number].name, error)
+                logger.info("%s failed on a worker, and runs here: %r", fits[index].name, error)
                 continue
             future.release()  # Dask would otherwise repeat the fit if its worker were lost.
-            for message, category in caught:
+            for message, category in caught_warnings:
                 warn_at_call_site(message, category)
-            yield number, result
+            yield index, result
 
 
 def _submit_fits(
@@ -84,15 +84,17 @@ def _submit_fits(
             sent_by_id[id(value)] = submit(key, unchanged, value)
         return sent_by_id[id(value)]
 
-    numbers = {}
+    index_by_future = {}
     # Dask warns about large tasks, but the data is in this process and has to be sent somehow.
     with dask.config.set({"distributed.admin.large-graph-warning-threshold": "1 PB"}):
-        for number, fit in enumerate(fits):
-            large = {name: send_once(fit.options[name]) for name in _LARGE_OPTIONS}
-            sent = replace(fit, X=send_once(fit.X), y=send_once(fit.y), options=fit.options | large)
-            future = submit(key_about("search-fit", fit.name), _run_in_task, sent, get_config())
-            numbers[future] = number
-    return numbers
+        for index, fit in enumerate(fits):
+            large_options = {name: send_once(fit.options[name]) for name in _LARGE_OPTIONS}
+            sent_fit = replace(
+                fit, X=send_once(fit.X), y=send_once(fit.y), options=fit.options | large_options
+            )
+            future = submit(key_about("search-fit", fit.name), _run_in_task, sent_fit, get_config())
+            index_by_future[future] = index
+    return index_by_future
 
 
 def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:

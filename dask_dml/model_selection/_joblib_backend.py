@@ -117,7 +117,7 @@ class SharedPasses(ParallelBackendBase):
                 raise
         if not out.results:  # The batch is not a fit of a search.
             out.results = out.calls()
-        out.finish(out)
+        out.finish(out)  # joblib's callback
         results = out.results
         # joblib and the batch form a reference cycle, which would keep the data alive.
         vars(out).clear()
@@ -154,22 +154,28 @@ class SharedPasses(ParallelBackendBase):
                 self._run_separately(last_steps)
 
     def _run_together(self, fits: Mapping[_Batch, CandidateFit]) -> None:
-        linear = {
+        """Fit linear models jointly where possible, and leave the other fits unfinished.
+
+        If only some results of a group are stored, the whole group is fitted again, but the stored
+        results are kept.
+        """
+        linear_fits = {
             batch: fit for batch, fit in fits.items() if batch.results is None and fit.is_linear
         }
-        for group in _group_fits(linear, _PENALTIES):
+        for group in _group_fits(linear_fits, _PENALTIES):
             if self._are_stored(group):
                 self._adopt_stored(group)
             elif results := fit_together([fits[batch] for batch in group]):
                 by_batch = dict(zip(group, results, strict=True))
-                missing = [batch for batch in group if batch not in self._stored]
-                self._finish(missing, [by_batch[batch] for batch in missing])
+                unstored = [batch for batch in group if batch not in self._stored]
+                self._finish(unstored, [by_batch[batch] for batch in unstored])
                 self._adopt_stored(group)
 
     def _are_stored(self, batches: Iterable[_Batch]) -> bool:
         return all(batch in self._stored for batch in batches)
 
     def _adopt_stored(self, batches: Iterable[_Batch]) -> None:
+        """Finish those batches whose results an interrupted search has stored."""
         for batch in batches:
             if batch in self._stored:
                 batch.results = [self._stored.pop(batch)]
@@ -190,11 +196,11 @@ class SharedPasses(ParallelBackendBase):
         if current_driver() or any(fits[batch].is_lazy for batch in pending):
             # The context holds the current client, and joblib's threads do not inherit it.
             calls = [delayed(copy_context().run)(fits[batch].run) for batch in pending]
-            run = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
+            parallel = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
         else:
             calls = [delayed(fits[batch].run)() for batch in pending]
-            run = Parallel(self._n_jobs, return_as="generator")
-        self._finish(pending, run(calls))
+            parallel = Parallel(self._n_jobs, return_as="generator")
+        self._finish(pending, parallel(calls))
 
     def _run_on_cluster(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run those of the unfinished fits that can be tasks."""
@@ -208,6 +214,7 @@ class SharedPasses(ParallelBackendBase):
             self._finish([pending[number]], [result])
 
     def _finish(self, batches: Sequence[_Batch], results: Iterable[dict[str, Any]]) -> None:
+        """Give each batch its result, and store it for resuming unless the fit has failed."""
         for batch, result in zip(batches, results, strict=True):
             if (driver := current_driver()) is not None:
                 driver.record_progress()
@@ -232,9 +239,9 @@ def _group_fits(
     for batch, fit in fits.items():
         if batch.results is not None:
             continue
-        _, others = fit.split_parameters(names)
+        _, other_parameters = fit.split_parameters(names)
         # Values are compared by identity, because they need not be hashable.
-        parameter_ids = tuple((name, id(value)) for name, value in others.items())
+        parameter_ids = tuple((name, id(value)) for name, value in other_parameters.items())
         split_key = get_split_key(fit) if by_split else None
         groups[id(fit.X), id(fit.y), split_key, parameter_ids].append(batch)
     yield from groups.values()

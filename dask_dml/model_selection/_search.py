@@ -179,7 +179,7 @@ class _SearchMixin(FitsNearWorkers):
         X = widen_and_fill(X)
         y = unwrap_if_array(y, "y")
         rows = open_rows(X)
-        search = copy(self)
+        search = copy(self)  # so that adapting its scorer does not change this search
         if rows.is_lazy and hasattr(self, "best_estimator_"):
             if rows.dataset is not None:
                 X = rows.dataset
@@ -196,6 +196,7 @@ class _SearchMixin(FitsNearWorkers):
         return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
+        """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
         backend = SharedPasses(self._open_result_store(X, y, params))
         config = parallel_config(backend=backend)
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
@@ -430,7 +431,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
             (random.permutation(train), test) for train, test in self._checked_cv_orig.split()
         ]
         n_rows = min(len(train) for train, _ in splits)
-        min_size = min(n_rows, _MIN_SAMPLES)
+        min_train_rows = min(n_rows, _MIN_SAMPLES)
         last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)
         metric = self.refit if isinstance(self.refit, str) else "score"
 
@@ -440,9 +441,9 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
             candidates = list(ParameterSampler(self.parameters, n_drawn, random_state=random))
             for step in range(last_step - bracket, last_step + 1):
                 n_candidates = len(candidates)
-                size = max(round(n_rows * factor ** (step - last_step)), min_size)
-                cv = check_cv([(np.sort(train[:size]), test) for train, test in splits])
-                step_info = {"iter": step, "n_resources": size, "bracket": bracket}
+                n_train_rows = max(round(n_rows * factor ** (step - last_step)), min_train_rows)
+                cv = check_cv([(np.sort(train[:n_train_rows]), test) for train, test in splits])
+                step_info = {"iter": step, "n_resources": n_train_rows, "bracket": bracket}
                 more_results = {name: [value] * n_candidates for name, value in step_info.items()}
                 all_results = evaluate_candidates(candidates, cv, more_results)
 
@@ -453,6 +454,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
 
     @staticmethod
     def _select_best_index(refit: Any, refit_metric: str, results: dict[str, Any]) -> int:
+        """Choose the best of the candidates that reached the last step, which uses all rows."""
         if callable(refit):
             return int(BaseSearchCV._select_best_index(refit, refit_metric, results))
         finalists = np.flatnonzero(np.equal(results["iter"], max(results["iter"])))
@@ -557,10 +559,11 @@ def _open_arguments(
 def _predict_lazy_folds(
     estimator: BaseEstimator, X: Any, y: Any, method: str, **options: Any
 ) -> Any:
+    """Fit a model on each training set; return the test predictions in the order of X's rows."""
     if current_driver() is not None:
         options["n_jobs"] = 1  # joblib's threads would not see the driver's client
     with parallel_config(require="sharedmem"):
-        fits = sklearn.model_selection.cross_validate(
+        results = sklearn.model_selection.cross_validate(
             estimator,
             X,
             y,
@@ -570,20 +573,20 @@ def _predict_lazy_folds(
             error_score="raise",
             **options,
         )
-    tests = list(map(as_indices, fits["indices"]["test"]))
-    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(num_samples(X))):
+    test_sets = list(map(as_indices, results["indices"]["test"]))
+    if not np.array_equal(np.sort(np.concatenate(test_sets)), np.arange(num_samples(X))):
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
     classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
     parts = []
-    for fitted, test in zip(fits["estimator"], tests, strict=True):
+    for fitted, test in zip(results["estimator"], test_sets, strict=True):
         (part,) = to_memory(getattr(fitted, method)(safe_indexing(X, test)))
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None:  # a training fold may lack some classes
             columns = np.searchsorted(classes, fitted.classes_)
             part = pad_missing_classes(columns, part, len(classes), method)
         parts.append(part)
-    return stack_rows(parts)[np.argsort(np.concatenate(tests))]
+    return stack_rows(parts)[np.argsort(np.concatenate(test_sets))]
 
 
 def _skip_scoring(*_: object) -> float:

@@ -88,6 +88,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     first = fits[0]
     options = first.options
     steps = first.build_steps(first.parameters)
+    # scikit-learn passes the same dict of parameters to all fits of a candidate.
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
     splits = {get_split_key(fit): fit.split for fit in fits}
     is_full_grid = len(fits) == len(candidates) * len(splits)
@@ -109,7 +110,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
         )
 
     are_weighted_alike = weights.is_score_weighted == weights.is_fit_weighted
-    metric = _summed_metric(options["scorer"]) if are_weighted_alike else None
+    summed_metric = _summed_metric(options["scorer"]) if are_weighted_alike else None
     models = [fit.build_steps(fit.parameters).last for fit in candidates.values()]
     models = [model.set_params(checkpoint=None) for model in models]
     try:
@@ -119,7 +120,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
             models,
             rows=(X, first.y, weights.passed_to_fit),
             splits=list(splits.values()),
-            metric=metric,
+            metric=summed_metric,
             score=score,
             scale=scale,
         )
@@ -173,7 +174,10 @@ class _JointWeights(NamedTuple):
 
 
 def _select_joint_weights(fit: CandidateFit, has_transformers: bool) -> _JointWeights | None:
-    """Return the weights for a joint fit, or None if it could not honor the fit's metadata."""
+    """Return the weights for a joint fit, or None if it could not honor the fit's metadata.
+
+    A joint fit takes no other metadata, and its scorer gets either the fit's weights or none.
+    """
     fit_params = dict(fit.options["fit_params"] or {})
     score_params = dict(fit.options["score_params"] or {})
     passed_to_fit = fit_params.pop(f"{fit.last_step_prefix}sample_weight", None)
@@ -188,8 +192,10 @@ def _select_joint_weights(fit: CandidateFit, has_transformers: bool) -> _JointWe
     if uses_dataset_weight and has_transformers:
         return None
     fit_weight = dataset_weight if uses_dataset_weight else passed_to_fit
-    model_scores_dataset = is_passthrough_scorer(fit.options["scorer"]) and not has_transformers
-    if score_weight is None and model_scores_dataset:
+    scorer_uses_dataset_weight = (
+        is_passthrough_scorer(fit.options["scorer"]) and not has_transformers
+    )
+    if score_weight is None and scorer_uses_dataset_weight:
         score_weight = dataset_weight
 
     is_score_weighted = score_weight is not None
@@ -216,13 +222,13 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
         return None
 
     train, test = first.split
-    scored = [test, train] if first.options["return_train_score"] else [test]
+    scored_sets = [test, train] if first.options["return_train_score"] else [test]
     try:
-        features = [safe_indexing(first.X, rows) for rows in (train, *scored)]
+        features = [safe_indexing(first.X, rows) for rows in (train, *scored_sets)]
         if steps.transformers:
             pipeline = clone(Pipeline(steps.transformers))
-            fitted_on = pipeline.fit_transform(features[0], select_target(first.y, train))
-            features = [fitted_on, *map(pipeline.transform, features[1:])]
+            training_features = pipeline.fit_transform(features[0], select_target(first.y, train))
+            features = [training_features, *map(pipeline.transform, features[1:])]
         cached = stack.enter_context(cache_data(*features))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
@@ -262,7 +268,11 @@ def _can_share_features(fit: CandidateFit, steps: CandidateSteps) -> bool:
 
 
 def on_one_matrix(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
-    """Restate the linear fits on one matrix for a joint fit: training rows, then test rows."""
+    """Restate the linear fits of one split for `fit_together`, which takes a single X.
+
+    That X has the training rows, and then the test rows. Other fits are left out, and the result is
+    empty if a joint fit is not possible.
+    """
     linear = {key: fit for key, fit in fits.items() if fit.is_linear}
     first = next(iter(linear.values()), None)
     if first is None or first.options["return_train_score"]:
@@ -301,6 +311,7 @@ def _select_target_and_metadata(
 
 
 def _stack_features(parts: Sequence[Any]) -> Any:
+    """Concatenate the rows of several inputs of the same kind, lazily if they are lazy."""
     opened = [open_rows(part) for part in parts]
     first = opened[0]
     if isinstance(first.X, DatasetRows):  # It may have a target and weights.
@@ -311,7 +322,7 @@ def _stack_features(parts: Sequence[Any]) -> Any:
 
 def _is_row_wise(step: Any) -> bool:
     """Return whether a step is known to transform each row independently, without modifying X."""
-    if step is None or isinstance(step, str):
+    if step is None or isinstance(step, str):  # "drop" or "passthrough"
         return True
     if type(step) is Pipeline:
         return all(_is_row_wise(inner) for _, inner in step.steps)
