@@ -66,10 +66,13 @@ _BATCH_VALUES = 1_000_000  # A prediction computes about this many values of fea
 
 
 def _give_up_if_released(
-    table: PrivateTable, fit: FitRecord, audit: float, error: AuditError
+    table: PrivateTable, fit: FitRecord, audited_fraction: float, error: AuditError
 ) -> str:
-    """End a fit that may have paid for wrong answers, and return the explanation, or else ""."""
-    were_released_answers_audited = audit == 1.0 and not error.doubted
+    """After a failed audit, return why the fit may not be repeated, or "" if it may.
+
+    It may not if the ledger could hold wrong answers. The fit is then also marked as finished.
+    """
+    were_released_answers_audited = audited_fraction == 1.0 and not error.doubted
     if were_released_answers_audited:
         return ""
     table._ledger.finish(fit.number)  # The next call must not resume it.
@@ -81,7 +84,7 @@ def _give_up_if_released(
 
 @contextmanager
 def _naming_unfinished_fit(table: PrivateTable, fit: FitRecord) -> Iterator[None]:
-    """Add to an error, or an interrupt, how to go on without paying again."""
+    """Add a note to any error or interrupt, on how to resume the fit without paying again."""
     try:
         yield
     except BaseException as error:
@@ -193,11 +196,11 @@ class PrivateModel(Storable):
                     ) as executor,
                 ):
                     # We charge only now, so that a missing column or cluster costs nothing.
-                    fit = X._ledger.charge(description, rho)
-                    gate = Gate(executor, X._ledger, fit.number)
-                    get_obstacle = partial(_give_up_if_released, X, fit, runtime.faults.audit)
+                    record = X._ledger.charge(description, rho)
+                    gate = Gate(executor, X._ledger, record.number)
+                    get_obstacle = partial(_give_up_if_released, X, record, runtime.faults.audit)
                     with (
-                        _naming_unfinished_fit(X, fit),
+                        _naming_unfinished_fit(X, record),
                         rollback.auditing(
                             executor,
                             keeper=None,
@@ -206,8 +209,8 @@ class PrivateModel(Storable):
                             get_obstacle=get_obstacle,
                         ),
                     ):
-                        self._solve(X, fit, gate, run_id=run_id, callbacks=call.callbacks)
-                    X._ledger.finish(fit.number)
+                        self._solve(X, record, gate, run_id=run_id, callbacks=call.callbacks)
+                    X._ledger.finish(record.number)
                     return self
 
     @property
@@ -215,6 +218,7 @@ class PrivateModel(Storable):
         return isinstance(self, ClassifierMixin)
 
     def _check_arguments(self, X: object, y: object) -> Runtime:
+        """Check the parameters and the arguments of `fit`, and return the runtime to use."""
         check_parameters(self)
         check_runtime_and_callbacks(self)
         name = f"privacy.{type(self).__name__}"
@@ -264,6 +268,7 @@ class PrivateModel(Storable):
         return features | {target: self._check_target(target, table._schema[target])}
 
     def _check_target(self, name: str, target: Column) -> Column:
+        """Check that the target's schema suits the model; return it with any classes sorted."""
         raise NotImplementedError
 
     def _solve(
@@ -307,14 +312,15 @@ class PrivateModel(Storable):
     def _warn_if_mostly_noise(
         self, table: PrivateTable, state: PrivateState, rho: float, n_columns: int
     ) -> None:
-        enough = max(25.0, 12.0 * math.sqrt(n_columns)) / math.sqrt(rho)
+        """Warn if there are too few people, in all or in the rarer class, for the budget."""
+        min_people = max(25.0, 12.0 * math.sqrt(n_columns)) / math.sqrt(rho)
         n_rare = state.n_people * state.minority_rate
-        enough_rare = _MIN_RARE_SIGNAL / math.sqrt(rho)
-        is_rare = self._is_logistic and state.minority_rate < RARE_RATE
-        if state.n_people < enough:
-            shortage = f"with a valid target is {state.n_people:,.0f}, but about {enough:,.0f}"
-        elif is_rare and n_rare < enough_rare:
-            shortage = f"in the rarer class is at most {n_rare:,.0f}, but about {enough_rare:,.0f}"
+        min_rare = _MIN_RARE_SIGNAL / math.sqrt(rho)
+        has_rare_class = self._is_logistic and state.minority_rate < RARE_RATE
+        if state.n_people < min_people:
+            shortage = f"with a valid target is {state.n_people:,.0f}, but about {min_people:,.0f}"
+        elif has_rare_class and n_rare < min_rare:
+            shortage = f"in the rarer class is at most {n_rare:,.0f}, but about {min_rare:,.0f}"
         else:
             return
         warn_at_call_site(
@@ -327,6 +333,7 @@ class PrivateModel(Storable):
     def _set_model(
         self, schema: Schema, features: PrivateFeatures, coef: Array, intercept: float
     ) -> None:
+        """Set the fitted attributes. The last column of the schema is the target."""
         *names, target = schema
         self._columns = {name: schema[name] for name in names}
         self._target_name = target
@@ -352,7 +359,7 @@ class PrivateModel(Storable):
             name, column = columns[j]
             if math.isnan(low):
                 terms.append(f"{name} is missing")
-            elif isinstance(column, CategoryList):
+            elif isinstance(column, CategoryList):  # `low` is the category's code.
                 terms.append(f"{name}={column.values[int(low)]}")
             else:
                 terms.append(f"clip({name}, {low:.6g}, {high:.6g})")
@@ -398,12 +405,12 @@ class PrivateModel(Storable):
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
-        given = parse_schema(state["schema"])
+        saved_schema = parse_schema(state["schema"])
         terms = state["terms"]
         coef = np.ravel(self.coef_)
         target = state["target"]
-        schema = {name: given[name] for name in self.feature_names_in_}
-        schema[target] = self._check_target(target, given[target])
+        schema = {name: saved_schema[name] for name in self.feature_names_in_}
+        schema[target] = self._check_target(target, saved_schema[target])
         check_arrays(np.float64, (len(fields(PrivateFeatures)), len(coef)), terms=terms)
         require(coef.dtype == np.float64 and np.size(self.intercept_) == 1, "coef")
         features = PrivateFeatures(*terms)
@@ -589,17 +596,19 @@ def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRe
     fits = table._ledger.list_fits()
     if not (isinstance(fit, int | np.integer) and -len(fits) <= fit < len(fits)):
         raise IncompatibleError(f"fit must be one of the {len(fits)} in table.fits, found {fit!r}")
-    chosen = fits[fit]
-    if (version := chosen.description["version"]) != VERSION:
+    record = fits[fit]
+    if (version := record.description["version"]) != VERSION:
         raise LedgerError(
             f"fit {fit} was made by version {version} of the private solver, and this is version "
             f"{VERSION}: rebuild it with the release of dask_dml that fitted it"
         )
-    is_logistic = chosen.description["estimator"] == "LogisticRegression"
-    kind = LogisticRegression if is_logistic else LinearRegression
-    model = kind(epsilon=chosen.description["epsilon"], effects=chosen.description["effects"])
-    replaying_gate = Gate(inner=None, ledger=table._ledger, fit=chosen.number)
-    model._solve(table, chosen, replaying_gate, run_id="", callbacks=())
+    is_logistic = record.description["estimator"] == "LogisticRegression"
+    model_class = LogisticRegression if is_logistic else LinearRegression
+    model = model_class(
+        epsilon=record.description["epsilon"], effects=record.description["effects"]
+    )
+    replaying_gate = Gate(inner=None, ledger=table._ledger, fit=record.number)
+    model._solve(table, record, replaying_gate, run_id="", callbacks=())
     return model
 
 

@@ -85,7 +85,11 @@ class NoisyHistogram:
 
     @classmethod
     def denoise(cls, column: Column, edges: Array, noisy: Array, std: float) -> Self:
-        """Zero the fractions that cannot be told from noise. The last is that of missing values."""
+        """Build a histogram from ``noisy`` fractions, zeroing those that may be only noise.
+
+        The last fraction is that of missing values. A numeric column keeps one unbroken run of bins
+        instead, however small some of their fractions are.
+        """
         noisy = np.clip(noisy, 0.0, 1.0)
         fractions = np.where(noisy > 2.5 * std, noisy, 0.0)
         if isinstance(column, Range):
@@ -113,11 +117,15 @@ class NoisyHistogram:
         return mean, std
 
     def split(self, column: int, n_pieces: int) -> Iterator[Term]:
-        """Yield up to ``n_pieces`` pieces of a numeric column, narrower where it is dense."""
+        """Yield up to ``n_pieces`` pieces of a numeric column, narrower where it is dense.
+
+        A piece is the column, clipped to the interval between two neighboring knots.
+        """
         cumulative = np.append(0.0, np.cumsum(np.sqrt(self.fractions)))
-        inner = np.searchsorted(cumulative, cumulative[-1] * np.arange(1, n_pieces) / n_pieces)
-        inner = inner[cumulative[inner] < cumulative[-1]]
-        knots = sorted(set(self.edges[[0, *inner, -1]].tolist()))
+        # These are the indices of the edges that become inner knots.
+        cuts = np.searchsorted(cumulative, cumulative[-1] * np.arange(1, n_pieces) / n_pieces)
+        cuts = cuts[cumulative[cuts] < cumulative[-1]]
+        knots = sorted(set(self.edges[[0, *cuts, -1]].tolist()))
         for low, high in pairwise(knots):
             mean, std = self.compute_moments(low, high)
             # All pieces of a column together get the variance of a balanced indicator, 1 / 4.
@@ -126,7 +134,10 @@ class NoisyHistogram:
 
 
 def _locate_occupied_bins(noisy: Array, std: float) -> slice:
-    """Span the bins that are clearly occupied, and their neighbors while they probably are."""
+    """Return the slice from the first to the last bin that is clearly above the noise.
+
+    It extends over neighbors that are probably occupied too. If no bin stands out, it has all bins.
+    """
     occupied = np.flatnonzero(noisy > 3.0 * std)
     if not len(occupied):
         return slice(0, len(noisy))
@@ -149,7 +160,7 @@ def _propose_terms(
     index: int, column: Column, histogram: NoisyHistogram, n_pieces: int
 ) -> Iterator[_CandidateTerm]:
     """Yield a column's pieces or categories, and then the indicator of its missing values."""
-    indicators: list[tuple[float, float]] = []
+    indicators: list[tuple[float, float]] = []  # (code, fraction); the code NaN means missing
     if not isinstance(column, Range):
         indicators.extend(enumerate(histogram.fractions.tolist()))
     elif histogram.fractions.any():

@@ -54,6 +54,7 @@ def identify_version(paths: Sequence[str]) -> str | None:
 
 
 def _read_version(file: File) -> str:
+    """Return text that changes whenever the file is written."""
     path = as_local_path(file.url)
     if path is None:
         return str(file.filesystem.modified(file.path))
@@ -90,6 +91,7 @@ def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:
         present = [name for name in names if name in reader.schema_arrow.names]
         table = reader.read_row_groups(part.row_groups, columns=present, use_threads=False)
     frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)
+    # Folder names such as "year=2024" give constant columns.
     for name in file.folders.keys() - present:
         frame[name] = file.folders[name]
     return frame

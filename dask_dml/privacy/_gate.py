@@ -32,6 +32,7 @@ class Gate(Executor):
         self._n_asked = 0
 
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+        """Replay the answer from the ledger, or else compute it, add noise and record it."""
         # A subclass could override the bounds, so the type must match exactly.
         if not (isinstance(query, QUERIES) and type(query) in QUERIES):
             _refuse(type(query).__name__)

@@ -76,9 +76,10 @@ class Ledger:
             return self._verify(database)
 
     def match_description(self, description: dict[str, Any]) -> dict[str, Any]:
-        """Return a description with its schema in the order of an equal, unfinished fit, if any.
+        """Return the description of an unfinished fit that differs at most in the order of keys.
 
-        The recorded answers depend on that order, so `charge` resumes no fit that has another.
+        If there is none, ``description`` itself is returned. Recorded answers depend on the order
+        of the schema's columns, so a resumed fit must adopt the original order.
         """
         wanted = json.dumps(description, sort_keys=True)
         for fit in self.list_fits():
@@ -113,7 +114,7 @@ class Ledger:
     def record(self, fit: int, number: int, query: str, rho: float, answer: Sums) -> Sums:
         """Commit an answer with its cost and, for auditors, the query's name; return the answer.
 
-        If another process has answered first, that is its answer, and ours is discarded unused.
+        If another process has answered first, its answer is returned, and ours is discarded unused.
         """
         with self._transaction() as database:
             if (earlier := _select_answer(database, fit, number)) is not None:
@@ -132,16 +133,21 @@ class Ledger:
         return self._balance(self.list_fits())
 
     def _balance(self, fits: list[FitRecord]) -> tuple[float, float]:
-        spent = sum(Fraction(fit.rho) for fit in fits)
+        """Return the spent and the remaining budget, both converted to epsilon."""
+        rho_spent = sum(Fraction(fit.rho) for fit in fits)
         # The margin ensures that `to_rho` maps the remaining epsilon to at most the remaining rho.
-        left = float(self._budget - spent) * (1.0 - 1e-9)
-        if left <= 1e-5 * self._budget:  # So little is left only by rounding.
-            left = 0.0
-        return to_epsilon(float(spent), self._delta), to_epsilon(left, self._delta)
+        rho_left = float(self._budget - rho_spent) * (1.0 - 1e-9)
+        if rho_left <= 1e-5 * self._budget:  # So little is left only by rounding.
+            rho_left = 0.0
+        return to_epsilon(float(rho_spent), self._delta), to_epsilon(rho_left, self._delta)
 
     def _resume_or_allocate(
         self, fits: list[FitRecord], description: dict[str, Any], rho: float
     ) -> FitRecord:
+        """Return the unfinished fit with this description, or a new one if the budget allows.
+
+        Nothing is written to the ledger.
+        """
         for fit in fits:
             if json.dumps(fit.description) == json.dumps(description) and not fit.is_finished:
                 return fit
@@ -193,6 +199,7 @@ class Ledger:
             ) from error
 
     def _lock(self, database: sqlite3.Connection) -> None:
+        """Begin a transaction. If a short wait is not enough, log that and wait much longer."""
         has_lock = _try_to_lock(database)
         database.execute(f"PRAGMA busy_timeout = {1e3 * _LOCK_TIMEOUT_S:.0f}")
         if has_lock:
@@ -210,9 +217,9 @@ class Ledger:
         for name in _TABLES:
             for row in database.execute(f"SELECT * FROM {name}"):
                 checksum ^= _hash_row(name, row)
-        stored = database.execute("SELECT value FROM checksum").fetchall()
+        stored_checksum = database.execute("SELECT value FROM checksum").fetchall()
         is_intact = database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-        if not is_intact or stored != [(f"{checksum:x}",)]:
+        if not is_intact or stored_checksum != [(f"{checksum:x}",)]:
             raise LedgerError(f"the ledger {self.path} is damaged or was edited: {_RESTORE}")
         recorded = _select_settings(database)
         for name, given in self.settings.items():

@@ -54,5 +54,6 @@ def to_rho(epsilon: float, delta: float) -> float:
     def get_rho(step: int) -> float:
         return _FIRST_RHO * math.exp(step * _RHO_STEP)
 
+    # Epsilon grows with rho, so a binary search on a geometric grid finds the last valid value.
     n_valid = bisect_right(range(_N_STEPS), epsilon, key=lambda s: to_epsilon(get_rho(s), delta))
     return get_rho(n_valid - 1) if n_valid else 0.0

@@ -60,13 +60,17 @@ def _sum_squares(rows: Array) -> Array:
 
 
 def _standardize(features: PrivateFeatures, X: Array) -> Array:
+    """Return a constant and the standardized features, as whole numbers in fixed point."""
     if len(features) > MAX_FEATURES:
         raise ValueError(f"dot products are exact for at most {MAX_FEATURES} features")
     return _quantize(features.standardize(X) * _FEATURE_SCALE, _MAX_STANDARDIZED)
 
 
 def _count(values: Array, edges: Array, weight: Array, scale: int) -> Array:
-    """Add ``scale * weight`` to one bin for each value. Missing values get an extra, last bin."""
+    """Return a histogram to which each value adds ``floor(scale * weight)``.
+
+    The ``edges`` separate len(edges) + 1 bins. Missing values get an extra, last bin.
+    """
     # With unsorted edges, NumPy's answer for a value would depend on the values before it.
     bins = np.where(np.isnan(values), len(edges) + 1, np.searchsorted(np.sort(edges), values))
     return np.asarray(np.bincount(bins, np.floor(scale * weight), len(edges) + 2), np.float64)
@@ -143,7 +147,10 @@ class SecondMoments(BoundedQuery):
         return products[np.triu_indices(Z.shape[1])]
 
     def read(self, answer: Sums) -> Array:
-        """Return the symmetric matrix."""
+        """Convert the fixed-point upper triangle to the symmetric matrix.
+
+        The diagonal was summed on a scale of its own.
+        """
         size = len(self.features) + 1
         upper = np.zeros((size, size))
         upper[np.triu_indices(size)] = answer / self.scale
@@ -166,14 +173,16 @@ class Whiten(Step):
     name = "whitened"
 
     def __call__(self, block: Block) -> NDArray[np.int16]:
+        """Return the whitened rows in fixed point, with their shrink factors as a last column."""
         matrix = _quantize(self.matrix * _COEF_SCALE, _MAX_COEF)
         cached = np.empty((len(block.X), matrix.shape[1] + 1), np.int16)
         with np.errstate(all="ignore"):
             for at in range(0, len(cached), _BATCH_ROWS):
                 rows = slice(at, at + _BATCH_ROWS)
                 Z = _standardize(self.features, block.X[rows])
-                factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
-                cached[rows, -1] = _quantize(factors * _MAX_INT16, _MAX_INT16)  # caps them at 1
+                shrink_factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
+                # Quantizing caps the factors at 1, so rows within the radius are not changed.
+                cached[rows, -1] = _quantize(shrink_factors * _MAX_INT16, _MAX_INT16)
                 rounded_factors = cached[rows, -1:] / _MAX_INT16
                 Z = _quantize(Z * rounded_factors, _MAX_INT16)
                 cached[rows, :-1] = _quantize(Z @ matrix / _COEF_SCALE, _MAX_INT16)
@@ -199,16 +208,17 @@ class Iterate:
     y_scale: float
 
     def evaluate(self, block: Block, rows: slice) -> RowResiduals:
-        """Return the cached rows with their residuals."""
+        """Return the rows that `Whiten` has cached, with this model's residuals."""
         cached = block.kept[Whiten.name][rows]
-        U = cached[:, :-1].astype(np.float64)
-        factors = cached[:, -1] / _MAX_INT16
+        whitened = cached[:, :-1].astype(np.float64)
+        shrink_factors = cached[:, -1] / _MAX_INT16
         coef = _quantize(self.coef * _COEF_SCALE, _MAX_COEF)
-        scores = U @ coef / (_FEATURE_SCALE * _COEF_SCALE) / factors
+        # Undo both fixed-point scales, and the shrinking of the rows.
+        scores = whitened @ coef / (_FEATURE_SCALE * _COEF_SCALE) / shrink_factors
         y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale
-        norms = np.floor(np.sqrt(_sum_squares(U))) + 1.0
+        norms = np.floor(np.sqrt(_sum_squares(whitened))) + 1.0
         predictions = expit(scores) if self.is_logistic else scores
-        return RowResiduals(U, norms, factors, y - predictions)
+        return RowResiduals(whitened, norms, shrink_factors, y - predictions)
 
 
 @dataclass(frozen=True)
@@ -235,18 +245,18 @@ class Gradient(BoundedQuery):
         return 1
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        U, norms, factors, residuals = self.iterate.evaluate(block, rows)
+        whitened, row_norms, shrink_factors, residuals = self.iterate.evaluate(block, rows)
         if self.iterate.is_logistic:
             # Clipping alone would shrink the rows of a rare class and spare the others, which
             # biases the probabilities. We shrink a row as its less likely class would require,
             # whichever class it has. The sensitivity does not rest on this.
-            largest_residuals = np.maximum(np.abs(residuals), 1.0 - np.abs(residuals))
-            largest_norms = largest_residuals * norms / _FEATURE_SCALE
-            factors = np.minimum(factors, self.clip_norm / largest_norms)
-        max_norms = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
-        multipliers = factors * residuals * max_norms / (self.clip_norm * _FEATURE_SCALE)
-        # A row u adds m u. Limiting |m| to max_norm // |u| is what clips the gradient.
-        return _quantize(multipliers, max_norms // norms) @ U
+            worst_residuals = np.maximum(np.abs(residuals), 1.0 - np.abs(residuals))
+            worst_gradient_norms = worst_residuals * row_norms / _FEATURE_SCALE
+            shrink_factors = np.minimum(shrink_factors, self.clip_norm / worst_gradient_norms)
+        limits = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
+        multipliers = shrink_factors * residuals * limits / (self.clip_norm * _FEATURE_SCALE)
+        # A row u adds a multiple m u. Capping |m| at limit // |u| is what clips the gradient.
+        return _quantize(multipliers, limits // row_norms) @ whitened
 
     def read(self, answer: Sums) -> Array:
         """Convert the fixed-point sum back to a gradient."""

@@ -98,6 +98,7 @@ def parse_schema(given: object) -> Schema:
 
 
 def _parse_column(name: str, entry: Any) -> Column:
+    """Parse a range or a list of categories. Their JSON forms become a tuple or a list first."""
     match entry:
         case {"range": [low, high], **others} if not others:
             entry = (low, high)
@@ -123,10 +124,10 @@ def _parse_column(name: str, entry: Any) -> Column:
 
 
 def check_pairs(given: Mapping[str, Any]) -> dict[str, str]:
-    """Refuse lists of two numbers that may be ranges, as JSON writes them, in a valid schema.
+    """Refuse lists such as [0, 120], which could be a range or two categories.
 
     Consecutive integers such as [0, 1] are nearly always categories, so they pass. The result maps
-    their columns to the advice for a warning.
+    their columns to the advice for a warning. ``given`` must have passed `parse_schema`.
     """
     doubts = {}
     for name, entry in given.items():
@@ -221,6 +222,7 @@ def read_person_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
 def _map_values(
     column: pd.Series[Any], function: Callable[[Any], Any], dtype: DTypeLike
 ) -> NDArray[Any]:
+    """Apply a function to each value; where it is safe, only once for each distinct value."""
     if column.dtype == object or getattr(column.dtype, "storage", "") == "python":
         # `factorize` would merge values such as 1 and True, and keep whichever comes first.
         return np.fromiter(map(function, column), dtype, len(column))
@@ -230,6 +232,7 @@ def _map_values(
 
 
 def _read_number(value: Any) -> float:
+    """Convert any value to a float, or else to NaN, without an error or a warning."""
     if isinstance(value, str):
         value = BOOLEANS.get(value, value)
     # NumPy warns when it converts a complex number, and converts some dates to their ticks.

@@ -134,13 +134,14 @@ class PrivateSolver(Solver[PrivateState]):
             return Gradient(rho, self._look_ahead(state), state.clip_norm)
         if stage == "calibrate":
             return Residuals(rho, self._average(state))
-        chosen = list(range(len(self._columns)))
+        # The other stages ask for histograms. "describe" needs those of all columns.
+        column_indices = list(range(len(self._columns)))
         if stage == "count":
-            chosen = chosen[-1:]  # the target
+            column_indices = column_indices[-1:]  # the target
         elif stage == "locate":
-            chosen = [j for j in chosen if isinstance(self._columns[j], Range)]
-        inner_edges = [state.edges[j][1:-1] for j in chosen]
-        return ColumnHistograms(rho, chosen, inner_edges)
+            column_indices = [j for j in column_indices if isinstance(self._columns[j], Range)]
+        inner_edges = [state.edges[j][1:-1] for j in column_indices]
+        return ColumnHistograms(rho, column_indices, inner_edges)
 
     def tell(self, state: PrivateState, query: Query[Any], answer: Sums) -> PrivateState:
         updates: dict[str, Callable[..., PrivateState]] = {
@@ -173,6 +174,7 @@ class PrivateSolver(Solver[PrivateState]):
         return features, coef, float(at_mean - coef @ features.mean)
 
     def _make_edges(self, n_bins: int) -> list[Array]:
+        """Return each column's bin edges: ``n_bins`` equal bins, or one bin for each category."""
         return [
             np.linspace(column.low, column.high, n_bins + 1)
             if isinstance(column, Range)
@@ -183,6 +185,7 @@ class PrivateSolver(Solver[PrivateState]):
     def _denoise(
         self, state: PrivateState, query: ColumnHistograms, answer: Sums
     ) -> list[NoisyHistogram]:
+        """Convert the noisy counts of each queried column to a histogram of fractions."""
         std = query.noise_std / query.scale / state.n_people
         return [
             NoisyHistogram.denoise(self._columns[j], state.edges[j], counts / state.n_people, std)
@@ -222,6 +225,7 @@ class PrivateSolver(Solver[PrivateState]):
         )
 
     def _locate(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
+        """Move the bin edges of the numeric columns to where their values are."""
         edges = list(state.edges)
         for j, histogram in zip(query.columns, self._denoise(state, query, answer), strict=True):
             edges[j] = histogram.refine()
@@ -229,9 +233,9 @@ class PrivateSolver(Solver[PrivateState]):
 
     def _describe(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
         """Choose the features. The higher the signal-to-noise ratio, the more pieces they have."""
-        *histograms, target = self._denoise(state, query, answer)
+        *histograms, y_histogram = self._denoise(state, query, answer)
         if not self._is_logistic:
-            y_mean, y_std = target.compute_moments(target.edges[0], target.edges[-1])
+            y_mean, y_std = y_histogram.compute_moments(y_histogram.edges[0], y_histogram.edges[-1])
             state = replace(state, y_mean=y_mean, y_std=y_std)
         n_columns = len(histograms)
         signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
@@ -249,58 +253,63 @@ class PrivateSolver(Solver[PrivateState]):
         return replace(state, features=features.limit(reach), mean_squared_norm=mean_squared_norm)
 
     def _information(self, state: PrivateState) -> float:
-        """Return roughly what a row tells about its raw prediction; a rare class tells little."""
+        """Return a rough Fisher information of one row, which is small if a class is rare."""
         return state.y_std**2 if self._is_logistic else 0.25
 
     def _whiten(self, state: PrivateState, query: SecondMoments, answer: Sums) -> PrivateState:
         """Choose the whitening, the penalty and the start, along the moments' eigenvectors."""
-        n = state.n_people
-        noisy_values, vectors = np.linalg.eigh(query.read(answer) / n)
-        noise_level = query.noise_std / query.scale / n * math.sqrt(len(noisy_values))
-        values = _denoise_eigenvalues(noisy_values, noise_level, trace=state.mean_squared_norm)
-        upper_bounds = values + 3.0 * noise_level + 1e-3
-        n_effective = (values / upper_bounds).sum()
+        n_people = state.n_people
+        noisy_eigenvalues, eigenvectors = np.linalg.eigh(query.read(answer) / n_people)
+        noise_level = query.noise_std / query.scale / n_people * math.sqrt(len(noisy_eigenvalues))
+        eigenvalues = _denoise_eigenvalues(
+            noisy_eigenvalues, noise_level, trace=state.mean_squared_norm
+        )
+        upper_bounds = eigenvalues + 3.0 * noise_level + 1e-3
+        n_effective = (eigenvalues / upper_bounds).sum()
         # Whitening multiplies the eigenvalues by these factors, after which they add up to 1.
         factors = 1.0 / (upper_bounds * n_effective)
 
         # The penalty grows in the directions in which the gradients' noise drowns their signal.
-        signal_to_noise = self._rho * n * self._information(state) * values * factors
+        signal_to_noise = self._rho * n_people * self._information(state) * eigenvalues * factors
         penalty = (0.25 + 0.5 / signal_to_noise) * state.mean_squared_norm * factors
-        from_eigenvalues = partial(_compose_matrix, vectors)
+        from_eigenvalues = partial(_compose_matrix, eigenvectors)
         intercept = math.log(state.y_mean / (1.0 - state.y_mean)) if self._is_logistic else 0.0
         inverse_whitening = from_eigenvalues(1.0 / np.sqrt(factors))
         intercept_only = inverse_whitening[0] * intercept
         return replace(
             state,
             whiten=Whiten(state.features, query.radius, from_eigenvalues(np.sqrt(factors))),
-            moments=from_eigenvalues(values * factors),
+            moments=from_eigenvalues(eigenvalues * factors),
             penalty=from_eigenvalues(penalty),
             n_effective=float(n_effective),
             iterates=[intercept_only, intercept_only],  # Momentum needs two.
         )
 
     def _clip(self, state: PrivateState, query: GradientNorms, answer: Sums) -> PrivateState:
+        """Choose the clip norm from a histogram of gradient norms, unless it is all noise."""
         # The clip norm lies a little beyond the last bin that is clearly occupied.
         occupied = np.flatnonzero(answer[: len(NORM_EDGES)] > 4.0 * query.noise_std)
         if not len(occupied):
             return state
         cumulative = np.cumsum(answer[occupied])
-        median = occupied[np.searchsorted(cumulative, cumulative[-1] / 2.0)]
-        median_norm, largest_norm = NORM_EDGES[[median, occupied[-1]]].tolist()
+        median_bin = occupied[np.searchsorted(cumulative, cumulative[-1] / 2.0)]
+        median_norm, largest_norm = NORM_EDGES[[median_bin, occupied[-1]]].tolist()
         return replace(state, clip_norm=math.sqrt(2.0) * largest_norm, median_norm=median_norm)
 
     def _descend(self, state: PrivateState, query: Gradient, answer: Sums) -> PrivateState:
-        ahead = query.iterate.coef
-        gradient = state.penalty @ (ahead - state.iterates[0]) - query.read(answer)
+        """Take a step from the look-ahead point, scaled by an estimate of the Hessian."""
+        look_ahead = query.iterate.coef
+        # The penalty pulls towards the first iterate. The answer is the loss's negative gradient.
+        gradient = state.penalty @ (look_ahead - state.iterates[0]) - query.read(answer)
         if self._is_logistic:
             change = gradient - state.gradient
             changes = _CHANGE_DECAY * state.gradient_changes + np.outer(change, change)
             state = replace(state, gradient=gradient, gradient_changes=changes)
             hessian = _estimate_logistic_hessian(state, query)
         else:
-            hessian = state.n_people / state.n_effective * np.eye(len(ahead))
+            hessian = state.n_people / state.n_effective * np.eye(len(look_ahead))
         step = np.linalg.solve(hessian + state.penalty, gradient)
-        return replace(state, iterates=[*state.iterates, ahead - step])
+        return replace(state, iterates=[*state.iterates, look_ahead - step])
 
     def _calibrate(self, state: PrivateState, query: Residuals, answer: Sums) -> PrivateState:
         """Move the predicted rate to the observed one, as far as the noise lets us trust it.

@@ -187,10 +187,10 @@ class PrivateTable:
         return sorted(map(without_secrets, self._paths)) if self._paths else "DataFrame"
 
     def _identify_rows(self, name: str | None) -> dict[str, str | None]:
-        """Return a name and a version of the files, which are equal only for fits of equal rows.
+        """Return the fit's "name" and the version of its "files"; both must match to resume it.
 
-        Frames are not compared by their values: being charged or not would reveal whether a filter
-        has removed somebody.
+        Without a name or a version, the name is random, so the fit is a new one. Frames have no
+        version: being charged or not would reveal whether a filter has removed somebody.
         """
         version = identify_version(self._paths) if self._paths else None
         return {"name": name or version or f"fit-{uuid.uuid4().hex[:16]}", "files": version}
@@ -246,7 +246,10 @@ class PrivateTable:
         return with_known_chunks(X)[0]
 
     def _choose_scheduler(self, client: Client | str | None) -> AbstractContextManager[Any]:
-        """Keep the rows off a default cluster if the runtime names another place."""
+        """Return a context in which Dask computes on the runtime's ``client``.
+
+        This keeps the rows off a default cluster if the runtime names another place.
+        """
         if isinstance(client, Client):
             return client.as_current()
         # A Dask frame may hold data that only its cluster can compute.
@@ -289,7 +292,7 @@ def _list_columns(schema: Schema, unit: str | None) -> list[str]:
 
 
 def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFrame:
-    """Encode the rows that have a target and, if there is a ``unit``, a person."""
+    """Encode a partition. Drop rows without a target or, given a ``unit``, without an id."""
     part = select_columns(part, _list_columns(schema, unit), "source")
     rows = pd.DataFrame(encode_rows(schema, part)).rename(columns=str)
     if unit is not None:
@@ -299,7 +302,10 @@ def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFram
 
 
 def _weigh(part: pd.DataFrame) -> Array:
-    """Append a weight of 1 / (the person's number of rows). ``part`` has all rows of its people."""
+    """Return the rows as a matrix, after one row of zeros, with a last column of weights.
+
+    A row weighs 1 / (its person's number of rows), so ``part`` must have all rows of its people.
+    """
     weight = np.ones(len(part))
     if _PERSON in part:
         people = pd.factorize(part[_PERSON])[0]
