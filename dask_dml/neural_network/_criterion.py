@@ -38,6 +38,7 @@ class Criterion:
             raise IncompatibleError(
                 f"criterion is a class that needs arguments ({error}): pass an instance"
             ) from error
+        # Ask for the loss of each sample where possible, so that we can weight them.
         if "reduction" in getattr(function, "__dict__", ()):
             function = copy(function)
             function.reduction = "none"
@@ -53,7 +54,7 @@ class Criterion:
         return cls(function, classes)
 
     def encode(self, y: NDArray[Any]) -> NDArray[Any]:
-        """Return class indices, or floats."""
+        """Convert targets to class indices for a classifier, or to floats for a regressor."""
         if self.classes is None:
             return np.array(y, np.float64)
         return np.searchsorted(self.classes, y).astype(np.int64)
@@ -62,6 +63,7 @@ class Criterion:
         """Return the total loss, given outputs of shape (n, n_outputs) and encoded targets."""
         torch = import_torch()
         targets = torch.from_numpy(y)
+        # A regression or a single logit needs outputs and targets of the same dtype and shape.
         if self.classes is None or outputs.shape[1] == 1:
             targets = targets.to(outputs.dtype)
             outputs = outputs.reshape(targets.shape)
@@ -79,7 +81,10 @@ class Criterion:
         return (losses * torch.from_numpy(weight).to(losses.dtype)).sum()
 
     def _as_sum(self, loss: Tensor, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the sum of a batch's losses, given a number that is their sum or their mean."""
+        """Return the sum of a batch's losses, given a number that is their sum or their mean.
+
+        To find out which it is, we try the criterion on the first and the last sample.
+        """
         values = outputs.detach()
         last = len(targets) - 1
 
@@ -89,32 +94,33 @@ class Criterion:
         # Repeating the samples doubles a sum, and leaves a mean unchanged.
         first_loss = compute_for([0])
         last_loss = compute_for([last])
-        repeated = compute_for([0, last, 0, last])
-        joint = compute_for([0, last])
-        is_sum = abs(repeated - 2.0 * joint) < abs(repeated - joint)
+        repeated_pair_loss = compute_for([0, last, 0, last])
+        pair_loss = compute_for([0, last])
+        is_sum = abs(repeated_pair_loss - 2.0 * pair_loss) < abs(repeated_pair_loss - pair_loss)
 
         # Any mean of two losses lies between them, unless the criterion broadcasts by mistake.
-        mean = joint / 2.0 if is_sum else joint
+        mean = pair_loss / 2.0 if is_sum else pair_loss
         midpoint = (first_loss + last_loss) / 2.0
         half_range = abs(first_loss - last_loss) / 2.0
         margin = 1e-3 * (abs(first_loss) + abs(last_loss)) + 1e-6
         if abs(mean - midpoint) > half_range + margin:
             raise IncompatibleError(
                 f"criterion gives {first_loss:.4g} and {last_loss:.4g} for two samples, but "
-                f"{joint:.4g} for both: return their mean. It gets {_describe(outputs, targets)}, "
-                "so do not reshape only one of them"
+                f"{pair_loss:.4g} for both: return their mean. It gets "
+                f"{_describe(outputs, targets)}, so do not reshape only one of them"
             )
         return loss if is_sum else loss * len(targets)
 
     def _compute(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Apply the default loss, or else the user's criterion, whose result is then checked."""
         torch = import_torch()
-        functions = torch.nn.functional
+        functional = torch.nn.functional
         if self.function is None:
             if self.classes is None:
                 return (outputs - targets).square()
             if outputs.ndim == 2:
-                return functions.cross_entropy(outputs, targets, reduction="none")
-            return functions.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
+                return functional.cross_entropy(outputs, targets, reduction="none")
+            return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
         try:
             losses = self.function(outputs, targets)
         except (RuntimeError, TypeError, ValueError, IndexError) as error:
@@ -146,10 +152,10 @@ class Criterion:
             )
         torch = import_torch()
         function = getattr(self.function, "func", self.function)  # unwraps a partial
-        functions = torch.nn.functional
-        takes_logs = isinstance(function, torch.nn.NLLLoss) or function is functions.nll_loss
+        functional = torch.nn.functional
+        takes_logs = isinstance(function, torch.nn.NLLLoss) or function is functional.nll_loss
         takes_probabilities = (
-            isinstance(function, torch.nn.BCELoss) or function is functions.binary_cross_entropy
+            isinstance(function, torch.nn.BCELoss) or function is functional.binary_cross_entropy
         )
         if takes_probabilities or (takes_logs and ending != "log-softmax"):
             raise IncompatibleError(

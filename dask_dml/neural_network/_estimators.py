@@ -222,70 +222,71 @@ class _TorchEstimator(RunParameters, Estimator):
             raise IncompatibleError("y_val is given without X_val: pass both, or neither")
         seed = draw_seed(self.random_state)
         has_integers = _holds_integers(X if rows.dataset is None else rows.dataset.X)
-        build = cache(partial(self._build_start, has_integers=has_integers, seed=seed))
+        # The module is built once, as soon as the opened source reveals the shape of a sample.
+        build_initial = cache(partial(self._build_start, has_integers=has_integers, seed=seed))
 
-        def get_start(source: Source) -> _InitialModule:
-            return build(form.shape or (len(source.feature_names),))
+        def get_initial(source: Source) -> _InitialModule:
+            return build_initial(form.shape or (len(source.feature_names),))
 
         with (
             single_threaded(),
             self._open_run(
                 rows,
-                may_fetch=lambda source: not self._is_costly(source, get_start(source)),
-                plan_shuffle=lambda source: self._plan_shuffle(source, get_start(source), seed),
+                may_fetch=lambda source: not self._is_costly(source, get_initial(source)),
+                plan_shuffle=lambda source: self._plan_shuffle(source, get_initial(source), seed),
             ) as run,
         ):
-            start = get_start(run.source)
+            initial = get_initial(run.source)
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
-            recipe = self._make_recipe(start, summary.total)
+            recipe = self._make_recipe(initial, summary.total)
             schedule = self._make_schedule(
                 run, summary.total, seed, has_validation_set=X_val is not None
             )
             solver = self._make_solver(
-                recipe, schedule, start.module, has_validation_set=X_val is not None
+                recipe, schedule, initial.module, has_validation_set=X_val is not None
             )
             with self._adding_validation(
                 run, X_val, y_val, training=rows, recipe=recipe, summary=summary.total
             ) as validating_run:
                 run.executor.derive(AddRecipeSlot())
-                measure = partial(_measure_training_loss, run, recipe, schedule)
+                measure_loss = partial(_measure_training_loss, run, recipe, schedule)
                 # This also sends the recipe to the workers, so that no round has to.
-                first_loss = measure(solver.descent.query.state.ravel())
+                first_loss = measure_loss(solver.descent.query.state.ravel())
                 spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
                 state, passes = validating_run.train(solver, spec, summary)
-            loss = measure(state.vector)
-            problem = self._diagnose(solver, state, measure, first_loss=first_loss, loss=loss)
-        Replica(start.module).load(state.vector)
-        self.module_ = start.module
+            loss = measure_loss(state.vector)
+            warning = self._diagnose(solver, state, measure_loss, first_loss=first_loss, loss=loss)
+        Replica(initial.module).load(state.vector)
+        self.module_ = initial.module
         self.loss_ = loss
         self.n_iter_ = state.n_iter
         self.n_passes_ = passes + 2.0  # The loss was measured before and after training.
-        self.sample_shape_ = start.network.shape
-        self._takes_ids = start.network.takes_ids
+        self.sample_shape_ = initial.network.shape
+        self._takes_ids = initial.network.takes_ids
         self._target_shape = (len(summary.total.targets),) if summary.total.targets else ()
         if recipe.criterion.classes is not None:
             self.classes_ = recipe.criterion.classes
-        if problem:
-            warnings.warn(problem, ConvergenceWarning, stacklevel=3)
+        if warning:
+            warnings.warn(warning, ConvergenceWarning, stacklevel=3)
         return self
 
     def _diagnose(
         self,
         solver: NetworkSolver,
         state: NetworkState,
-        measure: Callable[[Array], float],
+        measure_loss: Callable[[Array], float],
         first_loss: float,
         loss: float,
     ) -> str:
         """Return the message of a `ConvergenceWarning` or "". Raises if the fit has failed."""
         if not math.isfinite(loss):
             raise make_divergence_error(state.n_iter)
-        first = solver.descent.query.state.ravel()
+        initial = solver.descent.query.state.ravel()
 
         def measure_all(points: Iterable[Array]) -> Array:
-            return np.array([measure(point) for point in points])
+            return np.array([measure_loss(point) for point in points])
 
-        if loss < 0.0 and falls_without_end(measure_all, first, state.vector - first):
+        if loss < 0.0 and falls_without_end(measure_all, initial, state.vector - initial):
             raise IncompatibleError(
                 f"criterion has no lower bound: it is {loss:.4g}, and keeps falling in the "
                 "direction that training took. Check its sign"
@@ -295,7 +296,7 @@ class _TorchEstimator(RunParameters, Estimator):
             return f"{change}: lower learning_rate, or standardize X and y"
         last_rate = solver.get_learning_rate(state)
         if last_rate < _DECAYED_FRACTION * self.learning_rate:
-            further_loss = measure(extrapolate(first, state.vector))
+            further_loss = measure_loss(extrapolate(initial, state.vector))
             if has_barely_begun(first_loss, loss, further_loss, tol=MAX_EXCESS * abs(loss)):
                 return (
                     f"{change} and is still falling steeply, but lr_scheduler has reduced the rate "
@@ -318,6 +319,7 @@ class _TorchEstimator(RunParameters, Estimator):
         return rows, form
 
     def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _InitialModule:
+        """Build and probe the module to train. With a warm start, it has the previous weights."""
         if self._is_warm:
             self._feature_schema.check_width(math.prod(shape))
             has_integers = self._takes_ids
@@ -326,41 +328,48 @@ class _TorchEstimator(RunParameters, Estimator):
         network = network.adapt_to(module, has_integers, seed)
         return _InitialModule(network, module, probe(network, module))
 
-    def _is_costly(self, source: Source, start: _InitialModule) -> bool:
-        """Whether training takes long. The result depends on this, so it is counted, not timed."""
-        step_flops = _STEP_FLOPS + _UPDATE_FLOPS * start.probe.n_trainable
+    def _is_costly(self, source: Source, initial: _InitialModule) -> bool:
+        """Whether training takes long enough to be worth several workers.
+
+        We count operations instead of timing them, because the answer affects the fitted model.
+        """
+        step_flops = _STEP_FLOPS + _UPDATE_FLOPS * initial.probe.n_trainable
         # The backward pass takes twice as long as the forward pass.
-        row_flops = 3.0 * start.probe.sample_flops + step_flops / self.batch_size
+        row_flops = 3.0 * initial.probe.sample_flops + step_flops / self.batch_size
         return self.epochs * sum(source.row_chunks) * row_flops > _COSTLY_FLOPS
 
-    def _plan_shuffle(self, source: Source, start: _InitialModule, seed: int) -> ShufflePlan | None:
+    def _plan_shuffle(
+        self, source: Source, initial: _InitialModule, seed: int
+    ) -> ShufflePlan | None:
         if not self.shuffle:
             return None
         n_rows = sum(source.row_chunks)
         n_replicas = self._count_replicas(n_rows)
         # Small data may come as one block, which only one worker could train on.
-        is_split = self._is_costly(source, start) and n_rows >= n_replicas * max(self.batch_size, 2)
+        has_batch_per_replica = n_rows >= n_replicas * max(self.batch_size, 2)
+        must_split = self._is_costly(source, initial) and has_batch_per_replica
         return plan_shuffle(
             source,
             seed,
             n_usual=max(n_replicas, 2),
-            min_blocks=n_replicas if is_split else 1,
+            min_blocks=n_replicas if must_split else 1,
         )
 
     def _count_replicas(self, n_rows: int) -> int:
+        """Return `max_replicas`, or by default as many replicas as each get enough steps."""
         if self.max_replicas is not None:
             return int(self.max_replicas)
         n_steps = self.epochs * n_rows / self.batch_size
         affordable = [n for n in (4, USUAL_BLOCKS) if n * _MIN_REPLICA_STEPS <= n_steps]
         return max(affordable, default=2)
 
-    def _make_recipe(self, start: _InitialModule, summary: DataSummary) -> Recipe:
+    def _make_recipe(self, initial: _InitialModule, summary: DataSummary) -> Recipe:
         if max(summary.row_chunks) < 2:
             raise DataError("X has only 1 sample in each block: pass more rows, or larger chunks")
         return Recipe(
-            network=start.network,
-            weights=get_weights(start.module),
-            criterion=self._make_criterion(start.probe, summary),
+            network=initial.network,
+            weights=get_weights(initial.module),
+            criterion=self._make_criterion(initial.probe, summary),
             weight_decay=float(self.weight_decay),
             mean_weight=summary.weight / summary.n_rows,
         )
@@ -372,6 +381,7 @@ class _TorchEstimator(RunParameters, Estimator):
     def _make_schedule(
         self, run: Run, summary: DataSummary, seed: int, has_validation_set: bool
     ) -> BlockSchedule:
+        """Plan which blocks train in each round, and warn if their sizes are very unequal."""
         holds_out = self.early_stopping and not has_validation_set
         if holds_out and (1.0 - self.validation_fraction) * max(summary.row_chunks) < 2:
             raise DataError(
@@ -390,11 +400,11 @@ class _TorchEstimator(RunParameters, Estimator):
         if schedule.are_blocks_alike:
             n_replicas = self._count_replicas(summary.n_rows)
             n_blocks = int(np.count_nonzero(summary.row_chunks))
-            n_steps = schedule.n_steps / min(n_replicas, n_blocks)
-            local_steps = math.ceil(max(n_steps / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
+            steps_per_replica = schedule.n_steps / min(n_replicas, n_blocks)
+            local_steps = math.ceil(max(steps_per_replica / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
             schedule = replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
-        full_rows = max(schedule.max_full_rows, float(schedule.batch_size))
-        slowdown = max(summary.row_chunks) / full_rows
+        max_rows_at_full_rate = max(schedule.max_full_rows, float(schedule.batch_size))
+        slowdown = max(summary.row_chunks) / max_rows_at_full_rate
         if slowdown > _MAX_SLOWDOWN:
             warnings.warn(
                 f"{type(self).__name__}: the blocks are so unequal in size that the largest must "
@@ -411,13 +421,13 @@ class _TorchEstimator(RunParameters, Estimator):
         replica = Replica(module)
         vector = replica.flatten()
         last_step = 1.0 + self.epochs * schedule.n_steps
-        decay = (1.0 - _DECAY_FRACTION) * last_step, last_step
+        decay_interval = (1.0 - _DECAY_FRACTION) * last_step, last_step
         query = TrainReplica(
             schedule=schedule,
             state=vector[None, None],
             recipe=recipe,
             embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
-            decay=decay if self.lr_scheduler is None else None,
+            decay=decay_interval if self.lr_scheduler is None else None,
         )
         # R replicas should move R times as far as one. Their learning rate gives the square root of
         # that, and momentum the rest. Buffers, such as running means, are just averaged.
@@ -482,10 +492,12 @@ class _TorchEstimator(RunParameters, Estimator):
                 f"{training.names or recipe.network.shape}: prepare both alike. "
                 "A pipeline does not transform X_val unless it is told to"
             )
-        names = list(getattr(rows.y, "columns", ()))
-        expected = list(getattr(training.y, "columns", ()))
-        if names and expected and names != expected:
-            raise DataError(f"y_val has the columns {names}, but y has {expected}: pass the same")
+        target_names = list(getattr(rows.y, "columns", ()))
+        expected_names = list(getattr(training.y, "columns", ()))
+        if target_names and expected_names and target_names != expected_names:
+            raise DataError(
+                f"y_val has the columns {target_names}, but y has {expected_names}: pass the same"
+            )
         return source
 
     @supervised

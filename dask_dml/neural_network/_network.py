@@ -70,7 +70,7 @@ def get_weights(module: Module) -> Weights:
 
 
 def copy_module(module: Module, shared: Iterable[Tensor] = ()) -> Module | None:
-    """Return a copy with the same ``shared`` tensors, or None if the module cannot be copied."""
+    """Deep-copy a module, except for the ``shared`` tensors; return None if that fails."""
     try:
         copied = deepcopy(module, {id(tensor): tensor for tensor in shared})
     except (RuntimeError, TypeError, ValueError):
@@ -128,9 +128,10 @@ class Network:
         return module
 
     def adapt_to(self, module: Module, has_integers: bool, seed: int) -> Network:
-        """Check that a module accepts the samples, and return the recipe for the inputs it takes.
+        """Try a module on example inputs, and return a `Network` for the first that it accepts.
 
-        ``has_integers`` is whether X has an integer dtype. This also initializes any lazy layers.
+        The examples are floats or integer ids, filled with ones or zeros. ``has_integers`` is
+        whether X has an integer dtype. The trial also initializes any lazy layers.
         """
         _check_tensors(module)
         # Ids may come as floats, for example from a table that has other numbers too.
@@ -184,6 +185,7 @@ class Network:
         return np.concatenate(outputs, dtype=np.float64)
 
     def _as_input(self, module: Module, X: Any) -> Tensor:
+        """Convert rows to a tensor with the dtype and the sample shape that the module takes."""
         values = np.asarray(as_dense(X))
         if self.takes_ids and values.dtype.kind == "f":
             is_fractional = ~np.isfinite(values) | (values != np.trunc(values))

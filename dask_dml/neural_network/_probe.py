@@ -33,8 +33,11 @@ class Probe(NamedTuple):
 
 
 def probe(network: Network, module: Module) -> Probe:
-    """Examine a module that `Network.adapt_to` has accepted."""
-    n_reuses: dict[Module, float] = {}
+    """Run a module on an example, to learn its outputs, its cost and its last operation.
+
+    `Network.adapt_to` must have accepted the module.
+    """
+    positions_by_layer: dict[Module, float] = {}
 
     def count_reuses(layer: Module, _: object, output: object) -> None:
         # A layer applies its weights once for each position, such as a pixel or a token.
@@ -43,7 +46,7 @@ def probe(network: Network, module: Module) -> Probe:
             return
         if weight.ndim > 1:
             n_positions = output.numel() / len(weight) / EXAMPLE_ROWS
-            n_reuses[layer] = n_reuses.get(layer, 0.0) + n_positions
+            positions_by_layer[layer] = positions_by_layer.get(layer, 0.0) + n_positions
 
     layers = set(module.modules()).difference(list_embeddings(module))
     with single_threaded() as torch, seeded(torch, 0), torch.enable_grad():
@@ -58,7 +61,7 @@ def probe(network: Network, module: Module) -> Probe:
     n_multiply_adds = 0
     for layer in layers:
         n_weights = sum(tensor.numel() for tensor in layer.parameters(recurse=False))
-        n_uses = max(round(n_reuses.get(layer, 0.0)), 1)
+        n_uses = max(round(positions_by_layer.get(layer, 0.0)), 1)
         n_multiply_adds += n_weights * n_uses
     return Probe(
         n_outputs=output.numel() // EXAMPLE_ROWS,
@@ -69,7 +72,10 @@ def probe(network: Network, module: Module) -> Probe:
 
 
 def _name_ending(output: Tensor) -> str:
-    """Return `Probe.ending`, by walking back from the output through autograd's graph."""
+    """Return "sigmoid", "softmax" or "log-softmax" if the module ends in one, and otherwise "".
+
+    We walk back from the output through autograd's graph, past reshaping and simple arithmetic.
+    """
     operation = output.grad_fn
     while _name_operation(operation) in _FINISHING:
         inputs = [node for node, _ in operation.next_functions if node is not None]

@@ -56,6 +56,7 @@ class Recipe:
         return count_bytes(self.weights)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # Only the fields are pickled, without the cached template.
         return Recipe, tuple(getattr(self, field.name) for field in fields(self))
 
     @cached_property
@@ -63,7 +64,10 @@ class Recipe:
         return self.network.build(self.weights)
 
     def make_replica(self, vector: NDArray[Any]) -> Replica:
-        """Return a new module with these values. It shares its frozen parameters with others."""
+        """Return a new replica with the values of ``vector``.
+
+        Replicas share their frozen parameters, unless the module cannot be copied.
+        """
         frozen = [tensor for tensor in self._template.parameters() if not tensor.requires_grad]
         module = copy_module(self._template, shared=frozen)
         replica = Replica(self.network.build(self.weights) if module is None else module)
@@ -105,12 +109,12 @@ class Replica:
         return [(tensor, span) for tensor, span in self._locate() if id(tensor) in tables]
 
     def flatten(self) -> NDArray[Any]:
-        """Return the vector."""
+        """Return the trainable parameters, and then the buffers that may change, as one vector."""
         parts = [tensor.detach().numpy().ravel() for tensor, _ in self._locate()]
         return np.concatenate(parts, dtype=get_dtype(self.module))
 
     def load(self, vector: NDArray[Any]) -> None:
-        """Set the module's values."""
+        """Write a vector from `flatten` into the module. Integer buffers are rounded."""
         for tensor, span in self._locate():
             values = vector[span].reshape(tensor.shape)
             tensor.detach().numpy()[...] = values if tensor.is_floating_point() else np.rint(values)
@@ -130,7 +134,11 @@ def _may_change(buffer: Tensor) -> bool:
 
 
 def _list_frozen_layers(module: Module) -> list[Module]:
-    """Return the layers with only frozen parameters, and those in a sequence between two such."""
+    """Return the layers whose parameters are all frozen.
+
+    A layer without parameters, such as dropout, counts if it is between two of these in a
+    `Sequential`.
+    """
     layers = [layer for layer in module.modules() if _is_frozen(layer)]
     for sequence in module.modules():
         if not isinstance(sequence, import_torch().nn.Sequential):
@@ -170,7 +178,10 @@ class AddRecipeSlot(Step):
 
 
 def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
-    """Return the recipe that a block has kept, or else keep the one that the query has sent."""
+    """Return the recipe that a block has kept, or else keep the one that the query has sent.
+
+    If there is neither, `StaleBlockError` asks for the query again, with its recipe.
+    """
     slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name, _RecipeSlot())
     if slot.recipe is None:
         if sent is None:
@@ -203,14 +214,15 @@ class TrainReplica(LocalSteps):
         return replace(self, recipe=None)
 
     def __call__(self, block: Block) -> StepSums:
+        """Train on a block; return the change and the mean loss, weighted by the block's size."""
         recipe = _recall_recipe(block, self.recipe)
-        n_rows = len(block.y)
-        rows = self.schedule.select_rows(block.number, n_rows, self.part)
-        before = self.state[0, 0]
+        n_block_rows = len(block.y)
+        rows = self.schedule.select_rows(block.number, n_block_rows, self.part)
+        initial_vector = self.state[0, 0]
         if len(rows) < 2:  # Batch normalization fails on a single row.
-            size = len(before) + sum(n_ids for _, n_ids in self.embeddings)
-            return StepSums(n_rows, np.zeros(size, before.dtype), np.zeros(1))
-        replica = recipe.make_replica(before)
+            size = len(initial_vector) + sum(n_ids for _, n_ids in self.embeddings)
+            return StepSums(n_block_rows, np.zeros(size, initial_vector.dtype), np.zeros(1))
+        replica = recipe.make_replica(initial_vector)
         n_batches = min(math.ceil(len(rows) / self.schedule.batch_size), len(rows) // 2)
         batches = np.array_split(rows, n_batches)
         with single_threaded() as torch, torch.enable_grad():
@@ -219,15 +231,15 @@ class TrainReplica(LocalSteps):
             )
             total_loss = self._take_steps(recipe, replica, optimizer, block=block, batches=batches)
         with np.errstate(all="ignore"):  # The solver reports a replica that has diverged.
-            change = replica.flatten() - before
-            are_used = []
+            change = replica.flatten() - initial_vector
+            used_id_masks = []
             for table, span in replica.locate_embeddings():
                 is_used = _mark_used_rows(optimizer, table)
                 table_change = change[span].reshape(len(table), -1)  # a view
                 table_change[~is_used] = 0.0  # Only weight decay has moved these rows.
-                are_used.append(is_used)
-            result = n_rows * np.concatenate([change, *are_used], dtype=change.dtype)
-        return StepSums(n_rows, result, np.array([n_rows * total_loss / len(rows)]))
+                used_id_masks.append(is_used)
+            result = n_block_rows * np.concatenate([change, *used_id_masks], dtype=change.dtype)
+        return StepSums(n_block_rows, result, np.array([n_block_rows * total_loss / len(rows)]))
 
     def _take_steps(
         self,
@@ -239,26 +251,27 @@ class TrainReplica(LocalSteps):
     ) -> float:
         """Train on each batch, and return the total loss on the way."""
         torch = import_torch()
-        weight = aligned_weight(block.sample_weight)
+        block_weight = aligned_weight(block.sample_weight)
         rates = self._compute_rates(len(batches), len(block.y))
         rng = np.random.default_rng([self.schedule.seed, *self.part, block.number])
         seeds = rng.integers(2**62, size=len(batches)).tolist()
-        total = 0.0
+        total_loss = 0.0
         replica.start_training()
         for rows, rate, seed in zip(batches, rates.tolist(), seeds, strict=True):
             targets = recipe.criterion.encode(block.y[rows])
-            weights = None if weight is None else weight[rows] / recipe.mean_weight
+            batch_weight = None if block_weight is None else block_weight[rows] / recipe.mean_weight
             with seeded(torch, seed):
                 outputs = recipe.network.call(replica.module, block.X[rows])
-                loss = recipe.criterion.sum_losses(outputs, targets, weights)
+                loss = recipe.criterion.sum_losses(outputs, targets, batch_weight)
             optimizer.zero_grad()
             (loss / len(rows)).backward()
             optimizer.param_groups[0]["lr"] = rate
             optimizer.step()
-            total += loss.item()
-        return total
+            total_loss += loss.item()
+        return total_loss
 
     def _compute_rates(self, n_steps: int, n_rows: int) -> Array:
+        """Return each step's learning rate in a block of ``n_rows``, with warm-up and decay."""
         # Averaging removes noise as a larger batch would, so Adam's square-root scaling applies.
         peak = self.eta * math.sqrt(len(self.schedule.groups[self.part.group]))
         peak *= self.schedule.compute_rate_factor(n_rows, self.part)
@@ -269,18 +282,23 @@ class TrainReplica(LocalSteps):
         return np.asarray(rates * np.interp(steps, self.decay, (1.0, 0.0)))
 
     def average(self, sums: StepSums) -> Array:
-        """Average the changes: those of an embedding's row over only the blocks that used it."""
-        size = self.state.size
-        change = sums.state[:size] / sums.n_rows
-        counts = sums.state[size:]
+        """Return the vector plus the blocks' average change.
+
+        An embedding's row is averaged over only the blocks that used it. For this, the summed
+        changes are followed by the total size of those blocks, for each row of each embedding.
+        """
+        vector_size = self.state.size
+        change = sums.state[:vector_size] / sums.n_rows
+        remaining_usage = sums.state[vector_size:]
         for span, n_ids in self.embeddings:
-            n_rows_using, counts = np.split(counts, [n_ids])
-            table = sums.state[span].reshape(n_ids, -1)
-            change[span] = (table / np.maximum(n_rows_using, 1)[:, None]).ravel()
+            usage, remaining_usage = np.split(remaining_usage, [n_ids])
+            table_change = sums.state[span].reshape(n_ids, -1)
+            change[span] = (table_change / np.maximum(usage, 1)[:, None]).ravel()
         return np.asarray(self.state + change)
 
 
 def _mark_used_rows(optimizer: Any, table: Tensor) -> NDArray[np.bool_]:
+    """Return a mask of the rows of an embedding table that have had a nonzero gradient."""
     squares = optimizer.state[table].get("exp_avg_sq")  # Adam's memory of the gradients
     return np.zeros(len(table), bool) if squares is None else squares.numpy().any(axis=1)
 
@@ -327,21 +345,22 @@ class MeasureLoss(Query[WeightedLoss]):
 
     def __call__(self, block: Block) -> WeightedLoss:
         recipe = _recall_recipe(block, self.recipe)
-        rows = np.arange(len(block.y))
+        indices = np.arange(len(block.y))
         if self.schedule.validation_fraction:
-            is_held_out = self.schedule.mark_validation_rows(len(rows))
-            rows = rows[is_held_out] if self.rows == "validation" else rows[~is_held_out]
+            is_held_out = self.schedule.mark_validation_rows(len(indices))
+            indices = indices[is_held_out] if self.rows == "validation" else indices[~is_held_out]
         module = recipe.make_replica(self.vector).module
-        weight = aligned_weight(block.sample_weight)
-        total = 0.0
+        block_weight = aligned_weight(block.sample_weight)
+        total_loss = 0.0
         with single_threaded() as torch, torch.no_grad():
             # Larger batches than in training might not fit in memory.
             n_batch_rows = 4 * self.schedule.batch_size
-            for first in range(0, len(rows), n_batch_rows):
-                batch = rows[first : first + n_batch_rows]
+            for first in range(0, len(indices), n_batch_rows):
+                batch = indices[first : first + n_batch_rows]
                 targets = recipe.criterion.encode(block.y[batch])
-                weights = None if weight is None else weight[batch]
+                batch_weight = None if block_weight is None else block_weight[batch]
                 with seeded(torch, self.schedule.seed):
                     outputs = recipe.network.call(module, block.X[batch])
-                    total += recipe.criterion.sum_losses(outputs, targets, weights).item()
-        return WeightedLoss(total, float(len(rows) if weight is None else weight[rows].sum()))
+                    total_loss += recipe.criterion.sum_losses(outputs, targets, batch_weight).item()
+        total_weight = len(indices) if block_weight is None else block_weight[indices].sum()
+        return WeightedLoss(total_loss, float(total_weight))

@@ -30,7 +30,7 @@ class NetworkState(State):
 
     @property
     def vector(self) -> NDArray[Any]:
-        """The result if the fit ends here; see `Replica`."""
+        """The flat weights if the fit ends here: the best with early stopping, or the latest."""
         best = self.best_parameters
         return np.ravel(self.descent.parameters if best is None else best)
 
@@ -85,12 +85,17 @@ class NetworkSolver(Solver[NetworkState]):
         return self.has_validation and len(state.validation_losses) < state.n_iter
 
     def _advance(self, state: NetworkState, query: TrainReplica, sums: StepSums) -> NetworkState:
+        """Apply a round of training to the state, or raise FitError if it has diverged."""
         if not (np.isfinite(sums.losses).all() and np.isfinite(sums.state).all()):
             raise make_divergence_error(query.part.epoch + 1)
-        descent = self.descent.advance(state.descent, query, sums)
+        descent_state = self.descent.advance(state.descent, query, sums)
         loss = float(sums.losses[0] / sums.n_rows)
         return replace(
-            state, descent=descent, n_iter=descent.n_iter, value=loss, validation_loss=math.nan
+            state,
+            descent=descent_state,
+            n_iter=descent_state.n_iter,
+            value=loss,
+            validation_loss=math.nan,
         )
 
     def _record_validation(self, state: NetworkState, loss: float) -> NetworkState:
@@ -101,13 +106,13 @@ class NetworkSolver(Solver[NetworkState]):
             )
         losses = (*state.validation_losses, loss)
         n_stalled = len(losses) - 1 - int(np.argmin(losses))  # epochs since the best one
-        stops_early = self.patience < math.inf
-        is_best = stops_early and n_stalled == 0
+        uses_early_stopping = self.patience < math.inf
+        keeps_parameters = uses_early_stopping and n_stalled == 0
         return replace(
             state,
             validation_loss=loss,
             validation_losses=losses,
-            best_parameters=state.descent.parameters if is_best else state.best_parameters,
+            best_parameters=state.descent.parameters if keeps_parameters else state.best_parameters,
             reason=CONVERGED if n_stalled >= self.patience else "",
         )
 
