@@ -420,7 +420,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
             if needs_classes and y is not None:
                 options["classes"] = np.unique(np.asarray(y))
             block = Block(0, X, y, weight)
-            self.estimator_ = _learn(
+            self.estimator_ = _fit_block(
                 deepcopy(model), block, options=options, has_target=y is not None
             )
             return
@@ -432,7 +432,9 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         source, classes = self._open_source(rows, needs_classes)
         if needs_classes:
             options["classes"] = classes
-        learn = partial(_learn, options=options, has_target=rows.y is not None, shape=sample_shape)
+        learn = partial(
+            _fit_block, options=options, has_target=rows.y is not None, shape=sample_shape
+        )
         with closing(_open_executor(source)) as executor:
             self.estimator_ = executor.chain(learn, model)
 
@@ -575,7 +577,7 @@ def _read_labels(needs_classes: bool, values: NDArray[Any]) -> tuple[int, NDArra
     return len(values), labels
 
 
-def _learn(
+def _fit_block(
     model: BaseEstimator,
     block: Block,
     *,

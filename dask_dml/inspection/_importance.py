@@ -127,7 +127,7 @@ def _compute_permutation_importance(
     y = sample.y[:_SHUFFLED_ROWS]
     if table.shape[1] > _MAX_SHUFFLED:
         predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
-        strengths = [_correlate(table[name], predicted) for name in table]
+        strengths = [_measure_association(table[name], predicted) for name in table]
         positions = np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
     else:
         positions = np.arange(table.shape[1])
@@ -151,7 +151,7 @@ def _score(steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame) ->
     return np.asarray(compute_scores(steps.last, steps.encode(sample.rebuild(table))))
 
 
-def _correlate(column: pd.Series[Any], predicted: Array) -> float:
+def _measure_association(column: pd.Series[Any], predicted: Array) -> float:
     """Measure how strongly the predictions depend on a column.
 
     The rows are binned by the column's value. The result is the between-bin sum of squares of

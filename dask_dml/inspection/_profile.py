@@ -340,7 +340,7 @@ def _detect_outliers(
         return Effect(np.array(sizes), np.array(p_values))
 
     # Outliers are detected against the typical blocks, and then measured against all non-outliers.
-    is_typical = _select_core_blocks(blocks)
+    is_typical = _select_typical_blocks(blocks)
     typical = _merge_selected(blocks, is_typical)
     severity = compare_blocks_with(typical).severities(COHEN, is_typical.size)
     is_outlier = (severity > 0) & ~is_typical
@@ -367,7 +367,7 @@ def _detect_outliers(
     )
 
 
-def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]:
+def _select_typical_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]:
     """For each column, select the half of the row blocks with the most typical means.
 
     These are the blocks whose means are closest to the median of all block means, and they are

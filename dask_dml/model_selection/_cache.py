@@ -295,7 +295,7 @@ class ResultStore:
         self._data_token = hash_data(*data)
 
     def _make_key(self, fit: Sequence[Any]) -> str:
-        return f"fit-{tokenize(self._data_token, _checkpoint_key(fit))}"
+        return f"fit-{tokenize(self._data_token, _prepare_for_hashing(fit))}"
 
     def read(self, fit: Sequence[Any]) -> Any:
         """Return the stored result of a fit, or None if there is no valid one.
@@ -310,7 +310,7 @@ class ResultStore:
         self._records.put(self._make_key(fit), to_bytes(result))
 
 
-def _checkpoint_key(value: object) -> object:
+def _prepare_for_hashing(value: object) -> object:
     """Prepare a value for hashing, so that its hash is the same in every process.
 
     Classes and unfitted estimators are replaced by their class names, and scorers by their
@@ -318,11 +318,11 @@ def _checkpoint_key(value: object) -> object:
     lists them separately. Functions are left alone, since Dask hashes them by their code.
     """
     if isinstance(value, dict):
-        return {name: _checkpoint_key(item) for name, item in value.items()}
+        return {name: _prepare_for_hashing(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(_checkpoint_key, value))
+        return list(map(_prepare_for_hashing, value))
     if settings := get_scorer_settings(value):
-        return _checkpoint_key(settings)
+        return _prepare_for_hashing(settings)
     if is_passthrough_scorer(value):
         return "score"
     if isinstance(value, type):

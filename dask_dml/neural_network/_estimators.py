@@ -223,7 +223,7 @@ class _TorchEstimator(RunParameters, Estimator):
         seed = draw_seed(self.random_state)
         has_integers = _holds_integers(X if rows.dataset is None else rows.dataset.X)
         # The module is built once, as soon as the opened source reveals the shape of a sample.
-        build_initial = cache(partial(self._build_start, has_integers=has_integers, seed=seed))
+        build_initial = cache(partial(self._build_initial, has_integers=has_integers, seed=seed))
 
         def get_initial(source: Source) -> _InitialModule:
             return build_initial(form.shape or (len(source.feature_names),))
@@ -318,7 +318,9 @@ class _TorchEstimator(RunParameters, Estimator):
             rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
         return rows, form
 
-    def _build_start(self, shape: tuple[int, ...], has_integers: bool, seed: int) -> _InitialModule:
+    def _build_initial(
+        self, shape: tuple[int, ...], has_integers: bool, seed: int
+    ) -> _InitialModule:
         """Build and probe the module to train. With a warm start, it has the previous weights."""
         if self._is_warm:
             self._feature_schema.check_width(math.prod(shape))

@@ -29,7 +29,7 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]
     if kind == "svmlight":
         raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
     # The rows of a file that two patterns match would otherwise count twice.
-    files = {_identify(file): file for file in listed}.values()
+    files = {_resolve_location(file): file for file in listed}.values()
     split = _split_csv if kind == "csv" else _split_parquet
     read = _read_csv if kind == "csv" else _read_parquet
     parts = [part for of_file in scan_files(split, files) for part in of_file]
@@ -63,7 +63,7 @@ def _read_version(file: File) -> str:
     return f"{status.st_ino} {status.st_mtime_ns} {status.st_ctime_ns}"
 
 
-def _identify(file: File) -> str | Path:
+def _resolve_location(file: File) -> str | Path:
     path = as_local_path(file.url)
     return file.url if path is None else path.resolve()
 

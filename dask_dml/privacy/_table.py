@@ -125,7 +125,7 @@ class PrivateTable:
         self._epsilon = float(epsilon)
         self._delta = float(delta)
         refuse_url(ledger, "ledger")
-        self._source = _check_source(source)
+        self._source = _as_frame_or_paths(source)
         self._paths: list[str] = self._source if isinstance(self._source, list) else []
         if not self._paths:
             select_columns(self._source, _list_columns(self._schema, unit), "source")
@@ -271,7 +271,7 @@ def _make_absolute(location: str | os.PathLike[str]) -> str:
     return str(location if path is None else path.resolve())
 
 
-def _check_source(source: Any) -> Any:
+def _as_frame_or_paths(source: Any) -> Any:
     """Return a frame, or a list of absolute paths and URLs."""
     paths = source if isinstance(source, list | tuple) else [source]
     if paths and all(isinstance(path, str | os.PathLike) for path in paths):
