@@ -76,23 +76,31 @@ class OptimizerChain(Generic[A, B]):
         """Pass the evaluation to the active optimizer, and switch to the second when it is due."""
         if state.is_second:
             return self._tell_second(state, evaluation)
-        first = self.first.tell(state.first, evaluation)
-        if first.reason not in self.after or first.gap <= self.tol:
-            return replace(state, first=first).with_progress_of(first, reason=first.reason)
+        first_state = self.first.tell(state.first, evaluation)
+        # The reason is empty while the first optimizer is still running.
+        if first_state.reason not in self.after or first_state.gap <= self.tol:
+            updated = replace(state, first=first_state)
+            return updated.with_progress_of(first_state, reason=first_state.reason)
 
         switched = replace(
-            state, first=first, second=self.second.start(first.point), is_second=True
+            state, first=first_state, second=self.second.start(first_state.point), is_second=True
         )
-        if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
+        if self.reuses_gradient and np.array_equal(self.ask(state).point, first_state.point):
+            # `evaluation` was taken where the second optimizer starts, so it serves both.
             return self._tell_second(switched, evaluation)
-        return switched.with_progress_of(first, reason="")
+        return switched.with_progress_of(first_state, reason="")
 
     def _tell_second(
         self, state: OptimizerChainState[A, B], evaluation: Evaluation
     ) -> OptimizerChainState[A, B]:
-        second = self.second.tell(state.second, evaluation)
-        is_certified = second.gap <= self.tol
-        reason = second.reason
+        """Advance the second optimizer.
+
+        If it stops without reaching `tol` after the first one ran out of iterations, the chain
+        reports `MAX_ITER` in place of the second one's reason.
+        """
+        second_state = self.second.tell(state.second, evaluation)
+        is_certified = second_state.gap <= self.tol
+        reason = second_state.reason
         if reason and not is_certified and state.first.reason == MAX_ITER:
             reason = MAX_ITER
-        return replace(state, second=second).with_progress_of(second, reason=reason)
+        return replace(state, second=second_state).with_progress_of(second_state, reason=reason)

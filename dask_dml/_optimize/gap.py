@@ -61,15 +61,17 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
     `evaluation` must include the Hessian. See `newton_direction` for `point`.
     """
     assert evaluation.hessian is not None
-    direction, rounding = newton_direction(evaluation, goal.is_quadratic, point, goal.norm_weights)
+    direction, rounding_gap = newton_direction(
+        evaluation, goal.is_quadratic, point, goal.norm_weights
+    )
     decrement2 = max(float(-(evaluation.gradient @ direction)), 0.0)
     if goal.is_quadratic:
-        gap = 0.5 * decrement2 + rounding
-        gap_after = rounding
+        gap = 0.5 * decrement2 + rounding_gap
+        gap_after = rounding_gap
     elif np.isfinite(goal.self_concordance):
         gap, gap_after = _bound_by_concordance(evaluation.hessian, direction, decrement2, goal)
-        gap = min(gap + rounding, penalized_gap(evaluation, goal))
-        gap_after += rounding
+        gap = min(gap + rounding_gap, penalized_gap(evaluation, goal))
+        gap_after += rounding_gap
     else:
         # The loss has no continuous second derivative, so only the penalty can bound the gap.
         gap = _strong_gap(evaluation.gradient, goal.convexity)
@@ -86,8 +88,8 @@ def _bound_by_concordance(
     where c is that of the loss. The bounds need ``M * decrement < 1``.
     """
     concordance = goal.self_concordance
-    # The Hessian is divided by `extent`. Raising its tiny entries keeps the scaled eigenvalues
-    # above rounding error, and they remain upper bounds on the features.
+    # The Hessian is divided by `extent`. Raising tiny extents keeps the scaled eigenvalues above
+    # rounding error, and a raised extent is still an upper bound on its feature.
     extent = goal.tile_extent(len(hessian))
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     row_square = bound_row_square(goal)
@@ -111,8 +113,8 @@ def _bound_by_concordance(
 
     M = concordance * np.sqrt(row_square / least_eigenvalue)
     decrement = np.sqrt(decrement2)
-    gap, gap_after = self_concordant_gaps(M * decrement)
-    return gap / M**2, min(gap_after / M**2, contracted_gap(M, decrement, change))
+    scaled_gap, scaled_gap_after = self_concordant_gaps(M * decrement)
+    return scaled_gap / M**2, min(scaled_gap_after / M**2, contracted_gap(M, decrement, change))
 
 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
@@ -146,16 +148,16 @@ def newton_direction(
     see `Goal.norm_weights`.
     """
     hessian = cast("Array", evaluation.hessian)
-    scaled, root = _with_unit_diagonal(hessian)
-    gradient = evaluation.gradient / root
-    norm = float(np.abs(scaled).sum(axis=0).max())
-    solved = _solve_by_cholesky(scaled, norm, gradient)
+    scaled_hessian, diagonal_root = _with_unit_diagonal(hessian)
+    gradient = evaluation.gradient / diagonal_root
+    hessian_norm = float(np.abs(scaled_hessian).sum(axis=0).max())
+    solved = _solve_by_cholesky(scaled_hessian, hessian_norm, gradient)
     if solved is not None:
         solution, least_eigenvalue = solved
-        return -solution / root, _rounding_gap(norm, solution, least_eigenvalue)
+        return -solution / diagonal_root, _rounding_gap(hessian_norm, solution, least_eigenvalue)
 
     # The Hessian is singular, so solve only in the directions that have curvature.
-    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
+    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled_hessian)
     # Eigenvalues below this fraction of the largest one are rounding errors, or come from features
     # that differ only in their last digits.
     tolerance = len(eigenvalues) * _EPS * 16.0
@@ -165,7 +167,7 @@ def newton_direction(
     solution = curved_basis @ ((curved_basis.T @ gradient) / eigenvalues[is_curved])
 
     flat_slope = flat_basis.T @ gradient
-    noise = 4.0 * _NOISE * norm
+    noise = 4.0 * _NOISE * hessian_norm
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
     if np.linalg.norm(flat_slope) > noise:
         slope2 = float(flat_slope @ flat_slope)
@@ -176,12 +178,12 @@ def newton_direction(
             # above excludes tiny slopes: they come from nearly collinear features, and the step
             # would give huge coefficients.
             solution = solution + flat_basis @ flat_slope * (evaluation.value / slope2)
-        return -solution / root, np.inf
+        return -solution / diagonal_root, np.inf
 
     # The objective is constant in the flat directions, so it has many minimizers.
-    null = np.where(np.abs(flat_basis) > tolerance, flat_basis, 0.0) / root[:, None]
-    direction = _minimize_norm(-solution / root, null, point, norm_weights)
-    gap = _rounding_gap(norm, solution, float(eigenvalues[is_curved].min(initial=np.inf)))
+    null = np.where(np.abs(flat_basis) > tolerance, flat_basis, 0.0) / diagonal_root[:, None]
+    direction = _minimize_norm(-solution / diagonal_root, null, point, norm_weights)
+    gap = _rounding_gap(hessian_norm, solution, float(eigenvalues[is_curved].min(initial=np.inf)))
     if is_quadratic:
         # A slope below the rounding noise may still be real, if features are almost but not exactly
         # collinear. Add the decrease that it could give.
@@ -203,8 +205,8 @@ def _minimize_norm(
     # The second iteration removes the rounding error of the first, which is large if the weights
     # differ by orders of magnitude.
     for _ in range(2):
-        end = weights[:, 0] * (start + direction)
-        direction = direction - null @ scipy.linalg.lstsq(weights * null, end)[0]
+        weighted_end = weights[:, 0] * (start + direction)
+        direction = direction - null @ scipy.linalg.lstsq(weights * null, weighted_end)[0]
     return direction
 
 
@@ -219,7 +221,7 @@ def _rounding_gap(norm: float, solution: Array, least_eigenvalue: float) -> floa
 def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array, float] | None:
     """Solve ``matrix @ x = vector``, and return x with an estimate of the smallest eigenvalue.
 
-    Returns None if the matrix is singular or nearly so.
+    `norm` is the 1-norm of the matrix. Returns None if the matrix is singular or nearly so.
     """
     try:
         factor = scipy.linalg.cholesky(matrix, lower=True)
@@ -277,7 +279,8 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
     """Return a bound on the optimality gap after a step, relative to the objective.
 
     `value` is the objective before the step. `gap` and `gap_after` are absolute bounds on the gap
-    before and after the step.
+    before and after the step; without a step, pass the same bound twice. The result is nan if
+    `gap_after` is not finite.
 
     The objective after the step is only known to be at least ``value - gap``. The result includes
     the rounding error of the sums, and is capped at about 1 because the objective is never
@@ -285,8 +288,8 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
     """
     if not np.isfinite(gap_after):
         return np.nan
-    size = max(abs(value) - gap, ROUNDING * abs(value))
-    relative = min(gap_after / size, 1.0) if size > 0.0 else 0.0
+    least_value_after = max(abs(value) - gap, ROUNDING * abs(value))
+    relative = min(gap_after / least_value_after, 1.0) if least_value_after > 0.0 else 0.0
     return relative + 2.0 * ROUNDING
 
 
@@ -395,7 +398,10 @@ def self_concordant_gaps(a: float) -> tuple[float, float]:
 
 
 def bound_row_square(goal: Goal) -> float:
-    """Bound the squared norm of any row, after scaling each feature to the range [-1, 1]."""
+    """Bound the squared norm of any row, after scaling each feature to the range [-1, 1].
+
+    Each stored value adds at most 1. The zeros of a sparse row add what centering turns them into.
+    """
     n_terms = len(goal.row_extent)
     extent = np.where(goal.row_extent > 0.0, goal.row_extent, np.inf)
     n_stored = n_terms if goal.n_stored is None else goal.n_stored
@@ -462,10 +468,10 @@ def bound_decrease(
     has_l1 = l1_weights > 0.0
     bounds = []
     # Either bound applies to a coordinate that has both penalties, so try both ways.
-    for convex in (has_l2, has_l2 & ~has_l1):
-        rest = ~convex
+    for uses_l2 in (has_l2, has_l2 & ~has_l1):
+        rest = ~uses_l2
         by_convexity = _bound_by_convexity(
-            point[convex], gradient[convex], l1_weights[convex], convexity[convex]
+            point[uses_l2], gradient[uses_l2], l1_weights[uses_l2], convexity[uses_l2]
         )
         by_scaling = _bound_by_scaling(point[rest], gradient[rest], l1_weights[rest], ceiling)
         bounds.append(by_convexity + by_scaling)
@@ -484,7 +490,11 @@ def _bound_by_convexity(
 
 
 def _bound_by_scaling(point: Array, gradient: Array, l1_weights: Array, ceiling: float) -> float:
-    """Return the duality gap of the gradient, scaled down until it is within the L1 weights."""
+    """Return the duality gap of the gradient, scaled down until it is within the L1 weights.
+
+    It is inf if a coordinate without an L1 weight has a nonzero gradient, since no scaling helps
+    then. `ceiling` is an upper bound on the L1 penalty at the optimum.
+    """
     if not len(point):
         return 0.0
     has_l1 = l1_weights > 0.0
@@ -501,9 +511,10 @@ def null_directions(hessian: Array) -> Array:
     The basis has shape (d, m). `hessian` must be evaluated at a model that predicts a constant, so
     that all rows have the same curvature.
     """
-    scaled, root = _with_unit_diagonal(hessian)
-    values, vectors = scipy.linalg.eigh(scaled)
-    return np.asarray(vectors[:, values <= _COLLINEAR * values[-1]] / root[:, None])
+    scaled, diagonal_root = _with_unit_diagonal(hessian)
+    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
+    is_flat = eigenvalues <= _COLLINEAR * eigenvalues[-1]
+    return np.asarray(eigenvectors[:, is_flat] / diagonal_root[:, None])
 
 
 def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
@@ -512,16 +523,19 @@ def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
     These are the largest entries of the gradient after it is projected onto the Hessian's null
     space. Their features are linear combinations of other features, up to the last few digits.
     """
-    scaled, root = _with_unit_diagonal(cast("Array", evaluation.hessian))
-    values, vectors = scipy.linalg.eigh(scaled)
-    flat = vectors[:, values <= _COLLINEAR * values[-1]]
-    slope = np.abs(flat @ (flat.T @ (evaluation.gradient / root)))
+    scaled, diagonal_root = _with_unit_diagonal(cast("Array", evaluation.hessian))
+    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
+    flat_basis = eigenvectors[:, eigenvalues <= _COLLINEAR * eigenvalues[-1]]
+    slope = np.abs(flat_basis @ (flat_basis.T @ (evaluation.gradient / diagonal_root)))
     noise = 2e-14 * np.sqrt(2.0 * abs(evaluation.value))
     return np.flatnonzero(slope > max(0.2 * slope.max(), noise))
 
 
 def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:
-    """Scale a Hessian to a unit diagonal; also return the square roots of the original diagonal."""
+    """Scale a Hessian to a unit diagonal; also return the square roots of the original diagonal.
+
+    Where the diagonal is not positive, its root is reported as 1 and its scaled entry as 0.
+    """
     diagonal = np.diagonal(hessian)
     root = np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0))
     scaled = hessian / root[:, None] / root
@@ -535,15 +549,15 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
     `extent` has shape (d,). The known null space `null`, of shape (d, m), is excluded.
     """
     # Rescaling by a power of two keeps the squares in range and introduces no rounding error.
-    largest = float(np.abs(np.diagonal(hessian) / extent**2).max())
-    unit = 2.0 ** np.round(0.5 * np.log2(largest or 1.0))
+    largest_diagonal = float(np.abs(np.diagonal(hessian) / extent**2).max())
+    unit = 2.0 ** np.round(0.5 * np.log2(largest_diagonal or 1.0))
     extent = extent * unit
     scaled = hessian / extent[:, None] / extent
     rounding = _NOISE * float(np.linalg.norm(scaled))
     if null is not None:
         # Give the null space a large eigenvalue, so that it cannot have the smallest.
-        flat = scipy.linalg.orth(null * extent[:, None])
-        scaled += (float(np.diagonal(scaled).max()) or 1.0) * (flat @ flat.T)
+        null_basis = scipy.linalg.orth(null * extent[:, None])
+        scaled += (float(np.diagonal(scaled).max()) or 1.0) * (null_basis @ null_basis.T)
     # Estimating the eigenvalue and verifying it with a second Cholesky factorization takes a third
     # of the time of `eigvalsh`.
     try:
@@ -559,7 +573,7 @@ def estimate_least_eigenvalue(factor: Array, extent: Array) -> float:
     """Estimate the smallest eigenvalue of a matrix by eight steps of inverse iteration.
 
     `factor` is the lower Cholesky factor of a matrix H, and `extent` has shape (d,). The estimate
-    is for the scaled matrix ``H / outer(extent, extent)``.
+    is for the scaled matrix ``H / outer(extent, extent)``. It is 0 if the iteration overflows.
     """
     vector = np.ones(len(factor))
     norm = 1.0

@@ -71,13 +71,15 @@ class GapCertificate(Optimizer[GapCertificateState]):
             # The objective has overflowed, so go most of the way back to the last point.
             nearer = state.offset - 0.7 * (state.offset - state.offsets[-1])
             return replace(state, offset=nearer, radius=0.3 * state.radius)
-        slopes = self.free @ evaluation.gradient
+        new_slopes = self.free @ evaluation.gradient
         if not state.is_evaluated:
             # In solver coordinates the curvature is at most about 1, so the minimum along the free
-            # directions is at least about ``norm(slopes)`` away. Start at twice that distance.
-            radius = 2.0 * float(np.linalg.norm(slopes))
+            # directions is at least about ``norm(new_slopes)`` away. Start at twice that distance.
+            radius = 2.0 * float(np.linalg.norm(new_slopes))
             state = replace(state, value=evaluation.value, radius=radius)
-        is_short_of_minimum = float(slopes @ state.slopes) > 0.0
+        # If the objective still slopes the same way as the mean of the earlier points does, the
+        # minimum lies further out.
+        is_short_of_minimum = float(new_slopes @ state.slopes) > 0.0
         state = replace(
             state,
             values=np.append(state.values, evaluation.value),
@@ -92,22 +94,29 @@ class GapCertificate(Optimizer[GapCertificateState]):
 
         A bound is possible once some weighted average of the evaluated gradients is zero along all
         unpenalized directions.
+
+        If that takes too many points, the optimizer reports convergence without a bound.
         """
-        slopes = state.gradients @ self.free.T
-        weights = _minimize_mean(slopes)
-        mean_slope = weights @ slopes
+        slopes_by_point = state.gradients @ self.free.T
+        weights = _minimize_mean(slopes_by_point)
+        mean_slope = weights @ slopes_by_point
         norm = float(np.linalg.norm(mean_slope))
-        is_flat = norm <= 1e-12 * float(np.linalg.norm(slopes, axis=1).max())
+        is_flat = norm <= 1e-12 * float(np.linalg.norm(slopes_by_point, axis=1).max())
         if is_flat:
-            state = replace(state, gap=self._bound_gap(state, slopes, weights))
+            state = replace(state, gap=self._bound_gap(state, slopes_by_point, weights))
         max_points = 20 + 10 * len(self.free)
-        if is_flat or len(slopes) >= max_points:
+        if is_flat or len(slopes_by_point) >= max_points:
             return self.goal.check(state, is_exact=True)
-        offset = weights @ state.offsets - state.radius * mean_slope / norm
-        return replace(state, slopes=mean_slope, offset=offset)
+        mean_offset = weights @ state.offsets
+        next_offset = mean_offset - state.radius * mean_slope / norm
+        return replace(state, slopes=mean_slope, offset=next_offset)
 
     def _bound_gap(self, state: GapCertificateState, slopes: Array, weights: Array) -> float:
-        """Bound the relative gap by the weighted mean of the tangents at the evaluated points."""
+        """Bound the relative gap by the weighted mean of the tangents at the evaluated points.
+
+        `slopes` and `weights` have an entry for each evaluated point. The gap is the distance from
+        the objective down to the mean tangent, plus what the penalized coordinates can still gain.
+        """
         tangents_at_point = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
         gap = max(state.value - float(weights @ tangents_at_point), 0.0)
         is_free = self.free.any(axis=0)

@@ -24,15 +24,15 @@ _N_RECENT = 10  # a trial point must improve on the worst of this many accepted 
 def _check_descent(goal: Goal, state: S, gradient: Array, step: float) -> S:
     """Update the bound on the optimality gap, and stop if another step would gain too little."""
     # Coordinates are scaled so that the curvature is at most about 1.
-    expected = 0.5 * max(step, 1.0) * float(gradient @ gradient)
-    is_exact = is_negligible(state.size, expected)
+    expected_decrease = 0.5 * max(step, 1.0) * float(gradient @ gradient)
+    is_exact = is_negligible(state.size, expected_decrease)
     state = replace(state, gap=gradient_gap(state.value, gradient, goal))
-    return goal.check(state, expected, state.size, is_exact=is_exact)
+    return goal.check(state, expected_decrease, state.size, is_exact=is_exact)
 
 
-def _barzilai_borwein_step(moved: Array, change: Array, default: float) -> float:
+def _barzilai_borwein_step(moved: Array, gradient_change: Array, default: float) -> float:
     """Return 1 / curvature along the last step, or `default` if the curvature is not positive."""
-    curvature = float(moved @ change)
+    curvature = float(moved @ gradient_change)
     return float(moved @ moved) / curvature if curvature > 0.0 else default
 
 
@@ -62,12 +62,15 @@ class GradientDescent(Optimizer[GradientDescentState]):
         if (shorter := backtrack(state, evaluation.value, ceiling)) is not None:
             return shorter
         gradient = evaluation.gradient
-        step = 1.0
+        next_step = 1.0
         if state.is_evaluated:
             moved = state.step * state.direction
-            change = gradient + state.direction  # `direction` is minus the previous gradient
-            step = _barzilai_borwein_step(moved, change, default=2.0 * state.step)
+            # `direction` is minus the previous gradient.
+            gradient_change = gradient + state.direction
+            next_step = _barzilai_borwein_step(moved, gradient_change, default=2.0 * state.step)
         recent = np.append(state.recent, evaluation.value)[-_N_RECENT:]
         accepted = state.accept(state.trial, evaluation.value, recent=recent)
-        accepted = accepted.with_direction(-gradient, -float(gradient @ gradient), step)
-        return _check_descent(self.goal, accepted, gradient, step)
+        accepted = accepted.with_direction(
+            -gradient, slope=-float(gradient @ gradient), step=next_step
+        )
+        return _check_descent(self.goal, accepted, gradient, next_step)

@@ -66,7 +66,8 @@ class _L1Quadratic(NamedTuple):
 def excess_over_weights(gradient: Array, l1_weights: Array, negative_weights: Array) -> Array:
     """Return by how much each entry of the gradient exceeds its L1 weight in magnitude.
 
-    A coordinate should stay at zero only if its result is zero or negative.
+    A positive gradient pushes its coordinate below zero, so it is compared with `negative_weights`,
+    the L1 weights of negative values. A coordinate with a positive excess should not stay at zero.
     """
     return np.asarray(np.maximum(-gradient - l1_weights, gradient - negative_weights))
 
@@ -97,13 +98,16 @@ def minimize_model(
     The working set starts with the nonzero coordinates, and grows by those that violate their
     optimality conditions the most. `negative_weights` holds the L1 weights for negative values, if
     they differ from `l1_weights`; an infinite weight constrains its coordinate to be non-negative.
+
+    Coordinates without curvature are set to zero.
     """
     if negative_weights is None:
         negative_weights = l1_weights
     model = _L1Quadratic(hessian, linear, l1_weights, negative_weights)
     has_curvature = np.diagonal(hessian) > 0.0
     point = np.where(has_curvature, start, 0.0)
-    is_working = has_curvature & ((point != 0.0) | (negative_weights == 0.0))
+    is_unpenalized = negative_weights == 0.0
+    is_working = has_curvature & ((point != 0.0) | is_unpenalized)
     gradient = model.gradient(point)
     while True:
         working = np.flatnonzero(is_working)
@@ -121,15 +125,18 @@ def minimize_model(
 
 
 def _minimize_working_set(model: _L1Quadratic, start: Array) -> Array:
-    """Identify the signs by coordinate descent, then get the exact values from a linear solve."""
+    """Identify the signs by coordinate descent, then get the exact values from a linear solve.
+
+    The two alternate until the solution is optimal, or coordinate descent leaves its signs alone.
+    """
     point = start.copy()
-    root = np.sqrt(np.diagonal(model.hessian))
+    diagonal_root = np.sqrt(np.diagonal(model.hessian))
     last_solution = None
     for _ in range(_MAX_SOLVES):
         gradient = model.gradient(point)
         for _ in range(_MAX_SWEEPS):
-            change = _sweep(model, point, gradient)
-            if change <= _SWEEP_RTOL * float(np.max(root * np.abs(point))):
+            largest_change = _sweep(model, point, gradient)
+            if largest_change <= _SWEEP_RTOL * float(np.max(diagonal_root * np.abs(point))):
                 break
         if last_solution is not None and np.array_equal(np.sign(last_solution), np.sign(point)):
             return last_solution
@@ -153,8 +160,8 @@ def _sweep(model: _L1Quadratic, point: Array, gradient: Array) -> float:
     largest_square = 0.0
     diagonal = np.diagonal(hessian).tolist()
     # Python floats are three times as fast as NumPy scalars in this loop.
-    weights = zip(diagonal, l1_weights.tolist(), negative_weights.tolist(), strict=True)
-    for j, (curvature, weight, negative_weight) in enumerate(weights):
+    per_coordinate = zip(diagonal, l1_weights.tolist(), negative_weights.tolist(), strict=True)
+    for j, (curvature, weight, negative_weight) in enumerate(per_coordinate):
         old = point.item(j)
         pull = curvature * old - gradient.item(j)  # minus the gradient if point[j] were zero
         if pull > weight:
@@ -183,16 +190,17 @@ def _solve_with_signs(model: _L1Quadratic, point: Array) -> Array:
         solution = _solve(
             restricted.hessian, restricted.linear, restricted.l1_weights * np.sign(current)
         )
-        crosses = (restricted.negative_weights > 0.0) & (np.sign(solution) != np.sign(current))
-        if not crosses.any():
+        is_penalized = restricted.negative_weights > 0.0  # The others may have either sign.
+        changes_sign = is_penalized & (np.sign(solution) != np.sign(current))
+        if not changes_sign.any():
             point[support] = solution
             return point
         # Move towards `solution` only until the first coordinate reaches zero. The objective
         # decreases along that segment, because no sign changes on it.
-        steps_to_zero = current[crosses] / (current[crosses] - solution[crosses])
+        steps_to_zero = current[changes_sign] / (current[changes_sign] - solution[changes_sign])
         step = float(steps_to_zero.min())
         point[support] = current + step * (solution - current)
-        crossing = support[crosses]
+        crossing = support[changes_sign]
         point[crossing[steps_to_zero <= step]] = 0.0
     return point
 

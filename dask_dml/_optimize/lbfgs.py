@@ -49,10 +49,10 @@ def _check_stopping(goal: Goal, state: W, obstacle: str = "") -> W:
     """Update the bound on the optimality gap, and stop if the predicted decrease is small."""
     value = state.value
     gradient = state.gradient
-    expected = state.predicted_decrease
-    is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected, goal)
+    expected_decrease = state.predicted_decrease
+    is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected_decrease, goal)
     state = replace(state, gap=gradient_gap(value, gradient, goal))
-    return goal.check(state, expected, state.size, is_exact=is_exact, obstacle=obstacle)
+    return goal.check(state, expected_decrease, state.size, is_exact=is_exact, obstacle=obstacle)
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,8 @@ class LBFGS(Optimizer[WolfeState]):
         if self.goal.is_quadratic:
             state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
-            if retry.reason and state.fraction < 1.0:
+            has_given_up = bool(retry.reason)
+            if has_given_up and state.fraction < 1.0:
                 return self._start_next_stage(state)
             return retry
         return self._choose_direction(state.accept_pair(evaluation, state.step * state.direction))
@@ -98,10 +99,11 @@ class LBFGS(Optimizer[WolfeState]):
         def apply_initial(alpha: Array, vector: Array) -> Array:
             """Apply the preconditioner, scaled to match the curvature along the last step."""
             vector = self._precondition(vector)
-            if not len(alpha):
+            if not len(alpha):  # The history has no step yet.
                 return vector
-            change = state.changes[-1]
-            curvature = float(change @ self._precondition(change)) / float(state.steps[-1] @ change)
+            gradient_change = state.changes[-1]
+            squared_norm = float(gradient_change @ self._precondition(gradient_change))
+            curvature = squared_norm / float(state.steps[-1] @ gradient_change)
             return vector / curvature
 
         state = state.start_line(state.compute_direction(apply_initial))
@@ -118,8 +120,8 @@ class LBFGS(Optimizer[WolfeState]):
         needs_condition_number = np.isfinite(self.max_condition)
         if needs_condition_number and len(state.steps) < _MIN_PAIRS_FOR_CONDITION:
             return False
-        tol = subsample_tolerance(len(state.point), state.fraction * self.n_rows)
-        return state.predicted_decrease <= max(self.goal.tol, tol) * state.size
+        sampling_tol = subsample_tolerance(len(state.point), state.fraction * self.n_rows)
+        return state.predicted_decrease <= max(self.goal.tol, sampling_tol) * state.size
 
     def _precondition(self, gradient: Array) -> Array:
         """Apply `preconditioner`, or else return the step that centered features would give.
@@ -133,6 +135,7 @@ class LBFGS(Optimizer[WolfeState]):
         offsets = self.goal.offsets
         if offsets is None:
             return gradient
+        # Each output gets a row, with its intercept last. `offsets` are the scaled feature means.
         step = gradient.reshape(-1, len(offsets) + 1).copy()
         step[:, :-1] -= step[:, -1:] * offsets
         step[:, -1] -= step[:, :-1] @ offsets
@@ -219,30 +222,40 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         )
         expected_without_pairs = 0.0
         if state.is_evaluated and not len(state.steps):
+            # With an empty L-BFGS history, the step came from the preconditioner alone, and so
+            # shows its quality.
             expected_without_pairs = state.predicted_decrease
             # At step size t, a quadratic falls by t (2 - t) times as much as at the full step.
             expected_at_step = expected_without_pairs * state.step * (2.0 - state.step)
             accepted = replace(accepted, quality=(state.value - accepted.value) / expected_at_step)
         return self._choose_direction(self._update_pairs(accepted, state), expected_without_pairs)
 
-    def _update_pairs(self, state: BlockNewtonState, last: BlockNewtonState) -> BlockNewtonState:
-        """Add the last step to the L-BFGS history, or clear it if the preconditioner is new."""
-        if last.renews_preconditioner:
+    def _update_pairs(
+        self, state: BlockNewtonState, previous: BlockNewtonState
+    ) -> BlockNewtonState:
+        """Add the last step to the L-BFGS history, or clear it if the preconditioner is new.
+
+        The step led from `previous` to `state`. It is skipped if it shows no positive curvature.
+        """
+        if previous.renews_preconditioner:
             empty = np.empty((0, len(state.point)))
             return replace(
                 state, steps=empty, changes=empty, preconditioned_changes=empty, traveled=0.0
             )
-        moved = state.point - last.point
-        change = state.gradient - last.gradient
-        if not is_curved(moved, change):
+        moved = state.point - previous.point
+        gradient_change = state.gradient - previous.gradient
+        if not is_curved(moved, gradient_change):
             return state
-        preconditioned = cast("Array", state.preconditioned) - cast("Array", last.preconditioned)
+        preconditioned = cast("Array", state.preconditioned)
+        preconditioned_change = preconditioned - cast("Array", previous.preconditioned)
         return replace(
             state,
-            steps=append_latest(last.steps, moved),
-            changes=append_latest(last.changes, change),
-            preconditioned_changes=append_latest(last.preconditioned_changes, preconditioned),
-            traveled=last.traveled + float(np.sqrt(moved @ change)),
+            steps=append_latest(previous.steps, moved),
+            changes=append_latest(previous.changes, gradient_change),
+            preconditioned_changes=append_latest(
+                previous.preconditioned_changes, preconditioned_change
+            ),
+            traveled=previous.traveled + float(np.sqrt(moved @ gradient_change)),
         )
 
     def _choose_direction(
@@ -257,15 +270,15 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         def precondition(alpha: Array, vector: Array) -> Array:
             # Only the workers can apply the preconditioner. It is linear, so combine their results.
             vector = cast("Array", state.preconditioned) - alpha @ state.preconditioned_changes
-            if not len(alpha):
+            if not len(alpha):  # The history has no step yet.
                 return vector
-            change = state.changes[-1]
-            squared_norm = float(change @ state.preconditioned_changes[-1])
-            return vector * (float(state.steps[-1] @ change) / squared_norm)
+            gradient_change = state.changes[-1]
+            squared_norm = float(gradient_change @ state.preconditioned_changes[-1])
+            return vector * (float(state.steps[-1] @ gradient_change) / squared_norm)
 
         state = state.start_line(state.compute_direction(precondition))
         if self._should_renew_preconditioner(state, expected_without_pairs):
-            state = replace(state, traveled=np.inf)
+            state = replace(state, traveled=np.inf)  # This makes `renews_preconditioner` true.
         return _check_stopping(self.goal, replace(state, step=full_step(state.value, state.slope)))
 
     def _should_renew_preconditioner(
@@ -275,14 +288,17 @@ class BlockNewton(Optimizer[BlockNewtonState]):
 
         It is if the old one is outdated, or if a single step with it converged as fast as Newton's
         method does, which shows that the diagonal blocks are nearly the whole Hessian.
+
+        `expected_without_pairs` is the decrease that was predicted for that single step, or 0 if
+        the last step also used the history.
         """
         if self.goal.is_quadratic:
             return False
-        expected = state.predicted_decrease
-        next_step_length = float(np.sqrt(max(2.0 * expected, 0.0)))
+        expected_decrease = state.predicted_decrease
+        next_step_length = float(np.sqrt(max(2.0 * expected_decrease, 0.0)))
         is_outdated = (state.traveled + next_step_length) ** 2 > 0.1 * abs(state.value)
         has_predicted_well = state.quality >= 0.5
         is_history_full = len(state.steps) >= max_pairs(len(state.point))
         if is_outdated and (has_predicted_well or is_history_full):
             return True
-        return expected < 0.1 * expected_without_pairs
+        return expected_decrease < 0.1 * expected_without_pairs

@@ -61,13 +61,15 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
 
     The starting point of a fit is always accepted. For a non-monotone line search, give a
     `ceiling`: `trial_value` is then compared with it, instead of with the current objective.
+
+    If the shorter step could gain only rounding errors, the returned state stops as `STALLED`.
     """
     reference = state.value if ceiling is None else ceiling
     if not state.is_evaluated or is_descent(reference, state.slope, state.step, trial_value):
         return None
-    step = _shorten_step(reference, state.slope, state.step, trial_value)
-    obstacle = STALLED if is_negligible(state.value, -step * state.slope) else ""
-    return replace(state, step=step, reason=check_convergence(obstacle=obstacle))
+    shorter_step = _shorten_step(reference, state.slope, state.step, trial_value)
+    obstacle = STALLED if is_negligible(state.value, -shorter_step * state.slope) else ""
+    return replace(state, step=shorter_step, reason=check_convergence(obstacle=obstacle))
 
 
 def _shorten_step(value: float, slope: float, step: float, trial_value: float) -> float:

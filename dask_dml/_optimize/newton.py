@@ -69,7 +69,11 @@ class Newton(Optimizer[LineState]):
         return accepted if accepted.reason else self._limit_step(accepted, evaluation)
 
     def _is_last_step(self, newton: NewtonStep, value: float) -> bool:
-        """Whether to finish by taking this step, without evaluating the point that it leads to."""
+        """Whether to finish by taking this step, without evaluating the point that it leads to.
+
+        If the current point is already good enough, the step must not loosen the bound on the gap.
+        Otherwise, it must provably reach the tolerance.
+        """
         if newton.gap <= self.goal.tol or self._is_at_optimum(newton, value):
             return newton.gap_after <= newton.gap
         may_skip_evaluation = self.goal.is_quadratic or self.stops_early
@@ -136,11 +140,13 @@ class SampleNewton(Newton):
     def tell(self, state: LineState, evaluation: Evaluation) -> LineState:
         """Take a Newton step, and stop once the next step's predicted decrease is small."""
         sampled = self._to_subsample_objective(state.trial, evaluation)
+        # A gap on the subsample says nothing about all rows, so it is discarded.
         updated = replace(super().tell(state, sampled), gap=np.nan)
         if not updated.reason:
             updated = self.goal.check(updated, updated.predicted_decrease, updated.value)
             if not updated.reason:
                 return updated
+            # Take the last step without evaluating it.
             updated = replace(updated, point=updated.trial)
         # Any result will do as a warm start for the next optimizer, so report convergence.
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
@@ -148,9 +154,9 @@ class SampleNewton(Newton):
     def _to_subsample_objective(self, point: Array, evaluation: Evaluation) -> Evaluation:
         """Undo the scaling to all rows, and raise the L2 penalty to `goal.convexity`."""
         assert evaluation.hessian is not None
-        ridge = self.goal.convexity - self.fraction * self.penalty
+        extra_ridge = self.goal.convexity - self.fraction * self.penalty
         return Evaluation(
-            value=self.fraction * evaluation.value + 0.5 * float(ridge @ point**2),
-            gradient=self.fraction * evaluation.gradient + ridge * point,
-            hessian=self.fraction * evaluation.hessian + np.diag(ridge),
+            value=self.fraction * evaluation.value + 0.5 * float(extra_ridge @ point**2),
+            gradient=self.fraction * evaluation.gradient + extra_ridge * point,
+            hessian=self.fraction * evaluation.hessian + np.diag(extra_ridge),
         )

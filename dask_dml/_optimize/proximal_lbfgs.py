@@ -51,7 +51,8 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         if (shorter := backtrack(state, evaluation.value)) is not None:
             # If the expected decrease is below rounding error, a failed line search means
             # convergence and not a bad direction.
-            is_exact = bool(shorter.reason) and is_negligible(state.value, -state.slope)
+            has_stalled = bool(shorter.reason)
+            is_exact = has_stalled and is_negligible(state.value, -state.slope)
             return self.goal.check(shorter, is_exact=is_exact, obstacle=shorter.reason)
         return self._choose_direction(state.accept_pair(evaluation, state.trial - state.point))
 
@@ -61,17 +62,17 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         gradient = state.gradient
         value = state.value
         bound = self._bound_gap(state)
-        has_free = bool(self._free.any())
+        has_unpenalized = bool(self._free.any())
         minimum = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
         direction = minimum - point
         slope = float(gradient @ direction) + l1_change(self.l1_weights, point, minimum)
-        if not has_free:
+        if not has_unpenalized:
             state = replace(state, gap=bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
         # `bound` ignores the unpenalized coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
-        tol_factor = 0.5 if has_free else 1.0
+        tol_factor = 0.5 if has_unpenalized else 1.0
         is_exact = state.n_idle > PATIENCE or slope >= 0.0
         return self.goal.check(state, bound, tol_factor, is_exact=is_exact)
 
@@ -103,20 +104,21 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         products = np.einsum("ij,ij->i", steps, changes)
         if len(steps):
             # The usual scaling y^T y / s^T y, with a separate y^T y for the active coordinates.
-            active = (point != 0.0) | (self.l1_weights == 0.0)
-            change = changes[-1]
-            curvature = float(steps[-1] @ changes[-1])
-            diagonal[:] = float(change @ change) / curvature
-            if np.any(change[active] != 0.0):
-                diagonal[active] = float(change[active] @ change[active]) / curvature
+            is_active = (point != 0.0) | (self.l1_weights == 0.0)
+            last_change = changes[-1]
+            last_product = float(steps[-1] @ changes[-1])
+            diagonal[:] = float(last_change @ last_change) / last_product
+            active_change = last_change[is_active]
+            if np.any(active_change != 0.0):
+                diagonal[is_active] = float(active_change @ active_change) / last_product
         # Normalize each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
         # very different lengths would make the matrix `middle` ill-conditioned.
         S = steps / np.sqrt(products)[:, None]
         Y = changes / np.sqrt(products)[:, None]
         lower = np.tril(S @ Y.T, -1)
-        scaled = S * diagonal
-        middle = np.block([[scaled @ S.T, lower], [lower.T, -np.eye(len(S))]])
-        return CompactHessian(diagonal, np.vstack([scaled, Y]).T, middle)
+        scaled_steps = S * diagonal
+        middle = np.block([[scaled_steps @ S.T, lower], [lower.T, -np.eye(len(S))]])
+        return CompactHessian(diagonal, np.vstack([scaled_steps, Y]).T, middle)
 
 
 @dataclass(frozen=True)
@@ -175,19 +177,20 @@ def minimize_compact_model(
     for _ in range(_MAX_INNER_ITER):
         if float(np.linalg.norm(subgradient)) <= tol:
             break
+        # Take the first proposal that lowers the function. If none does, the outer loop ends too.
         for trial in propose_points():
             step = trial - point
             gradient_change = hessian.multiply(step)
-            change = float(gradient @ step) + 0.5 * float(step @ gradient_change)
-            change += l1_change(l1_weights, point, trial)
-            if change < 0.0:
+            value_change = float(gradient @ step) + 0.5 * float(step @ gradient_change)
+            value_change += l1_change(l1_weights, point, trial)
+            if value_change < 0.0:
                 break
-        exceeds_rounding = -change > 1e-14 * total_decrease
+        exceeds_rounding = -value_change > 1e-14 * total_decrease
         if not exceeds_rounding:
             break
         point = trial
         gradient = gradient + gradient_change
-        total_decrease -= change
+        total_decrease -= value_change
         subgradient = least_subgradient(point, gradient, l1_weights)
     return point
 
@@ -198,12 +201,12 @@ def _propose_newton_points(
     """Yield the ends of ever shorter Newton steps, with zeros where the sign would be wrong."""
     active = np.flatnonzero((point != 0.0) | (subgradient != 0.0) | (l1_weights == 0.0))
     current = point[active]
-    signs = np.where(current != 0.0, np.sign(current), -np.sign(subgradient[active]))
-    signs[l1_weights[active] == 0.0] = 0.0  # An unpenalized coordinate may have either sign.
+    allowed_signs = np.where(current != 0.0, np.sign(current), -np.sign(subgradient[active]))
+    allowed_signs[l1_weights[active] == 0.0] = 0.0  # Without a penalty, either sign is allowed.
     newton = hessian.solve_submatrix(active, subgradient[active])
     for n_rejected in range(_MAX_TRIALS):
         moved = current - _BACKTRACKING_FACTOR**n_rejected * newton
-        moved[signs * moved < 0.0] = 0.0
+        moved[allowed_signs * moved < 0.0] = 0.0
         trial = np.zeros_like(point)
         trial[active] = moved
         yield trial

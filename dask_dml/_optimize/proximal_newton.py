@@ -81,9 +81,11 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return len(self.goal.row_extent)
 
     def start(self, point: Array) -> ProximalNewtonState:
+        must_be_non_negative = np.isinf(self._negative_weights)
+        point = np.where(must_be_non_negative, np.maximum(point, 0.0), point)
         terms = np.arange(self._n_terms)
-        point = np.where(np.isinf(self._negative_weights), np.maximum(point, 0.0), point)
         if self.is_screened:
+            # The active set starts with the nonzero and the unpenalized coefficients.
             terms = np.flatnonzero((point != 0.0) | (self._negative_weights == 0.0))
         zero = np.zeros_like(point)
         fraction = self.fractions[0]
@@ -107,15 +109,16 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             # to the L1 weights keeps most of these features out of the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
-        margins = self._weights(state) - self.l1_weights
-        value = evaluation.value + float(margins @ np.abs(point))
+        extra_weights = self._weights(state) - self.l1_weights
+        value = evaluation.value + float(extra_weights @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
             return shorter
         state = state.accept(point, value)
         uncertified = np.zeros(len(point), dtype=bool)
         if has_all_rows:
-            gap, uncertified = self._bound_gap(point, evaluation, self._coordinates(state.terms))
-            gap = np.nan if uncertified.any() else relative_gap(value, gap, gap)
+            active = self._coordinates(state.terms)
+            duality_gap, uncertified = self._bound_gap(point, evaluation, active)
+            gap = np.nan if uncertified.any() else relative_gap(value, duality_gap, duality_gap)
             state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
         return state if state.reason else self._choose_direction(state, evaluation, uncertified)
 
@@ -171,7 +174,11 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         minimum: Array,
         uncertified: NDArray[np.bool_],
     ) -> tuple[ProximalNewtonState, bool]:
-        """Return the state with its next active set, and whether the last one was too small."""
+        """Return the state with its next active set, and whether the last one was too small.
+
+        `minimum` is where the next step ends. A quadratic objective keeps an active set that is
+        large enough, so that its Hessian can be cached.
+        """
         l1_weights = self._weights(state)
         excess = excess_over_weights(
             evaluation.gradient, l1_weights, self._weights_below_zero(state)
@@ -240,9 +247,10 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         gradient_change = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ gradient_change)
         at_minimum = Evaluation(value, evaluation.gradient + gradient_change, hessian)
-        gap, _ = self._bound_gap(minimum, at_minimum, self._coordinates(state.terms))
-        gap = relative_gap(value, gap, gap)
-        if not gap <= self.goal.tol and state.n_iter == 0:
+        duality_gap, _ = self._bound_gap(minimum, at_minimum, self._coordinates(state.terms))
+        gap = relative_gap(value, duality_gap, duality_gap)
+        is_certified = gap <= self.goal.tol  # False for NaN
+        if not is_certified and state.n_iter == 0:
             # Evaluate again at the minimizer, where residuals are smaller and so is the rounding
             # error of their sums.
             return replace(state, cached_hessian=hessian)
@@ -259,12 +267,13 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         gradient that is predicted after a Newton step. It is feasible wherever that gradient is
         within the L1 weights.
         """
+        # 1. Bound the gap by a Newton step on the active coordinates that are free to move.
         negative_weights = self._negative_weights
         subgradient = least_subgradient(
             point, evaluation.gradient, self.l1_weights, negative_weights
         )
         is_moving = (point != 0.0) | (subgradient != 0.0) | (negative_weights == 0.0)
-        moving = np.flatnonzero(is_moving[active])
+        moving = np.flatnonzero(is_moving[active])  # positions within `active`
         gap = 0.0
         decrement2 = 0.0
         gradient_after = evaluation.gradient.copy()
@@ -273,16 +282,17 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             restricted = Evaluation(
                 evaluation.value, subgradient[active[moving]], hessian_rows[:, moving]
             )
-            direction, rounding = newton_direction(restricted, self.goal.is_quadratic)
+            direction, rounding_gap = newton_direction(restricted, self.goal.is_quadratic)
             decrement2 = max(float(-(restricted.gradient @ direction)), 0.0)
             extent = self.goal.tile_extent(len(subgradient))[active[moving]]
             change = self.goal.self_concordance * bound_score_change(direction, extent)
-            gap = decrement2 * _gap_per_decrement2(change) + rounding
+            gap = decrement2 * _gap_per_decrement2(change) + rounding_gap
             gradient_after[active] += direction @ hessian_rows
         # Rounding errors may make the dual point slightly infeasible. Scaling it back into the
         # feasible set would increase the duality gap, so add an allowance for that.
         gap += GRADIENT_RTOL * abs(evaluation.value)
 
+        # 2. Find the coordinates whose gradient may exceed their L1 weight after that step.
         excess = excess_over_weights(gradient_after, self.l1_weights, negative_weights)
         slack = self._rounding(self.l1_weights, evaluation.value) - excess
         # Outside the active set, only a bound on the step's effect on the gradient is known.

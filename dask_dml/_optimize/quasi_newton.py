@@ -54,12 +54,12 @@ class QuasiNewtonState(LineState):
 
         The step is stored only if the objective has positive curvature along it.
         """
-        change = evaluation.gradient - self.gradient
-        pairs = {}
-        if is_curved(moved, change):
-            pairs["steps"] = append_latest(self.steps, moved)
-            pairs["changes"] = append_latest(self.changes, change)
-        return self.accept(self.trial, evaluation.value, gradient=evaluation.gradient, **pairs)
+        gradient_change = evaluation.gradient - self.gradient
+        history = {}
+        if is_curved(moved, gradient_change):
+            history["steps"] = append_latest(self.steps, moved)
+            history["changes"] = append_latest(self.changes, gradient_change)
+        return self.accept(self.trial, evaluation.value, gradient=evaluation.gradient, **history)
 
     def compute_direction(self, apply_initial: Callable[[Array, Array], Array]) -> Array:
         """Compute the quasi-Newton search direction by the L-BFGS two-loop recursion.
@@ -90,7 +90,8 @@ class QuasiNewtonState(LineState):
         step's decrease is below the objective's rounding error, as happens near the optimum. Even
         then, `remaining` can show progress, because it is computed from the gradient.
         """
-        if is_noise and not remaining < 0.5 * self.remaining:
+        has_halved = remaining < 0.5 * self.remaining
+        if is_noise and not has_halved:
             return replace(self, n_idle=self.n_idle + 1)
         return replace(self, n_idle=0, remaining=remaining)
 
@@ -144,9 +145,9 @@ def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
     longest = state.longest
     slope = state.slope
     if not is_descent(state.value, slope, state.step, evaluation.value):
-        longest = state.step
+        longest = state.step  # The step is too long: the objective has not fallen enough.
     elif float(evaluation.gradient @ state.direction) < _WOLFE_CURVATURE * slope:
-        shortest = state.step
+        shortest = state.step  # The step is too short: the objective still falls steeply.
     else:
         return None
     # If the expected decrease is below rounding error, further trials are uninformative.
