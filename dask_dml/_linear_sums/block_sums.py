@@ -121,15 +121,18 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
     X, target, weight, _ = block
     block = EncodedBlock(X, target, aligned_weight(weight))
     if request.share < 1.0:
+        # All sums are estimated from a subsample.
         drawn = sample_rows(len(target), request.share)
         return _sum_sample(replace(request, share=1.0), block, drawn)
     if request.order == 2 and request.columns is not None:
+        # The gradient covers all columns, but the Gram matrix only some.
         gram = _sum_gram_of_columns(request, request.columns, block)
         return replace(_sum_without_gram(request, block), gram=gram)
     if isinstance(X, np.ndarray):
         return _sum_dense(request, block)
     if request.order == 1 or request.gram_fraction == 1.0:
         return _sum_implicit(request, block)
+    # The rows are sparse or categorical, and only their Gram matrix comes from a subsample.
     drawn = sample_rows(len(target), request.gram_fraction)
     gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
     return replace(_sum_without_gram(request, block), gram=gram)
@@ -182,17 +185,23 @@ def _sum_gram_of_columns(
     request: SumSpec, columns: NDArray[np.intp], block: EncodedBlock
 ) -> Array | None:
     """Compute the Gram matrix for the given columns only, plus the intercept if there is one."""
-    terms = np.append(columns, np.arange(len(request.center), request.theta.shape[1]))
+    after_features = np.arange(len(request.center), request.theta.shape[1])
+    terms = np.append(columns, after_features)
     if not len(terms):
         return np.zeros((0, 0))
     theta = np.ascontiguousarray(request.theta[:, terms])
     center = request.center[columns]
-    subset = replace(request, theta=theta, center=center, columns=None)
-    return sum_block(subset, block._replace(X=take_columns(block.X, columns))).with_gram().gram
+    narrow_request = replace(request, theta=theta, center=center, columns=None)
+    sums = sum_block(narrow_request, block._replace(X=take_columns(block.X, columns)))
+    return sums.with_gram().gram
 
 
 def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
-    """Sum the loss and its derivatives over a sparse or categorical block, without densifying."""
+    """Sum the loss and its derivatives over a sparse or categorical block, without densifying.
+
+    If the loss also fits its scale (`has_width`), that is the last term, and is summed apart.
+    Otherwise, the Gram matrix of a categorical block is returned in compact form.
+    """
     from dask_dml._loss.kernels import make_loss_evaluator
 
     X, target, weight, _ = block
@@ -201,30 +210,30 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     has_width = request.loss.has_width
     theta = request.theta[:, :-1] if has_width else request.theta
     n_outputs, n_terms = theta.shape
-    shift, center = split_center(rows, request.center)
+    shift, implicit_center = split_center(rows, request.center)
     evaluate = make_loss_evaluator(request.loss)
     loss_sum = 0.0
     # `gradient` has one extra row for the intercept. That row accumulates the plain sum of the
     # per-sample loss derivatives.
     gradient = np.zeros((n_columns + 1, n_outputs))
     # Evaluate the loss on an empty array, only to learn which pairs of outputs need a Gram matrix.
-    empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
-    grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
+    of_no_rows = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
+    grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(of_no_rows)}
     width_sums = _WidthSums(cross_terms=np.zeros((n_columns + 1, 1)))
 
-    for span, part, raw_prediction in score_parts(rows, theta, shift, center):
-        terms = evaluate(raw_prediction, target[span], request.order)
+    for span, part, raw_prediction in score_parts(rows, theta, shift, implicit_center):
+        loss_terms = evaluate(raw_prediction, target[span], request.order)
         if weight is not None:
-            terms = terms.apply_weight(weight[span])
-        loss_sum += _sum_in_order(terms.loss)
-        part.add_gradient(shift, np.ascontiguousarray(terms.gradient), gradient)
-        for k, j, pair_weight in iterate_pairs(terms):
+            loss_terms = loss_terms.apply_weight(weight[span])
+        loss_sum += _sum_in_order(loss_terms.loss)
+        part.add_gradient(shift, np.ascontiguousarray(loss_terms.gradient), gradient)
+        for k, j, pair_weight in iterate_pairs(loss_terms):
             part.add_gram(shift, np.ascontiguousarray(pair_weight), grams[k, j])
         if has_width:
-            width_sums.add(part, shift, terms)
+            width_sums.add(part, shift, loss_terms)
 
-    # Subtracting `center` from the rows would make them dense, so correct the sums instead.
-    gradient[:-1] -= center[:, None] * gradient[-1]
+    # Subtracting `implicit_center` would make the rows dense, so correct the sums instead.
+    gradient[:-1] -= implicit_center[:, None] * gradient[-1]
     sums = Statistics(n_rows, loss_sum, np.ascontiguousarray(gradient[:n_terms].T), gram=None)
     if grams and isinstance(X, CategoricalBlock) and not has_width:
         coded = CodedGram(
@@ -236,9 +245,11 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
         )
         return replace(sums, coded=coded)
     if grams:
-        pair_grams = {pair: rows.finish_gram(gram, shift, center) for pair, gram in grams.items()}
+        pair_grams = {
+            pair: rows.finish_gram(gram, shift, implicit_center) for pair, gram in grams.items()
+        }
         sums = replace(sums, gram=join_outputs(pair_grams, n_outputs, n_terms))
-    return width_sums.append_to(sums, center) if has_width else sums
+    return width_sums.append_to(sums, implicit_center) if has_width else sums
 
 
 @dataclass
@@ -270,7 +281,7 @@ class _WidthSums:
             return replace(sums, gradient=gradient)
         centered = self.cross_terms.copy()
         centered[:-1] -= center[:, None] * centered[-1]
-        border = centered[: len(sums.gram)]
+        border = centered[: len(sums.gram)]  # drops the intercept's row if the model has none
         gram = np.block([[sums.gram, border], [border.T, np.array([[self.diagonal]])]])
         return replace(sums, gradient=gradient, gram=gram)
 
@@ -302,33 +313,33 @@ def sum_by_blas(
         for design in design_blocks(X, n_terms, request.center):
             span = slice(n_done, n_done + len(design))
             n_done = span.stop
-            terms = evaluate(design @ request.theta.T, target[span], request.order)
-            if terms.width_column is not None:
-                design[:, -1] = terms.width_column
+            loss_terms = evaluate(design @ request.theta.T, target[span], request.order)
+            if loss_terms.width_column is not None:
+                design[:, -1] = loss_terms.width_column
             if weight is None:
-                loss_sum += float(terms.loss.sum())
+                loss_sum += float(loss_terms.loss.sum())
             else:
-                loss_sum += float(weight[span] @ terms.loss)
-                terms = terms.apply_weight(weight[span])
-            gradient += terms.gradient.T @ design
-            if terms.hessian is not None and request.gram_fraction < 1.0:
-                drawn, factors = draw_by_hessian(
-                    generator, request.gram_fraction, terms.hessian, terms.coupling
+                loss_sum += float(weight[span] @ loss_terms.loss)
+                loss_terms = loss_terms.apply_weight(weight[span])
+            gradient += loss_terms.gradient.T @ design
+            if loss_terms.hessian is not None and request.gram_fraction < 1.0:
+                drawn, importance_weights = draw_by_hessian(
+                    generator, request.gram_fraction, loss_terms.hessian, loss_terms.coupling
                 )
                 design = design[drawn]
-                terms = terms.take(drawn).apply_weight(factors)
+                loss_terms = loss_terms.take(drawn).apply_weight(importance_weights)
             _add_gram_by_blas(
-                gram, design, terms, scaled=design if is_in_place else scratch[: len(design)]
+                gram, design, loss_terms, scaled=design if is_in_place else scratch[: len(design)]
             )
     if request.order == 1:
         return Statistics(n_done, loss_sum, gradient, gram=None)
     if n_outputs == 1:
-        _mirror(gram)
+        _mirror(gram)  # Only its lower triangle has been summed.
     return Statistics(n_done, loss_sum, gradient, gram.astype(np.float64, copy=False))
 
 
 def _add_gram_by_blas(
-    gram: NDArray[np.floating], design: Array, terms: LossTerms, scaled: NDArray[np.floating]
+    gram: NDArray[np.floating], design: Array, loss_terms: LossTerms, scaled: NDArray[np.floating]
 ) -> None:
     """Add the Gram matrix of the rows `design`, overwriting the buffer `scaled` of their shape.
 
@@ -336,9 +347,9 @@ def _add_gram_by_blas(
     """
     from dask_dml._matrix.kernels.products import add_outer_products
 
-    n_outputs = terms.gradient.shape[1]
+    n_outputs = loss_terms.gradient.shape[1]
     n_terms = design.shape[1]
-    for k, j, pair_weight in iterate_pairs(terms):
+    for k, j, pair_weight in iterate_pairs(loss_terms):
         np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
         if n_outputs == 1:
             add_outer_products(gram, scaled)
@@ -351,6 +362,6 @@ def _mirror(gram: NDArray[np.floating[Any]]) -> None:
     """Copy the lower triangle to the upper one."""
     for start in range(0, len(gram), _BAND):
         stop = start + _BAND
-        band = gram[start:stop, start:stop]
-        band[...] = np.tril(band) + np.tril(band, -1).T
+        diagonal_tile = gram[start:stop, start:stop]
+        diagonal_tile[...] = np.tril(diagonal_tile) + np.tril(diagonal_tile, -1).T
         gram[start:stop, stop:] = gram[stop:, start:stop].T

@@ -157,6 +157,7 @@ class LossPhase(Phase):
     hessian: Array | None = None
 
     def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
+        """Evaluate the loss. With a `fraction`, `raw_prediction` covers only the drawn rows."""
         target, weight, _ = rows.kept[TARGET]
         n_rows = len(target)
         upscaling = 1.0
@@ -168,16 +169,17 @@ class LossPhase(Phase):
         weight = aligned_weight(weight)
 
         residual = np.empty((len(target), len(self.intercepts)))
-        loss = 0.0
+        loss_sum = 0.0
         batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=1)
         for span, terms in batches:
             if weight is not None:
                 terms = terms.apply_weight(weight[span])
-            loss += float(_sum_rows(terms.loss[:, None])[0])
+            loss_sum += float(_sum_rows(terms.loss[:, None])[0])
             residual[span] = terms.gradient
 
         gradient = np.zeros(self.intercepts.shape)
-        if gradient.size:
+        has_intercepts = gradient.size > 0
+        if has_intercepts:
             gradient[:, 0] = upscaling * _sum_rows(residual)
         if upscaling != 1.0:
             # Scale up the subsample so that it estimates the sum over all rows.
@@ -186,7 +188,7 @@ class LossPhase(Phase):
         if self.slope is not None and self.hessian is not None:
             preconditioned = (self.multiplier * gradient + n_rows * self.slope) / self.hessian
         sums = Statistics(
-            n_rows, upscaling * loss, gradient, gram=None, preconditioned=preconditioned
+            n_rows, upscaling * loss_sum, gradient, gram=None, preconditioned=preconditioned
         )
         return TargetResult(sums, residual)
 
@@ -211,13 +213,14 @@ class GradientPhase(Phase):
         center = np.zeros(X.shape[1]) if self.center is None else self.center
         if isinstance(X, np.ndarray):
             return compute_dense_gradient(X, center, residual)
+        # Sparse or categorical rows are centered without making them dense.
         rows = implicit_rows(X)
-        shift, implied = split_center(rows, center)
+        shift, implicit_center = split_center(rows, center)
         # The extra row gets the sum of the residuals, which is needed to center the other sums.
         sums = np.zeros((X.shape[1] + 1, residual.shape[1]))
         for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
             part.add_gradient(shift, residual[span], sums)
-        return np.ascontiguousarray((sums[:-1] - implied[:, None] * sums[-1]).T)
+        return np.ascontiguousarray((sums[:-1] - implicit_center[:, None] * sums[-1]).T)
 
 
 def _iterate_terms(
@@ -243,11 +246,11 @@ def _iterate_terms(
 def _sum_rows(values: Array) -> Array:
     """Sum an array of shape (n, K) over its rows, using eight interleaved partial sums."""
     n_whole = len(values) // 8 * 8
-    sums = values[:n_whole].reshape(-1, 8, values.shape[1]).sum(axis=0)
-    sums[: len(values) - n_whole] += values[n_whole:]
-    while len(sums) > 1:
-        sums = sums[::2] + sums[1::2]
-    return np.asarray(sums[0])
+    partial_sums = values[:n_whole].reshape(-1, 8, values.shape[1]).sum(axis=0)
+    partial_sums[: len(values) - n_whole] += values[n_whole:]
+    while len(partial_sums) > 1:
+        partial_sums = partial_sums[::2] + partial_sums[1::2]
+    return np.asarray(partial_sums[0])
 
 
 def _take_sample(X: BlockMatrix, fraction: float) -> BlockMatrix:
@@ -309,6 +312,7 @@ class PointwiseHessianPhase(Phase):
             assert terms.hessian is not None
             hessian[span] = terms.hessian
             if terms.coupling is not None:
+                # A row's Hessian is ``diag(hessian) - outer(coupling, coupling)``.
                 hessian[span] -= terms.coupling * terms.coupling
         if (aligned := aligned_weight(weight)) is not None:
             hessian *= aligned[:, None]
@@ -351,12 +355,12 @@ class GramPhase(Phase):
         grams = np.zeros((hessian.shape[1], n_columns, n_columns))
         rows = implicit_rows(X)
         center = np.zeros(n_columns) if self.center is None else self.center
-        shift, implied = split_center(rows, center)
+        shift, implicit_center = split_center(rows, center)
         for k in range(len(grams)):
             sums = rows.start_gram()
             for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
                 part.add_gram(shift, np.ascontiguousarray(hessian[span, k]), sums)
-            with_intercept = rows.finish_gram(sums, shift, implied)
+            with_intercept = rows.finish_gram(sums, shift, implicit_center)
             grams[k] = with_intercept[:-1, :-1]
         return grams
 
@@ -372,10 +376,12 @@ def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
     hessian = multiplier * gram
     indices = np.arange(hessian.shape[1])
     hessian[:, indices, indices] += strength
-    mean = hessian[:, indices, indices].mean(axis=1)
-    hessian[:, indices, indices] += np.where(mean > 0.0, _RIDGE * mean, 1.0)[:, None]
+    # Constant or duplicate features make the Hessian singular, so raise its diagonal slightly.
+    mean_diagonal = hessian[:, indices, indices].mean(axis=1)
+    ridge = np.where(mean_diagonal > 0.0, _RIDGE * mean_diagonal, 1.0)
+    hessian[:, indices, indices] += ridge[:, None]
     with single_threaded_blas():
-        return np.stack([scipy.linalg.cholesky(block, lower=True) for block in hessian])
+        return np.stack([scipy.linalg.cholesky(of_output, lower=True) for of_output in hessian])
 
 
 # -- loss, gradient and preconditioned gradient ---------------------------------------------------
@@ -400,14 +406,14 @@ class PreconditionedPhases(StatisticsPhases):
     def target_phase(self) -> Phase:
         preconditioner = _get_preconditioner(self.request)
         intercepts = self._intercepts(self.request.theta)
-        strength = preconditioner.strength[-1]
-        hessian = preconditioner.multiplier * self.intercept_hessian + strength
+        intercept_strength = preconditioner.strength[-1]
+        hessian = preconditioner.multiplier * self.intercept_hessian + intercept_strength
         return LossPhase(
             loss=self.request.loss,
             intercepts=intercepts,
             fraction=self.request.share,
             multiplier=preconditioner.multiplier,
-            slope=strength * intercepts / self.n_rows,
+            slope=intercept_strength * intercepts / self.n_rows,
             hessian=np.where(hessian > 0.0, hessian, 1.0)[:, None],
         )
 
@@ -420,6 +426,7 @@ class PreconditionedPhases(StatisticsPhases):
         return PreconditionedGradientPhase(center, slope, preconditioner.multiplier, factor)
 
     def merge(self, target_sums: Statistics, column_sums: Sequence[Array]) -> Statistics:
+        """Join the slices, each of which stacks a plain and a preconditioned gradient."""
         assert target_sums.preconditioned is not None
         intercept_sums = np.stack([target_sums.gradient, target_sums.preconditioned])
         gradient, preconditioned = np.concatenate([*column_sums, intercept_sums], axis=2)
@@ -445,10 +452,10 @@ class PreconditionedGradientPhase(Phase):
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
         assert self.factor is not None
         gradient = GradientPhase(self.center)(number, X, residual)
-        penalized = self.multiplier * gradient + X.shape[0] * self.slope
+        objective_gradient = self.multiplier * gradient + X.shape[0] * self.slope
         with single_threaded_blas():
-            solved = [
+            preconditioned = [
                 scipy.linalg.cho_solve((factor, True), rhs)
-                for factor, rhs in zip(self.factor, penalized, strict=True)
+                for factor, rhs in zip(self.factor, objective_gradient, strict=True)
             ]
-        return np.stack([gradient, solved])
+        return np.stack([gradient, preconditioned])

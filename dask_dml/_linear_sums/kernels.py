@@ -124,14 +124,19 @@ def sum_dense_rows(
     n_outputs, n_terms = theta.shape
     theta = _pad(theta)
     center = _pad(center)
-    padded = theta.shape[1]
+    n_padded_terms = theta.shape[1]
     plan = _plan_batches(loss, n_outputs, n_terms, gram_fraction)
     n_grams = len(plan.pairs) if gram_fraction else 0
-    sums = _Sums(np.zeros(1), np.zeros_like(theta), np.zeros((n_grams, padded, padded)))
+    sums = _Sums(
+        loss=np.zeros(1),
+        gradient=np.zeros_like(theta),
+        grams=np.zeros((n_grams, n_padded_terms, n_padded_terms)),
+    )
 
     target_dtype = np.int32 if target.dtype == np.int32 else np.float64
     target = np.require(target, target_dtype, ["C", "A"])
     for span, piece in dense_pieces(X, plan.max_rows):
+        # To the kernel, an empty array of weights means that all are 1.
         piece_weight = np.empty(0) if weight is None else weight[span]
         rows = _DenseRows(piece, target[span], piece_weight, span.start // plan.max_rows)
         kernel = _summing_kernel(piece.dtype, target.dtype)
@@ -145,13 +150,13 @@ def _plan_batches(
     loss: CompiledLoss, n_outputs: int, n_terms: int, gram_fraction: float
 ) -> _Batching:
     """Choose the size of the sub-blocks, and whether they are copied."""
-    padded = _pad_length(n_terms)
+    n_padded_terms = _pad_length(n_terms)
     # Rows with many columns are read in place if they are needed only for one raw prediction and
     # one gradient. Copying them first would cost more than it saves.
     needs_copy = gram_fraction > 0.0 or n_outputs > 1 or loss.has_width
-    is_wide = padded > _WIDE_TERMS and not needs_copy
+    is_wide = n_padded_terms > _WIDE_TERMS and not needs_copy
     # Besides its values, a row has a score, a residual and a curvature for each output.
-    row_bytes = 8 * (padded + 3 * n_outputs)
+    row_bytes = 8 * (n_padded_terms + 3 * n_outputs)
     n_fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // row_bytes
     max_rows = min(max(n_fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
     return _Batching(
@@ -246,6 +251,9 @@ def _add_sums(
     """Add the loss, gradient and Gram matrices of `rows` to `sums`, m rows at a time.
 
     `evaluate` and `parameters` are those of a `CompiledLoss`.
+
+    An empty `rows.weight` means that all weights are 1, and an empty `sums.grams` that no Gram
+    matrix is wanted.
     """
     X = rows.X
     target = rows.target
@@ -259,8 +267,8 @@ def _add_sums(
     gradient = sums.gradient
     grams = sums.grams
     n_rows, n_columns = X.shape
-    n_outputs, padded = theta.shape
-    n_panels = padded // LANES
+    n_outputs, n_padded_terms = theta.shape
+    n_panels = n_padded_terms // LANES
     # `panels` holds a centered copy of the current rows, in groups of eight columns. It may have
     # more rows and columns than the data. Spare columns are zero, and spare rows have zero
     # residuals, so neither adds to the sums.
@@ -274,14 +282,14 @@ def _add_sums(
         intercept_panel = 0 if is_wide else n_columns // LANES
         tail_padding[n_columns % LANES] = 1.0
         panels[intercept_panel, :, n_columns % LANES] = 1.0
-    subblock_gradient = np.zeros((1, padded))
-    targets = np.zeros(max_rows)
+    subblock_gradient = np.zeros((1, n_padded_terms))
+    subblock_target = np.zeros(max_rows)
     losses = np.zeros(max_rows)
-    factors = np.zeros(max_rows)
+    gram_weights = np.zeros(max_rows)
     scores = np.zeros((n_outputs, max_rows))
     residuals = np.zeros((n_outputs, max_rows))
     curvatures = np.zeros((n_outputs, max_rows))
-    terms = TermArrays(losses, residuals, curvatures)
+    loss_terms = TermArrays(losses, residuals, curvatures)
     for start in range(0, n_rows, max_rows):
         m = min(max_rows, n_rows - start)
         m_padded = (m + LANES - 1) // LANES * LANES
@@ -297,8 +305,8 @@ def _add_sums(
 
         # 2. Evaluate the loss and its derivatives, and apply the sample weights.
         # Convert only the current rows' targets to float64, to avoid copying all of y on each call.
-        targets[:m] = target[start : start + m]
-        evaluate(scores, targets[:m], parameters, terms)
+        subblock_target[:m] = target[start : start + m]
+        evaluate(scores, subblock_target[:m], parameters, loss_terms)
         if has_width:
             # The loss has replaced the scores with its `width_column`.
             for i in range(m):
@@ -332,14 +340,15 @@ def _add_sums(
         for pair in range(len(grams)):
             k, j = pairs[pair]
             for i in range(m):
-                factors[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
+                gram_weights[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
             if len(weight):
-                _weigh(factors, weight, start, m)
-            _add_gram(panels, factors, first, n_in_gram, scaled, grams[pair])
+                _weigh(gram_weights, weight, start, m)
+            _add_gram(panels, gram_weights, first, n_in_gram, scaled, grams[pair])
 
 
 @inlined
 def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
+    """Multiply ``values[:m]`` by ``weight[start : start + m]``, in place."""
     # A row with zero weight must add nothing, even if its loss has overflowed.
     for i in range(m):
         w = weight[start + i]
@@ -392,7 +401,7 @@ def _fill_and_score(
     n_lines = LANES * n_columns // line_values + 1
     padding = load(tail_padding, 0)
     for i in range(0, m, LANES):
-        row = (start + i) * n_columns
+        row_offset = (start + i) * n_columns
         s0 = splat(0.0)
         s1 = splat(0.0)
         s2 = splat(0.0)
@@ -401,17 +410,17 @@ def _fill_and_score(
         s5 = splat(0.0)
         s6 = splat(0.0)
         s7 = splat(0.0)
-        n_scored = 0
+        n_scored_panels = 0
         if i < n_fast:
-            n_scored = n_feature_panels
-            offset = row + n_ahead
+            n_scored_panels = n_feature_panels
+            offset = row_offset + n_ahead
             for _ in range(n_lines):
                 prefetch(X, offset)
                 offset += line_values
             for panel in range(n_feature_panels):
                 coef = load(theta, panel * LANES)
                 shift = load(center, panel * LANES)
-                at = row + panel * LANES
+                at = row_offset + panel * LANES
                 to = (panel * capacity + i) * LANES
                 # A SIMD load that passes the last column reads into the next row. Keep this row's
                 # `n_valid` values, and replace the rest with padding.
@@ -441,11 +450,12 @@ def _fill_and_score(
                 store(panels, to + 56, x)
                 s7 += x * coef
         else:
+            # These rows are fewer than eight, or too near the end of X for SIMD loads.
             for k in range(i, min(i + LANES, m)):
                 for j in range(n_columns):
                     panels[j // LANES, k, j % LANES] = X[start + k, j] - center[j]
         for k in range(n_outputs):
-            for panel in range(n_scored, n_panels):
+            for panel in range(n_scored_panels, n_panels):
                 coef = load(theta, (k * n_panels + panel) * LANES)
                 at = (panel * capacity + i) * LANES
                 s0 += load(panels, at) * coef
@@ -465,14 +475,14 @@ def _fill_and_score(
             s5 = splat(0.0)
             s6 = splat(0.0)
             s7 = splat(0.0)
-            n_scored = 0
+            n_scored_panels = 0
 
 
 @inlined
 def _n_fast(X: NDArray[np.floating], start: int, m: int) -> int:
     """Return how many of the m rows from `start` can be read by SIMD loads without overrunning `X`.
 
-    The count is rounded down to a multiple of eight.
+    The count is rounded down to a multiple of eight. It can be negative at the very end of `X`.
     """
     n_columns = X.shape[1]
     n_safe_rows = (X.size - LANES) // n_columns
@@ -489,20 +499,20 @@ def _fill_tails(
     padded to eight with the values in ``tail_padding``: a 1 for any intercept, and zeros.
     """
     n_columns = X.shape[1]
-    first = n_columns // LANES * LANES
-    n_left = n_columns - first
+    first_column = n_columns // LANES * LANES
+    n_left = n_columns - first_column
     n_fast = _n_fast(X, start, m) if n_left else 0
     if n_fast > 0:
-        shift = load(center, first)
+        shift = load(center, first_column)
         padding = load(tail_padding, 0)
         for i in range(n_fast):
             # The SIMD load passes the last column and reads into the next row. Keep this row's
             # `n_left` values, and replace the rest with padding.
-            values = load(X, (start + i) * n_columns + first) - shift
+            values = load(X, (start + i) * n_columns + first_column) - shift
             store(tails, i * LANES, blend(values, padding, n_left))
     for i in range(max(n_fast, 0), m):
-        for j in range(first, n_columns):
-            tails[0, i, j - first] = X[start + i, j] - center[j]
+        for j in range(first_column, n_columns):
+            tails[0, i, j - first_column] = X[start + i, j] - center[j]
 
 
 @inlined
@@ -534,14 +544,17 @@ def _score_rows(
     """Write the raw predictions of the m rows from `start` to ``scores``, reading `X` in place.
 
     Only the last ``n_columns % 8`` columns are read from a copy, ``tails``; see `_fill_tails`.
+
+    Row ``start + i`` goes to ``scores[:, i]``. The rows are processed four at a time, so up to
+    three meaningless scores follow the first m.
     """
     n_columns = X.shape[1]
-    padded = theta.shape[1]
+    n_padded_terms = theta.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(theta)):
-            at = k * padded
+            at = k * n_padded_terms
             s0 = splat(0.0)
             s1 = splat(0.0)
             s2 = splat(0.0)
@@ -553,7 +566,7 @@ def _score_rows(
                 s1 += (load(X, r1 + j) - shift) * coef
                 s2 += (load(X, r2 + j) - shift) * coef
                 s3 += (load(X, r3 + j) - shift) * coef
-            if padded > n_whole:
+            if n_padded_terms > n_whole:
                 coef = load(theta, at + n_whole)
                 s0 += load(tails, i * LANES) * coef
                 s1 += load(tails, (i + 1) * LANES) * coef
@@ -578,9 +591,12 @@ def _add_gradient_of_rows(
     """Add each row times its residual to `sums`, in row order and without copying the rows.
 
     The entries of `residuals` after the first m must be zero, as rows are processed four at a time.
+
+    Row ``start + i`` has the residuals ``residuals[:, i]``. Its last ``n_columns % 8`` columns are
+    read from `tails`; see `_fill_tails`.
     """
     n_columns = X.shape[1]
-    padded = sums.shape[1]
+    n_padded_terms = sums.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
@@ -591,19 +607,19 @@ def _add_gradient_of_rows(
             f3 = splat(residuals[k, i + 3])
             for j in range(0, n_whole, LANES):
                 shift = load(center, j)
-                at = k * padded + j
-                part = load(sums, at) + f0 * (load(X, r0 + j) - shift)
-                part += f1 * (load(X, r1 + j) - shift)
-                part += f2 * (load(X, r2 + j) - shift)
-                part += f3 * (load(X, r3 + j) - shift)
-                store(sums, at, part)
-    if padded > n_whole:
+                at = k * n_padded_terms + j
+                subtotal = load(sums, at) + f0 * (load(X, r0 + j) - shift)
+                subtotal += f1 * (load(X, r1 + j) - shift)
+                subtotal += f2 * (load(X, r2 + j) - shift)
+                subtotal += f3 * (load(X, r3 + j) - shift)
+                store(sums, at, subtotal)
+    if n_padded_terms > n_whole:
         for k in range(len(sums)):
-            at = k * padded + n_whole
-            part = load(sums, at)
+            at = k * n_padded_terms + n_whole
+            subtotal = load(sums, at)
             for i in range(m):
-                part += splat(residuals[k, i]) * load(tails, i * LANES)
-            store(sums, at, part)
+                subtotal += splat(residuals[k, i]) * load(tails, i * LANES)
+            store(sums, at, subtotal)
 
 
 @inlined
@@ -643,6 +659,8 @@ def _add_gram(
     """Add the m rows from `first`, weighted by `factors`, to the Gram matrix's upper triangle.
 
     The diagonal 8 x 8 tiles are written in full, but their entries below the diagonal are unused.
+
+    `scaled` is a buffer for the weighted rows, with the shape of `panels`.
     """
     n_panels = panels.shape[0]
     capacity = panels.shape[1]
@@ -650,12 +668,12 @@ def _add_gram(
         for i in range(first, first + m):
             at = (panel * capacity + i) * LANES
             store(scaled, at, splat(factors[i]) * load(panels, at))
-    for column in range(n_panels):
-        for row in range(column + 1):
-            # The tile at (row, column) is the product of these two panels. Offsets are flat.
-            left = (row * capacity + first) * LANES
-            right = (column * capacity + first) * LANES
-            to = (row * LANES * n_panels + column) * LANES
+    for right_panel in range(n_panels):
+        for left_panel in range(right_panel + 1):
+            # Each 8 x 8 tile is the product of two panels. Offsets are flat.
+            left = (left_panel * capacity + first) * LANES
+            right = (right_panel * capacity + first) * LANES
+            to = (left_panel * LANES * n_panels + right_panel) * LANES
             add_tile(scaled, left, 1, LANES, panels, right, m, gram, to, n_panels)
 
 
@@ -663,27 +681,27 @@ def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: 
     """Write ``(X - center) @ theta.T`` to `scores`."""
     no_intercept = np.zeros(LANES)
     tails = _panels(1, _MAX_ROWS)
-    part = np.zeros((len(theta), _MAX_ROWS))
+    subblock_scores = np.zeros((len(theta), _MAX_ROWS))
     for start in range(0, len(X), _MAX_ROWS):
         m = min(_MAX_ROWS, len(X) - start)
         _fill_tails(X, start, m, center, no_intercept, tails)
-        _score_rows(X, start, m, theta, center, tails, part)
-        scores[start : start + m] = part[:, :m].T
+        _score_rows(X, start, m, theta, center, tails, subblock_scores)
+        scores[start : start + m] = subblock_scores[:, :m].T
 
 
 def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradient: Array) -> None:
     """Add ``residual.T @ (X - center)`` to `gradient`."""
     no_intercept = np.zeros(LANES)
     tails = _panels(1, _MAX_ROWS)
-    residuals = np.zeros((len(gradient), _MAX_ROWS))
-    part = np.zeros_like(gradient)
+    subblock_residuals = np.zeros((len(gradient), _MAX_ROWS))
+    subblock_gradient = np.zeros_like(gradient)
     for start in range(0, len(X), _MAX_ROWS):
         m = min(_MAX_ROWS, len(X) - start)
         _fill_tails(X, start, m, center, no_intercept, tails)
-        residuals[:, m:] = 0.0
+        subblock_residuals[:, m:] = 0.0
         for i in range(m):
             for k in range(len(gradient)):
-                residuals[k, i] = residual[start + i, k]
-        part[:] = 0.0
-        _add_gradient_of_rows(X, start, m, center, tails, residuals, part)
-        gradient += part
+                subblock_residuals[k, i] = residual[start + i, k]
+        subblock_gradient[:] = 0.0
+        _add_gradient_of_rows(X, start, m, center, tails, subblock_residuals, subblock_gradient)
+        gradient += subblock_gradient

@@ -26,6 +26,8 @@ def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
     """Yield ``(k, j, weights)`` for each pair of outputs that needs a Gram matrix.
 
     `weights` holds each sample's weight in that Gram matrix; see `add_pair`.
+
+    Nothing is yielded if `terms` has no second derivatives.
     """
     hessian = terms.hessian
     coupling = terms.coupling
@@ -59,6 +61,8 @@ def join_outputs(
     """Assemble the full Gram matrix, with entries grouped by output.
 
     `pair_grams` holds one Gram matrix for each pair of outputs; see `output_pairs`.
+
+    Rows and columns beyond `n_terms`, such as padding or an unused intercept, are dropped.
     """
     if n_outputs == 1:
         # With a single output, avoid another copy of a potentially large matrix.

@@ -81,12 +81,12 @@ class JointMoments(Moments):
         residual_products = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
         residual_scatter = float(residual_products[:-1] @ coef - residual_products[-1])
         # The intercept acts as a column of ones, which has mean one and no scatter.
-        mean = np.append(feature_means, np.ones(n_terms - n_columns))
-        gradient = (self.weight * mean_residual) * mean
+        term_means = np.append(feature_means, np.ones(n_terms - n_columns))
+        gradient = (self.weight * mean_residual) * term_means
         gradient[:n_columns] += residual_products[:-1]
         gram = None
         if request.order == 2:
-            gram = self.weight * (mean[:, None] * mean)
+            gram = self.weight * (term_means[:, None] * term_means)
             gram[:n_columns, :n_columns] += self.scatter[:-1, :-1]
         loss = 0.5 * (residual_scatter + self.weight * mean_residual**2)
         return Statistics(self.n_rows, loss, gradient[None], gram)
@@ -101,8 +101,8 @@ def block_moments(
     """
     n_columns = X.shape[1]
     values: Array = np.require(target, np.float64, ["C", "A"])
-    targets = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
-    n_targets = len(targets)
+    target_columns = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
+    n_targets = len(target_columns)
     size = n_columns + n_targets
     pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
     if weight is not None:
@@ -117,17 +117,18 @@ def block_moments(
         )
 
     # Sum the products around the means of the first rows, and then correct for the true means.
-    center = _compute_column_means(X[pilot_rows])
-    shifts = np.array([math.fsum(y[pilot_rows]) / len(pilot_rows) for y in targets])
+    feature_center = _compute_column_means(X[pilot_rows])
+    target_centers = np.array([math.fsum(y[pilot_rows]) / len(pilot_rows) for y in target_columns])
     products = np.zeros((size, size))
     column_sums = np.zeros(size)
     total_weight = 0.0
-    for column, (y, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
-        # With `shift` as the intercept, the residual is ``shift - y``, which centers the target
-        # without copying it.
-        theta = np.append(np.zeros(n_columns), shift)[None]
+    with_centers = zip(target_columns, target_centers, strict=True)
+    for column, (y, target_center) in enumerate(with_centers, start=n_columns):
+        # The sums of the squared loss hold all these products. With zero coefficients and this
+        # intercept, the residual is ``target_center - y``, which centers y without copying it.
+        theta = np.append(np.zeros(n_columns), target_center)[None]
         is_first_target = column == n_columns  # All targets have the same Gram matrix.
-        request = Request(SquaredLoss(), theta, center, order=2 if is_first_target else 1)
+        request = Request(SquaredLoss(), theta, feature_center, order=2 if is_first_target else 1)
         sums = block_statistics(request, X, y, weight)
         if sums.gram is not None:
             total_weight = float(sums.gram[-1, -1])
@@ -138,11 +139,11 @@ def block_moments(
         products[:n_columns, column] = with_features
         products[column, column] = 2.0 * sums.loss
         column_sums[column] = -sums.gradient[0, -1]
-    mean = column_sums / total_weight
-    scatter = products - total_weight * (mean[:, None] * mean)
+    mean_deviation = column_sums / total_weight
+    scatter = products - total_weight * (mean_deviation[:, None] * mean_deviation)
     return JointMoments(
         total_weight,
-        mean + np.append(center, shifts),
+        mean_deviation + np.append(feature_center, target_centers),
         scatter,
         n_rows=len(values),
         n_targets=n_targets,
