@@ -166,8 +166,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
         self._set_solutions(solutions)
         source = run.source
-        bounded = [bound_rounding(solution, source.feature_names) for solution in solutions]
-        worst_state, advice = max(bounded, key=_uncertainty)
+        states_with_advice = [
+            bound_rounding(solution, source.feature_names) for solution in solutions
+        ]
+        worst_state, advice = max(states_with_advice, key=_uncertainty)
         self.gap_ = float(worst_state.gap)
         self.n_passes_ = float(solutions[-1].passes)
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
@@ -192,9 +194,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one solution per column of y."""
-        pairs = [solution.problem.coefficients(solution.state.point) for solution in solutions]
-        coefs = np.concatenate([coef for coef, _ in pairs])
-        intercepts = np.concatenate([intercept for _, intercept in pairs])
+        coefs_and_intercepts = [
+            solution.problem.coefficients(solution.state.point) for solution in solutions
+        ]
+        coefs = np.concatenate([coef for coef, _ in coefs_and_intercepts])
+        intercepts = np.concatenate([intercept for _, intercept in coefs_and_intercepts])
         is_y_2d = bool(solutions[0].problem.summary.targets)
         if is_y_2d:
             keeps_2d = len(coefs) > 1 or self._keeps_column
@@ -222,15 +226,20 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
 
     def _warn_unless_converged(
-        self, state: OptimizerState, advice: str, better_solver: str
+        self, state: OptimizerState, rounding_advice: str, better_solver: str
     ) -> None:
+        """Warn if the solver did not converge, or converged without proving a gap below `tol`.
+
+        `rounding_advice` is the remedy if rounding errors are to blame. `better_solver` is
+        suggested in place of a first-order method.
+        """
         name = f"{type(self).__name__}(solver={self.solver!r})"
         is_certified = state.gap <= max(self.tol, _ROUNDING)  # False for NaN
         if state.reason != CONVERGED:
             default_advice = "Increase the number of iterations: raise max_iter"
             if self._method in ("lbfgs", "gd"):
                 default_advice += f", or use solver={better_solver!r}"
-            advice_by_reason = self._advice | _ADVICE | {STALLED: advice}
+            advice_by_reason = self._advice | _ADVICE | {STALLED: rounding_advice}
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
                 f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
@@ -242,7 +251,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 gap_text = f"its relative gap is only known to be below {state.gap:.1e}"
             message = (
                 f"{name} stopped because rounding errors prevent further progress; {gap_text}, not "
-                f"below tol={self.tol:g}: {advice}"
+                f"below tol={self.tol:g}: {rounding_advice}"
             )
         else:
             return
@@ -257,21 +266,22 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         has_whole_rows = source.columns.n_parts == 1
         # Initialize from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
-        fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
-        is_narrow = n_features <= self._max_moment_features()
+        sample_fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
+        suits_moments = n_features <= self._max_moment_features()
         is_wide = n_features > PRECONDITIONED_FEATURES
-        summary = self._summarize_data(
+        may_precondition = has_whole_rows and is_wide and not self._newton_requirement
+        summary_round = self._summarize_data(
             run,
-            fraction,
-            with_moments=has_whole_rows and is_narrow and run.plan.is_synchronous,
-            with_predecessors=has_whole_rows and is_wide and not self._newton_requirement,
+            sample_fraction,
+            with_moments=has_whole_rows and suits_moments and run.plan.is_synchronous,
+            with_predecessors=may_precondition,
         )
 
         passes = 1.0  # that of the data summary
         solutions: list[Solution] = []
-        for target_summary in summary.total.split_targets():
-            weighted, encoder = self._encode_target(target_summary)
-            problem = self._formulate(weighted)
+        for target_summary in summary_round.total.split_targets():
+            weighted_summary, encoder = self._encode_target(target_summary)
+            problem = self._formulate(weighted_summary)
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
             solution = solve(
@@ -280,8 +290,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 start=self._initial_point(problem),
                 method=self._required_solver(problem) or self._method,
                 run=run,
-                summary=replace(summary, total=target_summary),
-                sample_fraction=fraction,
+                summary=replace(summary_round, total=target_summary),
+                sample_fraction=sample_fraction,
                 passes=passes,
             )
             solutions.append(solution)
@@ -295,6 +305,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         with_moments: bool = False,
         with_predecessors: bool = False,
     ) -> RoundResult[LinearDataSummary]:
+        """Make the first pass, drawing a subsample of `fraction` of the rows."""
         query = LinearDataSummaryQuery(
             self._target_kind,
             run.source.feature_names,
@@ -326,16 +337,19 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return self.warm_start and hasattr(self, "intercept_")
 
     def _initial_point(self, problem: Problem) -> Array:
-        """Return the previous solution if warm-starting, otherwise the intercept-only model."""
+        """Return the previous solution if warm-starting, otherwise the intercept-only model.
+
+        A previous solution of another shape is ignored.
+        """
         if not self._is_warm():
             return problem.start()
         coef = np.atleast_2d(self.coef_)
         intercept = np.atleast_1d(self.intercept_)
         n_targets = len(problem.summary.targets)
         if n_targets and n_targets == len(coef):  # This problem is for one column of y.
-            target = problem.summary.target
-            coef = coef[[target]]
-            intercept = np.broadcast_to(intercept, n_targets)[[target]]
+            column = problem.summary.target
+            coef = coef[[column]]
+            intercept = np.broadcast_to(intercept, n_targets)[[column]]
         has_same_shape = coef.shape == (problem.loss.n_outputs, len(problem.center))
         return problem.point(coef, intercept) if has_same_shape else problem.start()
 
@@ -420,6 +434,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
+        """Refuse a lossy plan, and an asynchronous one if the parameters rule it out."""
         name = type(self).__name__
         if plan.transport == "udp" or plan.compression is not None:
             lossy = "transport='udp'" if plan.transport == "udp" else "compression='int8'"

@@ -80,11 +80,12 @@ class CrossValidated(LinearEstimator):
         """Run a chain of solvers; return their final states and the number of passes over X."""
         spec = run.describe(name, type(problem.loss).__name__)
         state, passes = run.train(solver, spec, summary, passes)
-        states = []
+        # The states are nested like a linked list: (first, (second, (third, ...))).
+        earlier_states = []
         while isinstance(state, SequentialState):
-            states.append(state.first)
+            earlier_states.append(state.first)
             state = state.second
-        return [*states, state], passes
+        return [*earlier_states, state], passes
 
 
 class JointlySolved(CrossValidated):
@@ -106,39 +107,39 @@ class JointlySolved(CrossValidated):
         """Cross-validate each target in turn, and then refit each on all rows."""
         fraction = self._choose_sample_fraction(run.source)
         summary = self._summarize_data(run, fraction)
-        encoded = [self._encode_target(total) for total in summary.total.split_targets()]
+        encoded = [self._encode_target(of_target) for of_target in summary.total.split_targets()]
         n_folds, block_folds = self._make_folds(run.source, summary.total)
 
-        solvers: list[JointNewton] = []
-        for weighted, encoder in encoded:
-            grid = self._formulate_grid(weighted)
-            middle = self._make_middle_problem(grid.problems)
-            theta, passes = compute_grid_start(middle, encoder, summary, fraction)
+        grid_solvers: list[JointNewton] = []
+        for weighted_summary, encoder in encoded:
+            grid = self._formulate_grid(weighted_summary)
+            middle_problem = self._make_middle_problem(grid.problems)
+            initial_theta, passes = compute_grid_start(middle_problem, encoder, summary, fraction)
             solver = JointNewton(
                 problems=grid.problems,
                 n_folds=n_folds,
                 encoder=folds.FoldEncoder(encoder, block_folds),
-                first=theta,
+                first=initial_theta,
                 metric=grid.metric,
                 tol=grid.tol,
                 max_iter=self._max_iter,
             )
-            solvers.append(solver)
+            grid_solvers.append(solver)
 
         # These can be created only during the search, once the best penalties are known.
         refits: list[Solver[Any]] = []
 
-        def start_refits(states: Sequence[GridState]) -> Solver[Any]:
-            refits[:] = map(self._refit, solvers, self._pool_scores(states))
+        def start_refits(finished_grids: Sequence[GridState]) -> Solver[Any]:
+            refits[:] = map(self._refit, grid_solvers, self._pool_scores(finished_grids))
             return _chain_solvers(refits[:-1], follow=lambda _: refits[-1])
 
-        search = _chain_solvers(solvers, follow=start_refits)
+        search = _chain_solvers(grid_solvers, follow=start_refits)
         states, passes = self._search(
-            run, "joint-newton", middle, search, summary=summary, passes=passes
+            run, "joint-newton", middle_problem, search, summary=summary, passes=passes
         )
-        grid_states = self._pool_scores(states[: len(solvers)])
-        refit_states = states[len(solvers) :]
-        self._set_scores(run.source, solvers, grid_states)
+        grid_states = self._pool_scores(states[: len(grid_solvers)])
+        refit_states = states[len(grid_solvers) :]
+        self._set_scores(run.source, grid_solvers, grid_states)
         return [
             self._make_solution(
                 run,
@@ -148,7 +149,7 @@ class JointlySolved(CrossValidated):
                 refit_state=refit_states[target].optimizer,
                 passes=passes,
             )
-            for target, solver in enumerate(solvers)
+            for target, solver in enumerate(grid_solvers)
         ]
 
     def _make_solution(
@@ -169,7 +170,7 @@ class JointlySolved(CrossValidated):
             if not is_certified:
                 run.executor.derive(solver.encoder)
                 solution = recheck_certificate(run.executor, solution, self.tol)
-        else:
+        else:  # The result was known without another pass.
             solution = Solution(problem, refit_state, passes)
         if grid_state.reason == CONVERGED:
             return solution
@@ -190,12 +191,14 @@ class JointlySolved(CrossValidated):
 
         Its solution is the starting point for all the models. Any L1 penalty is replaced with an L2
         penalty, to make this problem smooth.
+
+        Raises IncompatibleError if there are too many coefficients to keep a Hessian per fold.
         """
         middle = problems[len(problems) // 2]
         if middle.n_coordinates > _MAX_COORDINATES:
             has_l1 = any(problem.penalty.absolute for problem in problems)
-            screened = "l1_ratio=..., which forms the Hessian for only a few features"
-            alternative = screened if has_l1 else "solver='lbfgs'"
+            l1_alternative = "l1_ratio=..., which forms the Hessian for only a few features"
+            alternative = l1_alternative if has_l1 else "solver='lbfgs'"
             raise IncompatibleError(
                 f"{type(self).__name__} stores a Hessian per fold, and {middle.n_coordinates} "
                 f"coefficients exceed the limit of {_MAX_COORDINATES}: use scikit-learn's "
@@ -212,14 +215,14 @@ class JointlySolved(CrossValidated):
         The refit starts from the point that cross-validation reached for that penalty.
         """
         problem = solver.problems[state.best]
-        method: Newton | ProximalNewton
+        optimizer: Newton | ProximalNewton
         if problem.penalty.absolute:
             proximal = build_proximal_newton(problem, self.tol, self._max_iter)
             # Subsampling is disabled because the initial point is already close to the optimum.
-            method = replace(proximal, fractions=(1.0,))
+            optimizer = replace(proximal, fractions=(1.0,))
         else:
-            method = Newton(build_goal(problem, self.tol, self._max_iter))
-        return Minimization(problem, method, solver.best_point(state), steps=(solver.encoder,))
+            optimizer = Newton(build_goal(problem, self.tol, self._max_iter))
+        return Minimization(problem, optimizer, solver.best_point(state), steps=(solver.encoder,))
 
 
 def compute_grid_start(
@@ -237,7 +240,8 @@ def compute_grid_start(
         start, passes = solve_sample(middle, encoder, summary)
     else:
         start = middle.start()
-        passes = 1.0
+        passes = 1.0  # that of the data summary
+    # The request converts the point to coefficients, which every problem of the grid can use.
     return middle.request(EvaluationSpec(start, order=1)).theta, passes
 
 

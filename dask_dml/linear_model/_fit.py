@@ -122,7 +122,7 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
         yield None
         return
     fraction = len(y) / summary.n_rows
-    weight /= fraction
+    weight /= fraction  # Sums over the subsample then estimate sums over all rows.
     row_chunks = np.diff(np.linspace(0, len(y), _N_BLOCKS + 1).astype(int)).tolist()
     source = ArraySource(
         X, y, weight, feature_names=("",) * X.shape[1], row_chunks=tuple(row_chunks)
@@ -142,6 +142,8 @@ def solve_sample(
 
     Returns the subsample's optimum, in the coordinates of the full-data ``problem``, and the number
     of passes over the full data used so far.
+
+    If the subsample has no weight, the problem's usual starting point is returned instead.
     """
     start = problem.start()
     with open_sample(encoder, summary.total) as sample:
@@ -198,19 +200,19 @@ def solve(
         sample_context = open_sample(encoder, summary.total)
 
     with sample_context as sample:
-        wrapped = _wrap_executor(run, problem, start, summary=summary, sample=sample)
+        wrapped_executor = _wrap_executor(run, problem, start, summary=summary, sample=sample)
         local_fraction = 0.0 if sample is None else sample.fraction
-        loss = type(problem.loss).__name__
+        loss_name = type(problem.loss).__name__
         if not plan.is_synchronous:
             from dask_dml.linear_model._asynchronous.minimize import minimize_asynchronously
 
             problem.check_hessian_fits(problem.n_coordinates)
-            spec = run.describe(plan.name, loss, _REQUESTED)
+            spec = run.describe(plan.name, loss_name, _REQUESTED)
             solution = minimize_asynchronously(
                 plan,
                 problem,
                 start,
-                executor=wrapped,
+                executor=wrapped_executor,
                 run=spec,
                 summary=summary,
                 listeners=run.callbacks,
@@ -225,8 +227,8 @@ def solve(
             problem,
             choice.optimizer,
             first=start,
-            executor=wrapped,
-            spec=run.describe(choice.optimizer.name, loss, choice.why),
+            executor=wrapped_executor,
+            spec=run.describe(choice.optimizer.name, loss_name, choice.why),
             summary=summary,
             listeners=run.callbacks,
             passes=passes + setup_passes,
@@ -282,9 +284,10 @@ def _choose(
         return choose_for_grid(method, problem, run.tol, run.max_iter, part_terms=widths), 0.0
 
     choice = choose_optimizer(method, problem, run.tol, run.max_iter, local_fraction=local_fraction)
+    # The preconditioner needs `predecessors`, which only wide sparse or categorical data has.
     if summary.predecessors is None or not needs_preconditioner(method, problem):
         return choice, 0.0
     preconditioner = build_preconditioner(run.executor, problem, summary.predecessors)
     if preconditioner is not None:
         choice = choose_preconditioned(problem, run.tol, run.max_iter, preconditioner)
-    return choice, 1.0
+    return choice, 1.0  # The pass was spent even if it gave no preconditioner.

@@ -113,9 +113,9 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> Problem:
         loss = self._deviance()
-        strength = self._strength(summary)
-        ratio = float(self.l1_ratio)
-        penalty = ElasticNetPenalty(strength=strength * (1.0 - ratio), absolute=strength * ratio)
+        alpha = self._strength(summary)
+        l1_ratio = float(self.l1_ratio)
+        penalty = ElasticNetPenalty(strength=alpha * (1.0 - l1_ratio), absolute=alpha * l1_ratio)
         if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
         return Problem(
@@ -155,8 +155,8 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         X, y, _ = self._rows_to_score(X, y, sample_weight=None)
         half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
         weighted_mean = self._choose_mean(X)
-        mean = weighted_mean(half_deviances, None)
-        return 2.0 * len(half_deviances) * compute_number(mean)
+        mean_half_deviance = weighted_mean(half_deviances, None)  # without weights
+        return 2.0 * len(half_deviances) * compute_number(mean_half_deviance)
 
 
 @with_parameters
@@ -344,9 +344,11 @@ class HuberRegressor(SolverParameters, LinearRegressor):
     def _formulate(self, summary: DataSummary) -> WidthProblem:
         epsilon = float(self.epsilon)
         is_warm = self._is_warm() and self.coef_.shape == summary.mean.shape
-        width = self.scale_ if is_warm else _target_std(summary)
-        loss = losses.HuberLoss(-epsilon, epsilon, width)
+        initial_scale = self.scale_ if is_warm else _target_std(summary)
+        loss = losses.HuberLoss(-epsilon, epsilon, initial_scale)
         penalty = L2Penalty(2.0 * float(self.alpha))
+        # `HuberLoss` is half of scikit-learn's, hence the multiplier. The objective's other term,
+        # ``sum_i s_i * scale``, acts as a penalty on the loss's width.
         return WidthProblem(
             loss,
             penalty,
@@ -408,6 +410,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> WidthProblem:
         quantile = float(self.quantile)
+        # This is the pinball loss with a rounded kink, whose width the optimizer shrinks to zero.
         loss = losses.HuberLoss(-quantile, 1.0 - quantile, _target_std(summary))
         penalty = ElasticNetPenalty(strength=0.0, absolute=float(self.alpha))
         return WidthProblem(
@@ -435,7 +438,10 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 
 
 def _target_std(summary: DataSummary) -> float:
-    """Return the standard deviation of the target, or 1 if all targets are zero."""
+    """Return the standard deviation of the target, raised if necessary so that it is positive.
+
+    A constant target gives a tiny fraction of its absolute value, or 1 if that is zero.
+    """
     target = summary.target_moments
     spread = float(max(np.sqrt(target.variance), _MIN_RELATIVE_STD * abs(target.mean)))
     return spread if spread > 0.0 else 1.0
@@ -460,14 +466,14 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     verbose: Any = no_effect(0)
 
     def _problem(self, loss: losses.Loss, summary: DataSummary) -> Problem:
-        strength = max(float(self.intercept_scaling), _MIN_INTERCEPT_SCALING) ** -2.0
+        intercept_strength = max(float(self.intercept_scaling), _MIN_INTERCEPT_SCALING) ** -2.0
         return Problem(
             loss,
             L2Penalty(1.0),
             multiplier=float(self.C),
             summary=summary,
             fit_intercept=self.fit_intercept,
-            intercept_strength=strength if self.fit_intercept else 0.0,
+            intercept_strength=intercept_strength if self.fit_intercept else 0.0,
         )
 
 

@@ -109,8 +109,8 @@ class Summary(Printed):
         rows = self.coefficients
         level = self.level
         note = "Signif. codes: 0 *** 0.001 ** 0.01 * 0.05 . 0.1"
-        if n_aliased := int(rows["estimate"].isna().sum()):
-            note = f"{n_aliased} not defined because of collinear columns\n{note}"
+        if n_collinear := int(rows["estimate"].isna().sum()):
+            note = f"{n_collinear} not defined because of collinear columns\n{note}"
         table = {
             "Estimate": rows["estimate"].map("{:.6g}".format),
             "Std. error": rows["std_error"].map("{:.6g}".format),
@@ -273,25 +273,25 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     >>> likelihood_ratio(smaller, LinearRegression().fit(X, y)).df
     1
     """
-    first = smaller.summary()
-    second = larger.summary()
-    names = f"likelihood_ratio({first.model}, {second.model})"
-    if first.family != second.family:
-        raise ValueError(f"{names}: {first.family} and {second.family} are not nested models")
-    if not np.isclose(first.n_observations, second.n_observations, rtol=_SUM_RTOL):
+    reduced = smaller.summary()
+    full = larger.summary()
+    call = f"likelihood_ratio({reduced.model}, {full.model})"
+    if reduced.family != full.family:
+        raise ValueError(f"{call}: {reduced.family} and {full.family} are not nested models")
+    if not np.isclose(reduced.n_observations, full.n_observations, rtol=_SUM_RTOL):
         raise ValueError(
-            f"{names}: they were fitted to {first.n_observations:g} and {second.n_observations:g} "
+            f"{call}: they were fitted to {reduced.n_observations:g} and {full.n_observations:g} "
             "observations; fit both to the same rows"
         )
-    df = second.df_model - first.df_model
-    drop = first.deviance - second.deviance
-    if df <= 0 or drop < -_SUM_RTOL * abs(first.deviance):
+    df = full.df_model - reduced.df_model
+    deviance_drop = reduced.deviance - full.deviance
+    if df <= 0 or deviance_drop < -_SUM_RTOL * abs(reduced.deviance):
         raise ValueError(
-            f"{names}: with {first.df_model} and {second.df_model} coefficients and deviances "
-            f"{first.deviance:g} and {second.deviance:g} the first is not nested in the second; "
+            f"{call}: with {reduced.df_model} and {full.df_model} coefficients and deviances "
+            f"{reduced.deviance:g} and {full.deviance:g} the first is not nested in the second; "
             "give the smaller model first"
         )
-    statistic = max(drop, 0.0) / second.dispersion
+    statistic = max(deviance_drop, 0.0) / full.dispersion
     return LikelihoodRatio(statistic, df, float(chdtrc(df, statistic)))
 
 
@@ -362,14 +362,16 @@ def _uncenter_intercepts(
     """Subtract ``center @ slopes`` from each intercept, and adjust the covariance, in place.
 
     ``estimate`` holds the classes one after the other, each with its intercept before its slopes.
+
+    Only the entries at the indices `kept` are used and changed.
     """
     n_terms = len(center) + 1
-    for intercept in kept[kept % n_terms == 0]:
-        slopes = kept[(kept > intercept) & (kept < intercept + n_terms)]
-        means = center[slopes - intercept - 1]
-        estimate[intercept] -= means @ estimate[slopes]
-        covariance[intercept, kept] -= means @ covariance[np.ix_(slopes, kept)]
-        covariance[kept, intercept] -= covariance[np.ix_(kept, slopes)] @ means
+    for intercept_index in kept[kept % n_terms == 0]:
+        slope_indices = kept[(kept > intercept_index) & (kept < intercept_index + n_terms)]
+        means = center[slope_indices - intercept_index - 1]
+        estimate[intercept_index] -= means @ estimate[slope_indices]
+        covariance[intercept_index, kept] -= means @ covariance[np.ix_(slope_indices, kept)]
+        covariance[kept, intercept_index] -= covariance[np.ix_(kept, slope_indices)] @ means
 
 
 def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[str]) -> None:
@@ -429,9 +431,12 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
 
 
 def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
-    """Return the log-likelihood and the number of parameters, including any dispersion."""
+    """Return the log-likelihood and the number of parameters, including any dispersion.
+
+    `rank` is the number of estimated coefficients.
+    """
     loss = likelihood.loss
-    n = likelihood.weight
+    n = likelihood.weight  # the number of observations
     half_deviance = likelihood.loss_sum
     if loss.family == "gaussian":
         if half_deviance <= 0.0:

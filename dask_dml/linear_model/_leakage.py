@@ -24,19 +24,21 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
     - ``X``, shape (n, p): only the first few thousand rows are inspected.
     - ``y``, shape (n,): the class labels.
     - ``names``: the feature names. One-hot encoded features have names like "state=late".
+
+    The list is empty unless there are exactly two classes, with enough rows to be conclusive.
     """
     X = X[:_MAX_ROWS]
     y = np.asarray(y)[:_MAX_ROWS]
     classes, counts = np.unique(y, return_counts=True)
     if len(classes) != 2 or len(y) < _MIN_ROWS or counts.min() < _MIN_CLASS_ROWS:
         return []
-    in_first = y == classes[0]
-    in_second = y == classes[1]
+    in_first_class = y == classes[0]
+    in_second_class = y == classes[1]
 
     leaky_categorical = []
     if isinstance(X, CategoricalBlock):
         for offset, codes in zip(X.offsets, X.codes.T, strict=True):
-            shares_a_category = np.isin(codes[in_first], codes[in_second]).any()
+            shares_a_category = np.isin(codes[in_first_class], codes[in_second_class]).any()
             if not shares_a_category:
                 one_hot_name = names[int(offset)]
                 column, _, _ = one_hot_name.rpartition("=")
@@ -44,7 +46,7 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
         X = X.numbers
 
     numbers = np.asarray(as_dense(X))
-    is_below = numbers[in_first].max(axis=0) < numbers[in_second].min(axis=0)
-    is_above = numbers[in_first].min(axis=0) > numbers[in_second].max(axis=0)
+    is_below = numbers[in_first_class].max(axis=0) < numbers[in_second_class].min(axis=0)
+    is_above = numbers[in_first_class].min(axis=0) > numbers[in_second_class].max(axis=0)
     leaky_numeric = [names[j] for j in np.flatnonzero(is_below | is_above).tolist()]
     return leaky_numeric + leaky_categorical

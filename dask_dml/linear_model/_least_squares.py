@@ -81,6 +81,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
             # remaining improvement, because a warm start is already close to the optimum.
             return 0
         if self._newton_requirement:
+            # Beyond this, the proximal Newton method uses the Hessian of only some features.
             return NARROW_TERMS - 1 if self.fit_intercept else NARROW_TERMS
         return _MAX_MOMENT_FEATURES if self._method in ("auto", "newton") else 0
 
@@ -100,7 +101,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
         return Problem(
             SquaredLoss(),
             penalty,
-            multiplier=2.0,
+            multiplier=2.0,  # The loss is half the squared error.
             summary=summary,
             fit_intercept=self.fit_intercept,
             isotropic=is_isotropic,
@@ -220,8 +221,8 @@ class Lasso(_LeastSquares):
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         super()._set_solutions(solutions)
-        gaps = [float(solution.state.gap * solution.state.value) for solution in solutions]
-        self.dual_gap_ = gaps[0] if len(gaps) == 1 else np.array(gaps)
+        absolute_gaps = [float(solution.state.gap * solution.state.value) for solution in solutions]
+        self.dual_gap_ = absolute_gaps[0] if len(absolute_gaps) == 1 else np.array(absolute_gaps)
 
     def _formulate(self, summary: DataSummary) -> Problem:
         penalty = _elastic_net(float(self.alpha), float(self.l1_ratio), self.positive)
@@ -356,6 +357,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         if self.scoring == "neg_mean_squared_error":
             return folds.NegativeSquaredError()
         if self.scoring is None and self.cv is None:
+            # The default leave-one-out score divides by the number of rows, not by their weight.
             return folds.NegativeSquaredError(summary.n_rows)
         return folds.R2Score(summary.target_moments.mean)
 
@@ -376,14 +378,15 @@ class RidgeCV(JointlySolved, LinearRegressor):
         # rows. A refit is needed only if that solution's optimality gap is above `tol`, or cannot
         # be bounded because the residuals are as small as rounding errors.
         joint = state.joint
-        model = solver.whole[state.best]
-        value_before_step = float(joint.value[model])
-        gap = float(joint.gap[model])
-        value = value_before_step - float(joint.decrease[model])
+        model_index = solver.whole[state.best]
+        value_before_step = float(joint.value[model_index])
+        gap = float(joint.gap[model_index])
+        value = value_before_step - float(joint.decrease[model_index])
         reason = check_convergence(gap, self.tol)
-        if not reason or is_unresolved(value, value_before_step):
+        misses_tol = not reason
+        if misses_tol or is_unresolved(value, value_before_step):
             return super()._refit(solver, state)
-        n_iter = int(joint.n_iter[model])
+        n_iter = int(joint.n_iter[model_index])
         return KnownMinimum(
             OptimizerState(
                 solver.best_point(state), value=value, gap=gap, n_iter=n_iter, reason=reason
@@ -415,15 +418,17 @@ class RidgeCV(JointlySolved, LinearRegressor):
                 queries.append(solver.leave_one_out(state.joint))
         for loader in source.loaders():
             X, y, sample_weight = loader()
-            values = np.empty((X.shape[0], len(queries), len(self._read_alphas())))
+            block_results = np.empty((X.shape[0], len(queries), len(self._read_alphas())))
             for column, query in enumerate(queries):
                 encoded = EncodeTarget(column=column).encode(y, sample_weight)
                 target = encoded.target.astype(np.float64, copy=False)
                 weight = np.ones(len(target)) if encoded.weight is None else encoded.weight
                 for rows, predicted in query.predict_left_out(X, target, weight):
-                    errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
-                    values[rows, column] = errors if self.scoring is None else predicted
-            blocks.append(values)
+                    squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
+                    block_results[rows, column] = (
+                        squared_errors if self.scoring is None else predicted
+                    )
+            blocks.append(block_results)
         return np.concatenate(blocks)
 
 
@@ -509,12 +514,14 @@ class LassoCV(CrossValidated, LinearRegressor):
             max_iter=self._max_iter,
         )
         search = SequentialSolver(path_solver, path_solver.follow)
-        (path, refit), passes = self._search(run, "path", problem, search, summary=summary)
+        (path_state, refit_state), passes = self._search(
+            run, "path", problem, search, summary=summary
+        )
 
-        self._set_path(path)
-        self.dual_gap_ = float(refit.optimizer.gap * refit.optimizer.value)
-        best_problem, _ = path_solver.make_best_problem(path)
-        return [Solution(best_problem, refit.optimizer, passes)]
+        self._set_path(path_state)
+        self.dual_gap_ = float(refit_state.optimizer.gap * refit_state.optimizer.value)
+        best_problem, _ = path_solver.make_best_problem(path_state)
+        return [Solution(best_problem, refit_state.optimizer, passes)]
 
     def _check_gram_size(self, n_columns: int, n_folds: int) -> None:
         name = type(self).__name__
@@ -613,10 +620,11 @@ class PathSolver(Solver[PathState]):
     max_iter: int
 
     def start(self) -> PathState:
+        """Return a state of placeholders, which `tell` replaces after the only round."""
         empty = np.empty((0, 0))
-        first = self.problem.start()
-        method = build_proximal_newton(self.problem, tol=0.0, max_iter=1)
-        return PathState(alphas=empty, errors=empty, told=method.start(first))
+        initial_point = self.problem.start()
+        optimizer = build_proximal_newton(self.problem, tol=0.0, max_iter=1)
+        return PathState(alphas=empty, errors=empty, told=optimizer.start(initial_point))
 
     def steps(self, state: PathState) -> Sequence[Step]:
         return (self.encoder,)
@@ -625,13 +633,14 @@ class PathSolver(Solver[PathState]):
         request = self.problem.request(EvaluationSpec(self.problem.start(), order=2))
         return folds.FoldRequest((request,), self.n_folds)
 
-    def tell(self, state: PathState, query: Query[Any], answer: Any) -> PathState:
-        (sums,) = answer.answers
-        if not np.isfinite(sums.total.gradient).all():
+    def tell(self, state: PathState, query: Query[Any], answer: folds.FoldSums) -> PathState:
+        """Select the penalty with the lowest validation error, and begin its refit on all rows."""
+        (sums_by_fold,) = answer.answers
+        if not np.isfinite(sums_by_fold.total.gradient).all():
             raise FitError(
                 "the sums are not finite because of overflow: rescale X, y or sample_weight"
             )
-        alphas, errors = self._solve_all(sums)
+        alphas, errors = self._solve_all(sums_by_fold)
         mean_errors = errors.mean(axis=2)
         ratio_index, alpha_index = np.unravel_index(mean_errors.argmin(), mean_errors.shape)
         alpha = float(alphas[ratio_index, alpha_index])
@@ -639,44 +648,61 @@ class PathSolver(Solver[PathState]):
         state = replace(state, alphas=alphas, errors=errors, alpha=alpha, l1_ratio=l1_ratio)
 
         # The sums over all folds are also the first evaluation that the refit needs.
-        problem, method = self.make_best_problem(state)
-        start = problem.start()
-        told = method.tell(method.start(start), problem.evaluation(start, sums.total))
+        problem, optimizer = self.make_best_problem(state)
+        initial_point = problem.start()
+        refit_state = optimizer.start(initial_point)
+        evaluation = problem.evaluation(initial_point, sums_by_fold.total)
+        refit_state = optimizer.tell(refit_state, evaluation)
         reason = check_convergence(is_exact=True)  # a single pass provides all the sums
         return replace(
-            state, value=told.value, gap=told.gap, n_iter=told.n_iter, reason=reason, told=told
+            state,
+            value=refit_state.value,
+            gap=refit_state.gap,
+            n_iter=refit_state.n_iter,
+            reason=reason,
+            told=refit_state,  # `follow` continues the refit from here.
         )
 
     def _solve_all(self, sums: folds.FoldStatistics) -> tuple[Array, Array]:
-        """Return the penalty grid and the validation error of every penalty on every fold."""
-        theta = self.problem.request(EvaluationSpec(self.problem.start(), order=1)).theta[0]
-        intercept = float(theta[-1]) if self.problem.fit_intercept else None
-        weight = sums.weight
-        positive = self.problem.penalty.is_positive
-        if not np.all(weight > 0.0):
+        """Return the penalty grid and the validation error of every penalty on every fold.
+
+        `sums` were taken at the problem's starting point. The loss is quadratic, so they determine
+        it everywhere.
+        """
+        initial_theta = self.problem.request(EvaluationSpec(self.problem.start(), order=1)).theta[0]
+        initial_intercept = float(initial_theta[-1]) if self.problem.fit_intercept else None
+        fold_weights = sums.weight
+        is_positive = self.problem.penalty.is_positive
+        if not np.all(fold_weights > 0.0):
+            weightless_fold = int(np.argmin(fold_weights))
             raise DataError(
-                f"sample_weight is zero in every row of fold {int(np.argmin(weight))}: use fewer "
+                f"sample_weight is zero in every row of fold {weightless_fold}: use fewer "
                 "folds, or different ones"
             )
 
-        alphas = self._make_alphas(sums, intercept)
-        errors = np.empty((*alphas.shape, len(weight)))
-        for k, validation in enumerate(sums.folds):
-            if validation is None:
-                raise DataError(f"fold {k} has no rows: use fewer folds")
-            products = MeanProducts.from_sums(sums.training(k), intercept, sums.training_weight(k))
-            for r, ratio in enumerate(self.ratios):
-                path = products.coefficients(alphas[r], float(ratio), positive)
-                for a, coef in enumerate(path):
-                    fitted = (
-                        coef if intercept is None else np.append(coef, products.intercept(coef))
-                    )
-                    loss = squared_loss_after(validation, fitted - theta)
-                    errors[r, a, k] = 2.0 * loss / weight[k]  # The loss is half the squared error.
+        alphas = self._make_alphas(sums, initial_intercept)
+        errors = np.empty((*alphas.shape, len(fold_weights)))
+        for fold, validation_sums in enumerate(sums.folds):
+            if validation_sums is None:
+                raise DataError(f"fold {fold} has no rows: use fewer folds")
+            products = MeanProducts.from_sums(
+                sums.training(fold), initial_intercept, sums.training_weight(fold)
+            )
+            for ratio_index, ratio in enumerate(self.ratios):
+                path = products.coefficients(alphas[ratio_index], float(ratio), is_positive)
+                for alpha_index, coef in enumerate(path):
+                    theta = coef
+                    if initial_intercept is not None:
+                        theta = np.append(coef, products.intercept(coef))
+                    half_squares = squared_loss_after(validation_sums, theta - initial_theta)
+                    errors[ratio_index, alpha_index, fold] = 2.0 * half_squares / fold_weights[fold]
         return alphas, errors
 
     def _make_alphas(self, sums: folds.FoldStatistics, intercept: float | None) -> Array:
-        """Return the alphas to try in decreasing order, with one row for each `l1_ratio`."""
+        """Return the alphas to try in decreasing order, with one row for each `l1_ratio`.
+
+        `intercept` is the one at which `sums` were taken, or None if the model has none.
+        """
         if not isinstance(self.alphas, Integral):
             given = np.sort(np.asarray(self.alphas, dtype=np.float64))[::-1]
             return np.tile(given, (len(self.ratios), 1))
@@ -687,21 +713,22 @@ class PathSolver(Solver[PathState]):
         return np.stack(grids)
 
     def make_best_problem(self, state: PathState) -> tuple[Problem, ProximalNewton]:
-        """Return the problem for the best alpha and l1_ratio, and a solver for it."""
+        """Return the problem for the best alpha and l1_ratio, and an optimizer for it."""
         is_positive = self.problem.penalty.is_positive
         penalty = _elastic_net(state.alpha, state.l1_ratio, is_positive)
         problem = replace(self.problem, penalty=penalty)
-        # The gradient and Hessian are already known for all rows and features, so the solver needs
-        # neither subsampling nor feature screening.
-        method = build_proximal_newton(problem, self.tol, self.max_iter)
-        return problem, replace(method, fractions=(1.0,), is_screened=False)
+        # The gradient and Hessian are already known for all rows and features, so the optimizer
+        # needs neither subsampling nor feature screening.
+        optimizer = build_proximal_newton(problem, self.tol, self.max_iter)
+        return problem, replace(optimizer, fractions=(1.0,), is_screened=False)
 
     def follow(self, state: PathState) -> Solver[Any]:
         """Return the solver that refits the best model on all rows.
 
         If that model has already converged, the returned solver makes no further passes.
         """
-        if state.told.reason:
-            return KnownMinimum(state.told)
-        problem, method = self.make_best_problem(state)
-        return Minimization(problem, method, state.told.trial)
+        refit_state = state.told
+        if refit_state.reason:
+            return KnownMinimum(refit_state)
+        problem, optimizer = self.make_best_problem(state)
+        return Minimization(problem, optimizer, refit_state.trial)

@@ -317,14 +317,15 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         by_alpha = _is_default_grid(self.Cs)
         parameter = "alphas" if by_alpha else "Cs"
         given = getattr(self, parameter)
-        values = read_penalties("LogisticRegressionCV", parameter, given, allow_zero=by_alpha)
-        if isinstance(values, int):
-            return np.logspace(4, -4, values), np.logspace(-4, 4, values)
+        grid = read_penalties("LogisticRegressionCV", parameter, given, allow_zero=by_alpha)
+        if isinstance(grid, int):  # Only the number of values is given.
+            return np.logspace(4, -4, grid), np.logspace(-4, 4, grid)
         if by_alpha:
-            return values, _reciprocal(values)
-        return _reciprocal(values), values
+            return grid, _reciprocal(grid)
+        return _reciprocal(grid), grid
 
     def _read_ratios(self) -> Array:
+        """Return the values of `l1_ratio` to try; ``penalty="l1"`` or ``"l2"`` overrides them."""
         name = "LogisticRegressionCV"
         is_default = isinstance(self.l1_ratios, str | None) and self.l1_ratios in (None, "warn")
         given = (0.0,) if is_default else self.l1_ratios
@@ -360,6 +361,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     ) -> None:
         (solver,) = solvers
         (state,) = states
+        # Once the solver has stopped, `trial` holds each model's final coefficients.
         paths = state.joint.trial[solver.scored]
         if self.fit_intercept:  # convert the intercepts from centered to original features
             coef = paths[..., :-1]
@@ -380,6 +382,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return values.reshape(shape).swapaxes(1, 2)
 
     def _set_best_penalty(self, state: GridState) -> None:
+        # This is one index into the grid, or without a refit, one for each fold.
         best = state.best if self.refit else state.scores.argmax(axis=1)
         C_index, ratio_index = np.divmod(best, len(self.l1_ratios_))
         alpha = np.mean(self.alphas_[C_index])
@@ -397,6 +400,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
+        """Set the coefficients, but keep the per-fold `n_iter_` that `_set_scores` has set."""
         fold_n_iter = self.n_iter_
         super()._set_solutions(solutions)
         self.n_iter_ = fold_n_iter
@@ -406,7 +410,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     def _use_legacy_attributes(self) -> None:
         """Convert the fitted attributes to the types and shapes of scikit-learn 1.9 and earlier."""
         n_outputs = len(self.coef_)
-        labels = self.classes_[-n_outputs:].tolist()
+        labels = self.classes_[-n_outputs:].tolist()  # of two classes, only the positive one
         scores = self.scores_.swapaxes(1, 2)
         paths = self.coefs_paths_.transpose(3, 0, 2, 1, 4)  # class, fold, C, l1_ratio, coefficient
         n_iter = self.n_iter_.swapaxes(1, 2)[None]
@@ -426,8 +430,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         if self.refit:
             return super()._refit(solver, state)
         # Instead of a refit, average the parameters of each fold's best model.
-        best = solver.scored[np.arange(solver.n_folds), state.scores.argmax(axis=1)]
-        theta = state.joint.trial[best].mean(axis=0)
+        best_of_each_fold = solver.scored[np.arange(solver.n_folds), state.scores.argmax(axis=1)]
+        theta = state.joint.trial[best_of_each_fold].mean(axis=0)
         point = (theta * solver.problems[state.best].scale).ravel()
         n_iter = int(state.joint.n_iter.max())
         return KnownMinimum(

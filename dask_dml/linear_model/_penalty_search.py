@@ -115,13 +115,13 @@ def _make_folds(splits: Sequence[Split], n_rows: int) -> _FoldLayout:
     fold_sizes = np.bincount(fold_of_row, minlength=n_folds)
     training_folds = []
     for train, _ in splits:
-        counts = np.bincount(fold_of_row[np.unique(train)], minlength=n_folds)
-        has_duplicates = counts.sum() != len(train)
-        has_partial_fold = np.any((counts > 0) & (counts != fold_sizes))
+        n_training_rows = np.bincount(fold_of_row[np.unique(train)], minlength=n_folds)
+        has_duplicates = n_training_rows.sum() != len(train)
+        has_partial_fold = np.any((n_training_rows > 0) & (n_training_rows != fold_sizes))
         if has_duplicates or has_partial_fold:
             raise IncompatibleError("a training set contains only part of a fold")
-        training_folds.append(tuple(np.flatnonzero(counts).tolist()))
-    union = {fold for numbers in training_folds for fold in numbers}
+        training_folds.append(tuple(np.flatnonzero(n_training_rows).tolist()))
+    union = {fold for set_folds in training_folds for fold in set_folds}
     training_folds.append(tuple(sorted(union)))
     return _FoldLayout(n_folds, fold_of_row, training_folds)
 
@@ -135,12 +135,13 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> folds.FoldStatistics:
+        """Return `Moments` in place of `Statistics`, since `FoldStatistics` can add up either."""
         moments: list[Any] = [None] * self.n_folds
         n_rows = np.zeros(self.n_folds)
-        for k, rows in folds.fold_rows(block.get_held_out().fold):
+        for fold, rows in folds.fold_rows(block.get_held_out().fold):
             part = take_encoded_rows(block, rows)
-            moments[k] = compute_moments(part.X, weight=None)
-            n_rows[k] = len(part.target)
+            moments[fold] = compute_moments(part.X, weight=None)
+            n_rows[fold] = len(part.target)
         return folds.FoldStatistics(tuple(moments), n_rows)
 
 
@@ -166,17 +167,17 @@ def search_penalties(
     - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
       model is fitted as if the features had been scaled using only its own training set.
     """
-    first = models[0]
-    given = open_rows(*rows)
+    first_model = models[0]
+    opened_rows = open_rows(*rows)
     for model in models:
         model._check_arguments()
-    target, weight = given.target_and_weight(first)
+    target, weight = opened_rows.target_and_weight(first_model)
     columns = compute_known_columns(y=target, sample_weight=weight)
     y = columns["y"]
     weight = columns.get("sample_weight", np.ones(len(y)))
     layout = _make_folds(splits, len(y))
 
-    with first._open_run(given) as run:
+    with first_model._open_run(opened_rows) as run:
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         search = _JointSearch(run, models, layout, scale)
@@ -189,11 +190,12 @@ def search_penalties(
         if metric:
             return [list(scores) for scores in state.scores]
 
+        # The score cannot be computed from sums, so fetch the raw predictions for the scorer.
         theta = state.joint.trial[solver.scored]
         query = folds.ValidationRequest(metric=None, theta=theta, center=solver.problems[0].center)
         table = run.executor.run_round(query).total.table
 
-    identity_model = _make_identity_model(first, summary.classes, n_outputs=theta.shape[2])
+    identity_model = _make_identity_model(first_model, summary.classes, n_outputs=theta.shape[2])
     return [_score_fold(table, fold, score, identity_model) for fold in range(len(theta))]
 
 
@@ -221,22 +223,25 @@ class _JointSearch:
         fold_encoder = folds.FoldEncoder(encoder, np.split(self._layout.fold_of_row, block_starts))
         scales = self._measure_scales(fold_encoder, problems[0])
         training_sets = [
-            TrainingSet(numbers, self._adapt(problems, weighted), scale)
-            for numbers, weighted, scale in zip(
+            TrainingSet(set_folds, self._adapt(problems, set_summary), scale)
+            for set_folds, set_summary, scale in zip(
                 self._layout.training_folds, weighted_summaries, scales, strict=True
             )
         ]
 
+        # All models start from one point, chosen for the middle penalty with L2 in place of L1.
         middle = problems[len(problems) // 2]
         smooth_penalty = L2Penalty(middle.penalty.strength + middle.penalty.absolute)
         middle = replace(middle, penalty=smooth_penalty)
-        theta, passes = compute_grid_start(middle, encoder, self.summary, self._sample_fraction)
+        initial_theta, passes = compute_grid_start(
+            middle, encoder, self.summary, self._sample_fraction
+        )
 
         solver = JointNewton(
             problems=problems,
             n_folds=self._layout.n_folds,
             encoder=fold_encoder,
-            first=theta,
+            first=initial_theta,
             metric=metric,
             tol=self._first.tol,
             max_iter=self._first._max_iter,
@@ -304,7 +309,8 @@ def _score_fold(
     raw_predictions = rows[:, 3:]
     if hasattr(identity_model, "classes_"):
         y = identity_model.classes_[y.astype(int)]
-    n_models = raw_predictions.shape[1] // identity_model.n_features_in_
+    n_outputs = identity_model.n_features_in_  # It takes raw predictions as its features.
+    n_models = raw_predictions.shape[1] // n_outputs
     return [
         score(identity_model, np.ascontiguousarray(of_model), y, weight)
         for of_model in np.split(raw_predictions, n_models, axis=1)
@@ -319,6 +325,8 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
     if metric == "neg_log_loss":  # scikit-learn raises an error if a class is missing
         return len(np.unique(y)) == len(summary.classes)
     if metric in ("r2", "score") and not len(summary.classes):
+        # R2 sums squares around the mean of all rows, which loses precision if the test set lies
+        # far from that mean.
         y = y.astype(np.float64)
         distance = abs(y.mean() - summary.target_moments.mean)
         return bool(y.std() > _MIN_VARIATION * distance)
@@ -329,11 +337,11 @@ def _summarize_training_sets(
     summary: DataSummary, y: NDArray[Any], weight: Array, layout: _FoldLayout
 ) -> list[DataSummary]:
     summaries = []
-    for numbers in layout.training_folds:
-        subset = _summarize_subset(summary, y, weight, np.isin(layout.fold_of_row, numbers))
-        if (subset.class_rows == 0).any():
+    for set_folds in layout.training_folds:
+        set_summary = _summarize_subset(summary, y, weight, np.isin(layout.fold_of_row, set_folds))
+        if (set_summary.class_rows == 0).any():
             raise IncompatibleError("a class is missing from one of the training sets")
-        summaries.append(subset)
+        summaries.append(set_summary)
     return summaries
 
 
@@ -354,22 +362,26 @@ def _summarize_subset(
 def _compute_scales(
     fold_moments: folds.FoldStatistics,
     training_folds: Sequence[tuple[int, ...]],
-    scale: Array,
+    overall_std: Array,
     problem: Problem,
 ) -> list[Array]:
-    """Return each training set's feature standard deviations, relative to those of all rows."""
-    scales = []
-    for numbers in training_folds:
-        moments: Any = fold_moments.add_folds(numbers)
+    """Return each training set's feature standard deviations, relative to those of all rows.
+
+    `fold_moments` describes the features after their division by `overall_std`. An intercept gets a
+    last entry of 1. Raises IncompatibleError if a result would be too inaccurate.
+    """
+    relative_stds = []
+    for set_folds in training_folds:
+        moments: Any = fold_moments.add_folds(set_folds)
         varies = moments.maximum > moments.minimum
         varies_enough = moments.scatter > _MIN_VARIATION**2 * moments.sum_of_squares()
-        is_exact = np.where(varies, varies_enough, scale < _MAX_SCALE)
-        if not is_exact.all():
+        is_accurate = np.where(varies, varies_enough, overall_std < _MAX_SCALE)
+        if not is_accurate.all():
             raise IncompatibleError("outliers among the test rows dominate the scale of a column")
-        # StandardScaler does not scale constant columns.
-        deviation = np.where(varies, np.sqrt(moments.variance), 1.0 / scale)
-        scales.append(np.append(deviation, 1.0) if problem.fit_intercept else deviation)
-    return scales
+        # StandardScaler does not scale constant columns, so undo their division.
+        std = np.where(varies, np.sqrt(moments.variance), 1.0 / overall_std)
+        relative_stds.append(np.append(std, 1.0) if problem.fit_intercept else std)
+    return relative_stds
 
 
 def _make_identity_model(model: LinearEstimator, classes: NDArray[Any], n_outputs: int) -> Any:

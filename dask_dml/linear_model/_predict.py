@@ -83,7 +83,7 @@ class FittedLinearModel(Estimator):
         coef = np.atleast_2d(self.coef_)
         intercept = np.atleast_1d(self.intercept_)
         output_shape = finish(np.zeros((1, len(coef)))).shape[1:]  # for one sample
-        width = output_shape[0] if output_shape else 0
+        width = output_shape[0] if output_shape else 0  # 0 stands for a 1-D result.
         rows = self._open_rows(X)
         predictor = ColumnSum(
             contribution=_multiply,
@@ -119,11 +119,13 @@ class FittedLinearModel(Estimator):
 
         Each party computes the partial raw predictions for its columns on its own workers. They are
         then summed on the workers of the party that holds the target.
+
+        If `parties` is None, the tasks are not restricted to any workers.
         """
         partial_predictors = predictor.split([part.shape[1] for part in parts])
         contributions = [
-            map_row_blocks(contribute, part, np.float64, predictor.n_sums)
-            for contribute, part in zip(partial_predictors, parts, strict=True)
+            map_row_blocks(partial_predictor, part, np.float64, predictor.n_sums)
+            for partial_predictor, part in zip(partial_predictors, parts, strict=True)
         ]
         if parties is None:
             return predictor.add(contributions, dtype, output_shape)
@@ -185,10 +187,11 @@ class FittedLinearModel(Estimator):
         predicted = self.predict(X)
         if y.ndim < predicted.ndim:
             y = y[:, None]
-        mean = self._choose_mean(X)
-        baseline = mean(y, weight) + 0.0 * predicted  # has the shape and chunks of `predicted`
-        model_deviance = mean(deviance(y, predicted), weight)
-        null_deviance = mean(deviance(y, baseline), weight)
+        weighted_mean = self._choose_mean(X)
+        # Adding zeros gives the baseline the shape and chunks of `predicted`.
+        baseline = weighted_mean(y, weight) + 0.0 * predicted
+        model_deviance = weighted_mean(deviance(y, predicted), weight)
+        null_deviance = weighted_mean(deviance(y, baseline), weight)
 
         target_varies = null_deviance > 0.0
         safe_divisor = da.where(target_varies, null_deviance, 1.0)

@@ -170,16 +170,16 @@ class _StochasticDescent(LinearEstimator):
 
         with self._open_run(rows, plan_shuffle=plan_shuffle_if_wanted) as run:
             summary = self._summarize_data(run)
-            descent = self._make_solver(
+            solver = self._make_solver(
                 run, summary.total, seed, coef=coef_init, intercept=intercept_init
             )
-            last, progress = self._descend(run, descent, summary)
-            outcome = self._measure_outcome(run, summary.total, descent.query, last)
-        self._set_result(descent, last, progress)
+            final_query, progress = self._descend(run, solver, summary)
+            outcome = self._measure_outcome(run, summary.total, solver.query, final_query)
+        self._set_result(solver, final_query, progress)
         if outcome is not None:  # Measuring it has taken passes too.
             self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
-        if problem := self._describe_problem(outcome, progress.reason):
-            warnings.warn(problem, ConvergenceWarning, stacklevel=3)
+        if message := self._describe_problem(outcome, progress.reason):
+            warnings.warn(message, ConvergenceWarning, stacklevel=3)
         return self
 
     def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
@@ -198,11 +198,11 @@ class _StochasticDescent(LinearEstimator):
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
             summary = self._summarize_data(run)
-            descent = self._make_solver(
+            solver = self._make_solver(
                 run, summary.total, seed, coef=coef, intercept=intercept, is_partial=True
             )
-            last, progress = self._descend(run, descent, summary)
-        self._set_result(descent, last, progress)
+            final_query, progress = self._descend(run, solver, summary)
+        self._set_result(solver, final_query, progress)
         return self
 
     def _make_solver(
@@ -214,17 +214,22 @@ class _StochasticDescent(LinearEstimator):
         intercept: ArrayLike | None,
         is_partial: bool = False,
     ) -> LocalSGD[LinearSteps]:
+        """Build the solver, starting from `coef` and `intercept`, or from zeros if they are None.
+
+        For `partial_fit`, it runs one epoch, and continues from the last call's step and state.
+        """
         class_weight, encoder = self._encode(summary, is_partial)
-        shape = len(class_weight), len(run.source.feature_names)
-        theta = self._initial_parameters(shape, coef, intercept)
+        coef_shape = len(class_weight), len(run.source.feature_names)
+        theta = self._initial_parameters(coef_shape, coef, intercept)
         schedule = self._make_schedule(run, summary, seed)
         rule = self._step_rule(summary, schedule)
-        step = self.t_ if is_partial and hasattr(self, "t_") else 1.0
-        state = rule.initial_state(theta, step)
+        step_number = self.t_ if is_partial and hasattr(self, "t_") else 1.0
+        state = rule.initial_state(theta, step_number)
         if is_partial:
             state = self._resume_state(rule, default=state)
+        # Each round's query starts at the step where the previous one stopped, hence `stop`.
         query = LinearSteps(
-            schedule=schedule, state=state, stop=step, rule=rule, class_weight=class_weight
+            schedule=schedule, state=state, stop=step_number, rule=rule, class_weight=class_weight
         )
         progress = DescentProgress(
             tol=run.tol,
@@ -237,10 +242,10 @@ class _StochasticDescent(LinearEstimator):
 
     def _resume_state(self, rule: StepRule, default: Array) -> Array:
         """Return the last call's state, with its momentum and averages, if ``rule`` can use it."""
-        last: LinearSteps | None = getattr(self, "_last", None)
-        if last is None or last.rule.average_from != rule.average_from:
+        last_query: LinearSteps | None = getattr(self, "_last", None)
+        if last_query is None or last_query.rule.average_from != rule.average_from:
             return default
-        return last.state if last.state.shape == default.shape else default
+        return last_query.state if last_query.state.shape == default.shape else default
 
     def _make_schedule(self, run: Run, summary: DataSummary, seed: int) -> BlockSchedule:
         validation_fraction = self.validation_fraction if self.early_stopping else 0.0
@@ -259,33 +264,39 @@ class _StochasticDescent(LinearEstimator):
         return adapt_to_blocks(run, summary, schedule, self.local_steps)
 
     def _descend(
-        self, run: Run, descent: LocalSGD[LinearSteps], summary: RoundResult[DataSummary]
+        self, run: Run, solver: LocalSGD[LinearSteps], summary: RoundResult[DataSummary]
     ) -> tuple[LinearSteps, DescentProgress]:
-        """Run the epochs. Return a query that holds the final state, and the progress made."""
-        why = explain_schedule(run, descent.schedule)
+        """Run the epochs. Return the trained model, in the form of a query, and the progress made.
+
+        That query is never run. It only holds the final parameters, step number and step rule,
+        which are needed to compute `coef_` and to continue in `partial_fit`.
+        """
+        why = explain_schedule(run, solver.schedule)
         spec = run.describe("stochastic gradient descent", self.loss, why)
         try:
-            state = run.descend(descent, spec, summary)
+            result = run.descend(solver, spec, summary)
         except NotFiniteError as error:
             raise DataError(str(error)) from None
-        return replace(descent.query, state=state.parameters, stop=state.step), state.progress
+        final_query = replace(solver.query, state=result.parameters, stop=result.step)
+        return final_query, result.progress
 
     def _set_result(
-        self, descent: LocalSGD[LinearSteps], last: LinearSteps, progress: DescentProgress
+        self, solver: LocalSGD[LinearSteps], final_query: LinearSteps, progress: DescentProgress
     ) -> None:
-        self.coef_ = last.theta[:, :-1].copy()
-        self.intercept_ = last.theta[:, -1].copy()
-        (encoder,) = descent.block_steps
+        """Set the fitted attributes from `final_query`, which holds the trained parameters."""
+        self.coef_ = final_query.theta[:, :-1].copy()
+        self.intercept_ = final_query.theta[:, -1].copy()
+        (encoder,) = solver.block_steps
         assert isinstance(encoder, EncodeTarget)
         if encoder.classes is None:
             self.coef_ = self.coef_[0]
         else:
             self.classes_ = np.asarray(encoder.classes)
-        self._last = last  # `partial_fit` continues from this state
-        self.t_ = last.stop
+        self._last = final_query  # `partial_fit` continues from this state
+        self.t_ = final_query.stop
         self.gap_ = np.nan
         self.n_iter_ = len(progress.objectives)
-        self.n_passes_ = 1.0 + self.n_iter_
+        self.n_passes_ = 1.0 + self.n_iter_  # the data summary and the epochs
 
     @property
     def _seeks_minimum(self) -> bool:
@@ -294,19 +305,22 @@ class _StochasticDescent(LinearEstimator):
         return self.tol is not None and not self.early_stopping and not is_passive
 
     def _measure_outcome(
-        self, run: Run, summary: DataSummary, first: LinearSteps, last: LinearSteps
+        self, run: Run, summary: DataSummary, initial: LinearSteps, final: LinearSteps
     ) -> ObjectiveCheck | None:
-        """Measure the true objective, and record it as a fault if the steps were too long."""
+        """Compare the objective on all rows before and after training; None for the perceptron.
+
+        If it has risen, the steps were too long, which is recorded as a fault.
+        """
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
             return None
-        objective = LinearObjective(run.run_query, summary, last.rule, last.class_weight)
+        objective = LinearObjective(run.run_query, summary, final.rule, final.class_weight)
         tol = self.tol or 0.0
         if self._seeks_minimum:
             outcome = measure_outcome(
-                objective, first.theta, last.theta, n_rows=summary.n_rows, tol=tol
+                objective, initial.theta, final.theta, n_rows=summary.n_rows, tol=tol
             )
         else:
-            outcome = measure_change(objective, first.theta, last.theta, tol)
+            outcome = measure_change(objective, initial.theta, final.theta, tol)
         if outcome.is_worse_than_start:
             event = FaultEvent(
                 time_s=time.time(),
@@ -351,19 +365,19 @@ class _StochasticDescent(LinearEstimator):
         return 1.0 if self.penalty == "l1" else 0.0
 
     def _step_rule(self, summary: DataSummary, schedule: BlockSchedule) -> StepRule:
-        ratio = self._effective_l1_ratio
-        strength = 0.0 if self.penalty is None else float(self.alpha)
-        loss, width = LOSSES[self.loss]
+        l1_ratio = self._effective_l1_ratio
+        penalty_alpha = 0.0 if self.penalty is None else float(self.alpha)
+        loss_code, width = LOSSES[self.loss]
         mean = summary.mean
         variance = summary.feature_moments.variance
         mean_squared_norm = float((variance + mean**2).sum())  # of a sample
         return StepRule(
-            loss=loss,
+            loss=loss_code,
             width=float(self.epsilon) if width is None else width,
             is_classifier=isinstance(self, LinearClassifier),
             alpha=float(self.alpha),
-            strength=strength * (1.0 - ratio),
-            absolute=strength * ratio,
+            strength=penalty_alpha * (1.0 - l1_ratio),
+            absolute=penalty_alpha * l1_ratio,
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
             # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
@@ -371,7 +385,7 @@ class _StochasticDescent(LinearEstimator):
             safe_eta=1.0 / (1.0 + mean_squared_norm) if schedule.are_blocks_alike else 0.0,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
-            curvature=strength + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
+            curvature=penalty_alpha + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
             power=float(self.power_t),
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
@@ -427,6 +441,7 @@ class _StochasticDescent(LinearEstimator):
 
 
 def _has_probabilities(model: SGDClassifier) -> bool:
+    """Return True, or raise the AttributeError with which `available_if` hides a method."""
     if model.loss not in ("log_loss", "modified_huber"):
         raise AttributeError(f"probability estimates are not available for loss={model.loss!r}")
     return True
@@ -496,6 +511,7 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         return self._partial_fit(X, y, sample_weight)
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
+        """Return each output's class weights, and a target encoder that does not apply them."""
         # As in scikit-learn, "balanced" uses the class counts and ignores the sample weights.
         classes = summary.classes
         class_counts = summary.class_rows
@@ -508,9 +524,11 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
                     f"y has the labels {unknown[:10]}, which are not among the `classes` passed in "
                     f"the first call to partial_fit: {classes.tolist()[:10]}"
                 )
-        counted = replace(summary, classes=classes, class_weight=class_counts)
-        _, encoder = self._encode_target(counted)
-        factors = np.ones(len(classes)) if encoder.class_weight is None else encoder.class_weight
+        summary_by_counts = replace(summary, classes=classes, class_weight=class_counts)
+        _, weighting = self._encode_target(summary_by_counts)
+        factors = (
+            np.ones(len(classes)) if weighting.class_weight is None else weighting.class_weight
+        )
         # Each output has a weight for its negative samples, and one for its positive samples.
         if len(classes) == 2:
             return factors[None], EncodeTarget(classes)
@@ -534,7 +552,7 @@ def _probabilities(loss: str, raw_prediction: Array) -> Array:
     """Convert raw predictions to normalized one-vs-rest probabilities, as scikit-learn does."""
     if loss == "log_loss":
         proba = expit(raw_prediction)
-    else:
+    else:  # "modified_huber"
         proba = 0.5 * (np.clip(raw_prediction, -1.0, 1.0) + 1.0)
     if proba.shape[1] == 1:
         return np.column_stack([1.0 - proba[:, 0], proba[:, 0]])

@@ -112,6 +112,7 @@ def _loss(kind: int, score: float, y: float, width: float) -> tuple[float, float
         shortfall = width - y * score
         return (shortfall, -y) if shortfall >= 0.0 else (0.0, 0.0)
     if kind == SQUARED_HINGE:
+        # A finite `width` gives the modified Huber loss, which is linear beyond it.
         shortfall = max(1.0 - y * score, 0.0)
         if shortfall > width:
             return width * (2.0 * shortfall - width), -2.0 * y * width
@@ -126,7 +127,7 @@ def _loss(kind: int, score: float, y: float, width: float) -> tuple[float, float
     excess = max(size - width, 0.0)
     if kind == INSENSITIVE:
         return excess, sign if excess > 0.0 else 0.0
-    return excess * excess, 2.0 * sign * excess
+    return excess * excess, 2.0 * sign * excess  # SQUARED_INSENSITIVE
 
 
 @inlined
@@ -138,13 +139,17 @@ def _dot(
     theta: Array,
     k: int,
 ) -> Any:
-    """Return the dot product of the row ``data[first:last]`` and the coefficients ``theta[k]``."""
+    """Return the dot product of the row ``data[first:last]`` and the coefficients ``theta[k]``.
+
+    `indices` holds the column of each value in `data`, or is empty if the rows are dense.
+    """
     sum_ = 0.0
     at = first
     if len(indices):
         for at in range(first, last):
             sum_ += np.float64(data[at]) * theta[k, indices[at]]
         return sum_
+    # A dense row is read one SIMD vector at a time, and its remainder value by value.
     offset = k * theta.shape[1] - first
     partial_sums = splat(0.0)
     while at + LANES <= last:
@@ -166,16 +171,20 @@ def _add(
     theta: Array,
     k: int,
 ) -> None:
-    """Add ``factor`` times the row ``data[first:last]`` to the coefficients ``theta[k]``."""
+    """Add ``factor`` times the row ``data[first:last]`` to the coefficients ``theta[k]``.
+
+    `indices` holds the column of each value in `data`, or is empty if the rows are dense.
+    """
     at = first
     if len(indices):
         for at in range(first, last):
             theta[k, indices[at]] += factor * np.float64(data[at])
         return
+    # A dense row is added one SIMD vector at a time, and its remainder value by value.
     offset = k * theta.shape[1] - first
-    factors = splat(factor)
+    factor_vector = splat(factor)
     while at + LANES <= last:
-        store(theta, offset + at, load(theta, offset + at) + factors * load(data, at))
+        store(theta, offset + at, load(theta, offset + at) + factor_vector * load(data, at))
         at += LANES
     while at < last:
         theta[k, at - first] += factor * np.float64(data[at])
@@ -189,7 +198,10 @@ def _penalize(
     """Apply the L1 penalty that column j has accumulated since a row last touched it.
 
     The last column of `l1_applied` holds the total that every coefficient is due, and the others
-    the signed amount that each has received. See `_run_steps` for `missed` and `scale_sum`.
+    the signed amount that each has received. The true coefficients are ``scale * theta``.
+
+    For averaged SGD, `missed` is adjusted so that the sum over past steps,
+    ``scale_sum * theta - missed``, stays the same. Without averaging it is empty.
     """
     due = l1_applied[0, -1]
     for k in range(len(theta)):
@@ -212,6 +224,9 @@ def _flush_lazy_updates(
 
     This applies the pending L1 penalties, updates the running sum `theta_sum` for averaged SGD, and
     multiplies `scale` into `theta`.
+
+    `l1_applied` is empty without an L1 penalty, and `missed` without averaging. The last column of
+    `theta` holds the intercepts, which are always up to date.
     """
     for j in range(theta.shape[1] - 1):
         if len(l1_applied):
@@ -273,11 +288,11 @@ def _run_steps(
             eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
         elif rule.schedule == INVERSE:
             eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
-        if rule.schedule < PASSIVE:
+        if rule.schedule < PASSIVE:  # not one of the passive-aggressive schedules
             # Blocks that run in parallel need larger steps to make as much progress as they would
             # one after another. Averaging over the blocks cancels the extra noise.
-            sequential = pace * eta / rule.eta_factor
-            eta = max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
+            sequential_eta = pace * eta / rule.eta_factor
+            eta = max(eta, min(sequential_eta, pace / (rule.curvature * clock), rule.safe_eta))
 
         # 1. For each row and output, compute the multiple of the row to add to `theta`.
         for at in range(start, stop):

@@ -79,10 +79,10 @@ class RunningFolds(NamedTuple):
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
         is_stratified = len(self.edges) > 1
         folds = np.empty(len(target), dtype=np.intp)
-        for label, (edges, before) in enumerate(zip(self.edges, self.before, strict=True)):
+        for label, (class_edges, n_before) in enumerate(zip(self.edges, self.before, strict=True)):
             rows = np.flatnonzero(target == label) if is_stratified else np.arange(len(target))
-            positions = before + np.arange(len(rows))
-            folds[rows] = np.searchsorted(edges, positions, side="right") - 1
+            positions = n_before + np.arange(len(rows))
+            folds[rows] = np.searchsorted(class_edges, positions, side="right") - 1
         return folds
 
 
@@ -110,16 +110,16 @@ def make_folds(
     if type(cv) is KFold and not cv.shuffle:
         return cv.n_splits, consecutive_folds(source.row_chunks, cv.n_splits)
     if is_stratified and type(cv) is StratifiedKFold and not cv.shuffle:
-        folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
-        smallest = summary.class_rows.min()
-        if smallest < cv.n_splits:
+        block_folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
+        n_rarest = summary.class_rows.min()
+        if n_rarest < cv.n_splits:
             warnings.warn(
-                f"The least populated class in y has only {smallest:.0f} members, which is less "
+                f"The least populated class in y has only {n_rarest:.0f} members, which is less "
                 f"than n_splits={cv.n_splits}.",
                 UserWarning,
                 stacklevel=2,
             )
-        return cv.n_splits, folds
+        return cv.n_splits, block_folds
     if not isinstance(source, ArraySource):
         cv_name = type(cv).__name__ if isinstance(cv, BaseCrossValidator) else "an iterable"
         raise IncompatibleError(
@@ -130,27 +130,31 @@ def make_folds(
 
 
 def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence[BlockFolds]]:
-    """Put each row in the fold that tests it, and check that the splits partition the rows."""
+    """Put each row in the fold that tests it, and check that the splits partition the rows.
+
+    Returns the number of folds, and for each block the fold of each of its rows.
+    """
     rows = np.arange(len(source.y))
-    folds = np.full(len(rows), -1, dtype=np.intp)
+    fold_of_row = np.full(len(rows), -1, dtype=np.intp)
     n_folds = 0
     for training, test in cv.split(source.X, source.y):
-        others = np.setdiff1d(rows, rows[test])
-        is_tested_twice = np.any(folds[test] >= 0)
-        if is_tested_twice or not np.array_equal(np.sort(rows[training]), others):
+        remaining_rows = np.setdiff1d(rows, rows[test])
+        is_tested_twice = np.any(fold_of_row[test] >= 0)
+        if is_tested_twice or not np.array_equal(np.sort(rows[training]), remaining_rows):
             raise DataError(
                 f"{name}(cv=...): split {n_folds} shares test rows with another split, or does not "
                 "train on all remaining rows; the folds share their sums, so the test sets must "
                 "partition the data, as they do for KFold and GroupKFold"
             )
-        folds[test] = n_folds
+        fold_of_row[test] = n_folds
         n_folds += 1
-    if np.any(folds < 0):
+    untested = np.flatnonzero(fold_of_row < 0)
+    if len(untested):
         raise DataError(
-            f"{name}(cv=...): {np.count_nonzero(folds < 0)} of {len(rows)} rows are in no test "
-            f"set, the first is row {np.flatnonzero(folds < 0)[0]}; every row must be tested once"
+            f"{name}(cv=...): {len(untested)} of {len(rows)} rows are in no test "
+            f"set, the first is row {untested[0]}; every row must be tested once"
         )
-    return n_folds, np.split(folds, np.cumsum(source.row_chunks)[:-1])
+    return n_folds, np.split(fold_of_row, np.cumsum(source.row_chunks)[:-1])
 
 
 def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFolds]:
@@ -164,12 +168,13 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFold
             f"cv={n_folds} cannot be greater than the number of samples, n_samples={n_rows}: "
             "use fewer folds"
         )
-    sizes = np.full(n_folds, n_rows // n_folds)
+    fold_sizes = np.full(n_folds, n_rows // n_folds)
     # If the rows do not divide evenly, the first folds get one extra row each.
-    sizes[: n_rows % n_folds] += 1
-    edges = np.append(0, np.cumsum(sizes))[None]
-    before = np.cumsum(row_chunks) - row_chunks
-    return [RunningFolds(edges, before[[block]]) for block in range(len(row_chunks))]
+    fold_sizes[: n_rows % n_folds] += 1
+    # `RunningFolds` has an axis for the classes. Here all rows count as one class.
+    edges = np.append(0, np.cumsum(fold_sizes))[None]
+    block_starts = np.cumsum(row_chunks) - row_chunks
+    return [RunningFolds(edges, block_starts[[block]]) for block in range(len(row_chunks))]
 
 
 def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[BlockFolds]:
@@ -180,30 +185,32 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
     classes = summary.classes
     block_counts = np.zeros((n_blocks, len(classes)), dtype=np.intp)
     first_row = np.full(len(classes), np.iinfo(np.intp).max)
-    n_before = 0
-    for run in summary.class_runs:
-        labels = np.searchsorted(classes, run.classes)
-        block_counts[run.block, labels] = run.rows
-        first_row[labels] = np.minimum(first_row[labels], n_before + run.first)
-        n_before += int(run.rows.sum())
-    counts = block_counts.sum(axis=0)
-    if np.all(n_folds > counts):
+    block_start = 0
+    for in_block in summary.class_runs:
+        class_indices = np.searchsorted(classes, in_block.classes)
+        block_counts[in_block.block, class_indices] = in_block.rows
+        first_row[class_indices] = np.minimum(
+            first_row[class_indices], block_start + in_block.first
+        )
+        block_start += int(in_block.rows.sum())
+    class_sizes = block_counts.sum(axis=0)
+    if np.all(n_folds > class_sizes):
         raise DataError(
             f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
-            f"have {counts[:10].tolist()} rows; use fewer folds"
+            f"have {class_sizes[:10].tolist()} rows; use fewer folds"
         )
 
     # Compute the fold sizes as scikit-learn does. It sorts the rows by class, with the classes in
     # order of first appearance, and then assigns them to the folds round-robin.
-    order = np.argsort(first_row, kind="stable")
-    ends = np.append(0, np.cumsum(counts[order]))
+    class_order = np.argsort(first_row, kind="stable")
+    class_edges = np.append(0, np.cumsum(class_sizes[class_order]))
     # Of the first e sorted rows, fold k gets ceil((e - k) / n_folds).
-    n_dealt = (ends[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
+    n_dealt = (class_edges[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
     fold_sizes = np.diff(n_dealt, axis=0)
-    edges = np.zeros((len(classes), n_folds + 1), dtype=np.intp)
-    edges[order, 1:] = np.cumsum(fold_sizes, axis=1)
-    before = np.cumsum(block_counts, axis=0) - block_counts
-    return [RunningFolds(edges, earlier) for earlier in before]
+    fold_edges = np.zeros((len(classes), n_folds + 1), dtype=np.intp)
+    fold_edges[class_order, 1:] = np.cumsum(fold_sizes, axis=1)
+    counts_before_block = np.cumsum(block_counts, axis=0) - block_counts
+    return [RunningFolds(fold_edges, counts) for counts in counts_before_block]
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,28 +228,33 @@ class FoldEncoder(Step):
     reads = frozenset({"y", "sample_weight"})
 
     def __call__(self, block: Block) -> EncodedTarget:
-        target, weight, _ = self.target.encode(block.y, block.sample_weight)
+        target, training_weight, _ = self.target.encode(block.y, block.sample_weight)
         # After `for_block`, only this block's entry is left.
-        folds = self.folds[0 if len(self.folds) == 1 else block.number]
-        fold = folds.assign(target) if isinstance(folds, RunningFolds) else folds
+        block_folds = self.folds[0 if len(self.folds) == 1 else block.number]
+        fold_of_row = (
+            block_folds.assign(target) if isinstance(block_folds, RunningFolds) else block_folds
+        )
         return EncodedTarget(
-            target, weight, FoldAssignment(fold, aligned_weight(block.sample_weight))
+            target,
+            training_weight,
+            FoldAssignment(fold_of_row, aligned_weight(block.sample_weight)),
         )
 
     def for_block(self, number: int) -> FoldEncoder:
+        """Return an encoder with only this block's folds, or `self` if it is already cut down."""
         if number >= len(self.folds):
             return self
         return replace(self, folds=self.folds[number : number + 1])
 
 
-def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.intp]]]:
+def fold_rows(fold_of_row: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.intp]]]:
     """Yield each non-empty fold and its row indices, as a slice if they are contiguous."""
-    for k in np.flatnonzero(np.bincount(fold)):
-        rows = np.flatnonzero(fold == k)
+    for fold in np.flatnonzero(np.bincount(fold_of_row)):
+        rows = np.flatnonzero(fold_of_row == fold)
         first = int(rows[0])
         last = int(rows[-1])
         is_contiguous = last - first + 1 == len(rows)
-        yield int(k), slice(first, last + 1) if is_contiguous else rows
+        yield int(fold), slice(first, last + 1) if is_contiguous else rows
 
 
 def _add_optional(left: Statistics | None, right: Statistics | None) -> Statistics | None:
@@ -315,14 +327,16 @@ class FoldRequest(EncodedQuery[FoldSums]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> FoldSums:
-        results: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
+        by_request: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
         fold_weight = np.zeros(self.n_folds)
-        for k, rows in fold_rows(block.get_held_out().fold):
+        for fold, rows in fold_rows(block.get_held_out().fold):
             part = take_encoded_rows(block, rows)
-            fold_weight[k] = len(part.target) if part.weight is None else part.weight.sum()
-            for result, request in zip(results, self.requests, strict=True):
-                result[k] = request.evaluate(part).with_gram()
-        return FoldSums(tuple(FoldStatistics(tuple(result), fold_weight) for result in results))
+            fold_weight[fold] = len(part.target) if part.weight is None else part.weight.sum()
+            for by_fold, request in zip(by_request, self.requests, strict=True):
+                by_fold[fold] = request.evaluate(part).with_gram()
+        return FoldSums(
+            tuple(FoldStatistics(tuple(by_fold), fold_weight) for by_fold in by_request)
+        )
 
 
 # -- scores ---------------------------------------------------------------------------------------
@@ -350,8 +364,9 @@ class FoldMetric:
         from dask_dml._matrix.kernels.moments import column_moments
 
         weight = np.require(weight, np.float64, ["C"])
-        values = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
-        sums = [column_moments(columns, weight)[0] for columns in values]
+        # The column of ones gives the total weight.
+        summands = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
+        sums = [column_moments(columns, weight)[0] for columns in summands]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
     def value(self, sums: Any) -> Array:
@@ -386,6 +401,7 @@ class NegativeBrierScore(FoldMetric):
     """
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        # The gradient of the log loss is the probability minus the one-hot encoded label.
         squared_error = (_evaluate_log_loss(raw_prediction, target).gradient ** 2).sum(axis=1)
         return (-squared_error.reshape(raw_prediction.shape[:2]),)
 
@@ -398,10 +414,10 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
     from dask_dml._loss.kernels import make_loss_evaluator
 
     n_models, n_outputs = raw_prediction.shape[1:]
-    loss = make_log_loss(max(n_outputs, 2))
-    return make_loss_evaluator(loss)(
-        raw_prediction.reshape(-1, n_outputs), np.repeat(target, n_models), 1
-    )
+    n_classes = max(n_outputs, 2)  # Two classes have a single output.
+    evaluate = make_loss_evaluator(make_log_loss(n_classes))
+    order = 1  # the loss and its gradient
+    return evaluate(raw_prediction.reshape(-1, n_outputs), np.repeat(target, n_models), order)
 
 
 @dataclass(frozen=True, slots=True)
@@ -417,9 +433,11 @@ class F1(FoldMetric):
         return tuple(mask.astype(np.float64) for mask in masks)
 
     def value(self, sums: Array) -> Array:
-        hits, predicted, positive, _ = np.moveaxis(sums, -1, 0)
-        both = predicted + positive
-        return np.asarray(np.divide(2.0 * hits, both, out=np.zeros_like(hits), where=both > 0.0))
+        true_positives, predicted, positive, _ = np.moveaxis(sums, -1, 0)
+        denominator = predicted + positive
+        f1 = np.zeros_like(true_positives)
+        np.divide(2.0 * true_positives, denominator, out=f1, where=denominator > 0.0)
+        return np.asarray(f1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -492,9 +510,9 @@ class AreaUnderCurve(FoldMetric):
         area = getattr(import_module("sklearn.metrics"), self.name)
         table = sums.table
         areas = []
-        fold = table[:, 0]
-        for k in np.unique(fold):
-            _, target, weight, *scores_by_model = table[fold == k].T
+        fold_of_row = table[:, 0]
+        for fold in np.unique(fold_of_row):
+            _, target, weight, *scores_by_model = table[fold_of_row == fold].T
             areas.append(
                 [area(target > 0.0, scores, sample_weight=weight) for scores in scores_by_model]
             )
@@ -549,6 +567,7 @@ class ValidationRequest(EncodedQuery[Any]):
 
     def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:
         _, n_models, n_outputs, _ = self.theta.shape
+        # The empty table gives the result its width even if no row is scored.
         tables = [np.empty((0, 3 + n_models * n_outputs))]
         for batch in self._predict(block):
             n_rows = len(batch.target)
@@ -559,18 +578,18 @@ class ValidationRequest(EncodedQuery[Any]):
 
     def _predict(self, block: EncodedBlock) -> Iterator[_ValidationBatch]:
         """Predict each row with the models that were not trained on its fold."""
-        fold, weight = block.get_held_out()
+        fold_of_row, weight = block.get_held_out()
         if weight is None:
-            weight = np.ones(len(fold))
+            weight = np.ones(len(fold_of_row))
         n_folds, n_models, n_outputs, n_terms = self.theta.shape
-        for k, rows in fold_rows(fold):
-            if k >= n_folds:
+        for fold, rows in fold_rows(fold_of_row):
+            if fold >= n_folds:  # No models are scored on this fold.
                 continue
-            indices = np.arange(len(fold))[rows]
-            models = self.theta[k].reshape(-1, n_terms)
-            for span, scores in score_blocks(block.X[rows], models, self.center):
+            indices = np.arange(len(fold_of_row))[rows]
+            stacked_theta = self.theta[fold].reshape(-1, n_terms)
+            for span, scores in score_blocks(block.X[rows], stacked_theta, self.center):
                 yield _ValidationBatch(
-                    fold=k,
+                    fold=fold,
                     raw_prediction=scores.reshape(-1, n_models, n_outputs),
                     target=block.target[indices[span]],
                     weight=weight[indices[span]],
@@ -622,7 +641,7 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
                 rotated = multiply_rows(design, self.basis)
                 predicted = multiply_rows(rotated, self.coefficients.T) + self.intercepts
                 residual = target[rows, None] - predicted
-                rotated *= rotated
+                rotated *= rotated  # The leverage needs the squares, and this saves a copy.
                 unit_leverage = multiply_rows(rotated, self.inverse.T) + self.least_leverage
                 leverage = weight[rows, None] * unit_leverage
                 yield rows, target[rows, None] - residual / (1.0 - leverage)

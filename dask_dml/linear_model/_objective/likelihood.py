@@ -52,6 +52,7 @@ class ExpectedHessian(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        """Evaluate the loss. If it has a dispersion, `gradient` holds squared Pearson residuals."""
         terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         if not self.loss.has_dispersion:
             return terms
@@ -75,11 +76,12 @@ class LikelihoodConstant(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        """Evaluate the loss, with each row's constant in place of its gradient."""
         terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
         if self.loss.family == "poisson":
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
-        else:
+        else:  # This is the gamma family's constant. The result is unused for other families.
             constant = -np.log(np.where(y > 0.0, y, 1.0))
         return terms._replace(gradient=constant)
 

@@ -58,16 +58,21 @@ class LinearSteps(LocalSteps):
         return self.rule.penalty(parameters)
 
     def __call__(self, block: Block) -> StepSums:
-        rows = EncodedBlock(block.X, *block.kept[TARGET])
-        n_rows = len(rows.target)
+        """Take this block's steps. Return its new state and mean losses, times its row count.
+
+        The losses are those of the validation rows if rows are set aside, and otherwise those seen
+        during the steps.
+        """
+        encoded = EncodedBlock(block.X, *block.kept[TARGET])
+        n_rows = len(encoded.target)
         order = self.schedule.select_rows(block.number, n_rows, self.part)
         state = self.state.copy()
-        factor = self.schedule.compute_rate_factor(n_rows, self.part)
-        rule = self.rule._replace(eta=self.eta, eta_factor=factor)
+        rate_factor = self.schedule.compute_rate_factor(n_rows, self.part)
+        rule = self.rule._replace(eta=self.eta, eta_factor=rate_factor)
         n_batches = max(math.ceil(len(order) / rule.batch_size), 1)
         losses = _run_kernel(
             rule,
-            rows,
+            encoded,
             self.class_weight,
             order=order,
             state=state,
@@ -77,7 +82,7 @@ class LinearSteps(LocalSteps):
         if self.has_validation:
             order = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
             losses = _run_kernel(
-                rule.for_loss_only(), rows, self.class_weight, order=order, state=state[:1]
+                rule.for_loss_only(), encoded, self.class_weight, order=order, state=state[:1]
             )
         # As in scikit-learn, the stopping rule ignores the weights.
         mean_losses = losses[_UNWEIGHTED] / max(len(order), 1)
@@ -125,7 +130,8 @@ class SumGradients(EncodedQuery[Any]):
         losses = _run_kernel(
             rule, block, self.class_weight, order=np.arange(len(block.target)), state=state
         )
-        return float(losses[_WEIGHTED].sum()), self.point - state[0]
+        gradient_sum = self.point - state[0]  # The kernel has moved `state` in place.
+        return float(losses[_WEIGHTED].sum()), gradient_sum
 
 
 @dataclass(frozen=True, eq=False)
@@ -163,18 +169,21 @@ class LinearObjective:
     class_weight: Array
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
-        loss, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
+        n_outputs = len(point)
+        loss_sum, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
         gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)
-        return self._add_penalty(loss, point), gradient / len(point)
+        return self._add_penalty(loss_sum, point), gradient / n_outputs
 
     def evaluate(self, points: Sequence[Array]) -> Array:
         losses = self.run_query(SumLosses(self.rule, self.class_weight, points))
         return np.array(list(map(self._add_penalty, losses, points)))
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
+        """Return the gradient for standardized features and, if they are few, for whitened ones."""
         directions = [self._standardize(gradient)]
         if point.shape[1] <= MAX_WHITENED:
-            query = SampleGram(int(np.argmax(self.summary.row_chunks)), self.rule.has_intercept)
+            largest_block = int(np.argmax(self.summary.row_chunks))
+            query = SampleGram(largest_block, self.rule.has_intercept)
             directions.append(whiten(gradient, self.run_query(query)))
         return directions
 
@@ -188,8 +197,9 @@ class LinearObjective:
         intercept_step = gradient[:, -1] - (coef_step * center).sum(axis=1)
         return np.column_stack([coef_step, intercept_step])
 
-    def _add_penalty(self, loss: float, point: Array) -> float:
-        return float(loss / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
+    def _add_penalty(self, loss_sum: float, point: Array) -> float:
+        """Return the objective: the mean loss plus the penalty, averaged over the outputs."""
+        return float(loss_sum / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
 
 
 def _run_kernel(
@@ -205,12 +215,14 @@ def _run_kernel(
     """Run SGD over the rows in `order`, updating `state` in place, and return the total losses.
 
     The global step count starts at `clock`, and advances by `pace` with each mini-batch.
+
+    The losses have a column for each output, and the rows `_UNWEIGHTED` and `_WEIGHTED`.
     """
     from dask_dml.linear_model._kernels.steps import StepRows, stepper
 
     data, indices, indptr = _to_kernel_arrays(block.X)
     target = block.target[order].astype(np.float64)
-    weight = np.empty(0) if block.weight is None else block.weight
+    weight = np.empty(0) if block.weight is None else block.weight  # Empty means all ones.
     losses = np.zeros((2, state.shape[1]))
     take_steps = stepper(data.dtype, indices.dtype)
     rows = StepRows(data, indices, indptr, weight=weight, order=order, target=target)

@@ -93,7 +93,10 @@ class Problem:
         return bool(np.any(self.summary.mean**2 > self.summary.variance))
 
     def _compute_scale(self) -> Array:
-        """Return the square root of a typical Hessian's diagonal, shape (q,)."""
+        """Return the square root of a typical Hessian's diagonal, shape (q,).
+
+        Entries that would be zero are 1. See `isotropic` for when all features get the same scale.
+        """
         summary = self.summary
         if self.fit_intercept:
             squares = summary.variance * summary.weight
@@ -143,7 +146,8 @@ class Problem:
     @property
     def max_values_per_row(self) -> int:
         """The maximum number of stored values in a row, counting one for the intercept."""
-        return self.summary.longest_row + 1 if self.summary.longest_row else self.n_terms
+        is_sparse = self.summary.longest_row > 0
+        return self.summary.longest_row + 1 if is_sparse else self.n_terms
 
     @property
     def _target_mean(self) -> Array:
@@ -194,8 +198,8 @@ class Problem:
         if not self.loss.shift_invariant:
             return theta
         theta = theta.copy()
-        free = theta[..., self._n_fixed :]
-        free -= free.mean(axis=-2, keepdims=True)
+        shiftable_view = theta[..., self._n_fixed :]
+        shiftable_view -= shiftable_view.mean(axis=-2, keepdims=True)
         return theta
 
     def coefficients(self, point: Array) -> tuple[Array, Array]:
@@ -256,6 +260,8 @@ class Problem:
         """Compute the objective and its derivatives at `point`.
 
         `statistics` is the result of the query built by `request`, summed over all blocks.
+
+        If its Gram matrix covers only some coefficients, `terms` lists them.
         """
         theta = self._theta(point)
         coef = self._penalized(theta)
@@ -282,10 +288,10 @@ class Problem:
         n_outputs = self.loss.n_outputs
         n_terms = len(scale)
         hessian = (self.multiplier * gram).reshape(n_outputs, n_terms, n_outputs, n_terms)
-        diagonal = self.strengths if terms is None else self.strengths[terms]
+        l2_strengths = self.strengths if terms is None else self.strengths[terms]
         indices = np.arange(n_terms)
         for output in range(n_outputs):
-            hessian[output, indices, output, indices] += diagonal
+            hessian[output, indices, output, indices] += l2_strengths
         hessian /= scale[:, None, None]
         hessian /= scale
         if self.loss.shift_invariant:
@@ -293,8 +299,8 @@ class Problem:
             # singular in that direction. Adding a curvature of 1 there is harmless: gradients have
             # no component in that direction, so Newton steps have none either. Coefficients with an
             # L1 penalty are excluded, because their optimum need not sum to zero over the outputs.
-            free = indices[self._n_fixed :]
-            hessian[:, free, :, free] += 1.0 / n_outputs
+            shiftable = indices[self._n_fixed :]
+            hessian[:, shiftable, :, shiftable] += 1.0 / n_outputs
         return hessian.reshape(n_outputs * n_terms, n_outputs * n_terms)
 
     @property
@@ -349,7 +355,8 @@ class Problem:
         data. The shape is (q,).
         """
         implied = np.zeros(self.n_terms)
-        if self.summary.longest_row:
+        is_sparse = self.summary.longest_row > 0
+        if is_sparse:
             implied[: len(self.center)] = np.abs(self.center)
         return implied / self.scale
 
@@ -375,10 +382,10 @@ class Problem:
         summary = self.summary
         scale = self.scale
         # The margin keeps this an upper bound despite rounding errors.
-        square = (1.0 + 1e-10) * summary.feature_moments.sum_of_squares(self.center)
+        sums_of_squares = (1.0 + 1e-10) * summary.feature_moments.sum_of_squares(self.center)
         if self.fit_intercept:
-            square = np.append(square, summary.weight)
-        trace = float(np.sum(square / scale**2))
+            sums_of_squares = np.append(sums_of_squares, summary.weight)
+        trace = float(np.sum(sums_of_squares / scale**2))
         return self.multiplier * self.loss.hessian_bound * trace + float(self.convexity.max())
 
     @property
@@ -411,10 +418,11 @@ class Problem:
         n_terms = self.n_terms
         if not self.fit_intercept or self.intercept_strength > 0.0:
             return np.empty((0, n_outputs * n_terms))
-        outputs = helmert(n_outputs) if self.loss.shift_invariant else np.eye(n_outputs)
-        directions = np.zeros((len(outputs), n_outputs, n_terms))
-        directions[:, :, -1] = outputs
-        return directions.reshape(len(outputs), -1)
+        # The rows of a Helmert matrix are orthonormal, and each sums to zero.
+        intercept_basis = helmert(n_outputs) if self.loss.shift_invariant else np.eye(n_outputs)
+        directions = np.zeros((len(intercept_basis), n_outputs, n_terms))
+        directions[:, :, -1] = intercept_basis
+        return directions.reshape(len(intercept_basis), -1)
 
 
 @dataclass(frozen=True)
@@ -455,6 +463,7 @@ class WidthProblem(Problem):
     def evaluation(
         self, point: Array, statistics: Statistics, terms: NDArray[np.intp] | None = None
     ) -> Evaluation:
+        """Evaluate the objective at a fixed width, then append the derivatives for the width."""
         gram = statistics.gram
         multiplier = self.multiplier
         width = float(point[-1])
@@ -465,11 +474,11 @@ class WidthProblem(Problem):
         )
         at_fixed_width = super().evaluation(point[:-1], without_width, terms)
         # The derivative of width * h(u) with respect to the width is h(u) - u h'(u).
-        slope = (
+        width_slope = (
             multiplier * (statistics.loss / width + statistics.gradient[0, -1]) + self.width_penalty
         )
         value = at_fixed_width.value + self.width_penalty * width
-        gradient = np.append(at_fixed_width.gradient, slope)
+        gradient = np.append(at_fixed_width.gradient, width_slope)
         if gram is None or at_fixed_width.hessian is None:
             return Evaluation(value, gradient, hessian=None)
         scale = self.scale if terms is None else self.scale[terms]

@@ -142,12 +142,15 @@ def needs_preconditioner(name: str, problem: Problem) -> bool:
     has_only_l2 = penalty.is_smooth and penalty.strength > 0.0
     if not (allows_lbfgs and has_only_l2):
         return False
+    # Along each feature, this is the curvature of the loss divided by that of the penalty.
     ratios = compute_curvature_ratios(problem)
     if not ratios.max() > MIN_CURVATURE_RATIO:
         return False
     is_used = ratios > 0.0
     if problem.summary.n_rows < np.count_nonzero(is_used):
+        # Plain steps stay in the row space of X, which is worth more unless the penalty is strong.
         return bool(ratios[is_used].mean() <= _MAX_UNDERDETERMINED_RATIO)
+    # A weak penalty bounds the gap so loosely that a full Hessian takes fewer passes.
     n_nonzero = problem.summary.n_rows * _nonzero_fractions(problem)
     is_weakly_penalized = np.median(ratios[is_used] / n_nonzero[is_used]) > _MAX_ROW_RATIO
     return not (is_weakly_penalized and problem.has_affordable_hessian)
@@ -160,10 +163,11 @@ def choose_preconditioned(
     if max_iter == _DEFAULT_ITERATIONS:
         max_iter = _LBFGS_ITERATIONS
     goal = build_goal(problem, tol, max_iter)
-    until_certified = replace(
+    # With ``tol=0``, a small predicted decrease is not enough to stop L-BFGS.
+    lbfgs_goal = replace(
         _stopping_early(goal), tol=0.0, intercept_coupling=_estimate_intercept_coupling(problem)
     )
-    lbfgs = LBFGS(until_certified, preconditioner=preconditioner)
+    lbfgs = LBFGS(lbfgs_goal, preconditioner=preconditioner)
     why = (
         f"{problem.summary.n_rows:,} rows and {problem.n_coordinates:,} coefficients: too many for "
         "Hessians, so that of the frequent features serves as preconditioner"
@@ -207,6 +211,7 @@ def choose_for_grid(
     if name == "auto":
         name, reason = _choose_name_for_grid(problem, part_terms)
         why = f"{shape}: {reason}"
+    # `_make_first_order` would start L-BFGS on subsamples. Here it uses all rows throughout.
     optimizer = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
     return Choice(_certified_by_gradients(optimizer, problem), why)
 
@@ -247,42 +252,42 @@ def choose_around_async(
     if fraction == 1.0 or n_rows * n_terms < _LARGE:
         return None, Newton(goal)
     on_all_rows = SubsampledNewton(goal, n_rows, n_terms, fractions=(1.0,))
-    after = OptimizerChain(on_all_rows, Newton(goal), tol)
-    return _on_sample(problem, goal, fraction), after
+    refinement = OptimizerChain(on_all_rows, Newton(goal), tol)
+    return _on_sample(problem, goal, fraction), refinement
 
 
 def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
     """Choose the optimizer of a smooth objective. The first rule that applies decides."""
     n_rows = problem.summary.n_rows
     d = problem.n_coordinates
-    shape = f"{n_rows:,} rows and {d:,} coefficients"
+    shape_text = f"{n_rows:,} rows and {d:,} coefficients"
     if goal.is_quadratic and d <= _NEWTON_COORDINATES:
         return Choice(Newton(goal), f"a squared loss of {d:,} coefficients needs one Hessian")
     if has_short_rows(problem):
         return _on_short_rows(problem, goal, local_fraction)
 
-    fractions, stages = _plan_stages(problem, local_fraction)
+    fractions, stages_text = _plan_stages(problem, local_fraction)
     subsampled = SubsampledNewton(goal, n_rows, problem.n_terms, fractions)
     if d <= _RARE_COORDINATES:
         n_rare = _count_rare_features(problem, subsampled.first_rows)
         if n_rare > _MAX_RARE_FEATURES:
-            why = f"{shape}: {n_rare:,} features are too rare for subsampled Hessians"
+            why = f"{shape_text}: {n_rare:,} features are too rare for subsampled Hessians"
             return Choice(Newton(goal), why)
     suits_subsampled_hessians = (
         WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_PER_COORDINATE)
     )
     if local_fraction or suits_subsampled_hessians:
-        return _in_stages(problem, subsampled, why=f"{shape}: {stages}")
+        return _in_stages(problem, subsampled, why=f"{shape_text}: {stages_text}")
 
     is_multiclass = problem.loss.n_outputs > 1
     newton_limit = _NEWTON_COORDINATES_CLASSES if is_multiclass else _NEWTON_COORDINATES
     if d <= newton_limit:
-        return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
+        return Choice(Newton(goal), f"{shape_text}: full Hessians cost little more than gradients")
 
     relies_on_gradients = _is_fully_penalized(problem, goal) or not problem.has_affordable_hessian
     if goal.max_iter == _DEFAULT_ITERATIONS and relies_on_gradients:
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
-    return Choice(_by_gradients("lbfgs", problem, goal), f"{shape}: too many for Hessians")
+    return Choice(_by_gradients("lbfgs", problem, goal), f"{shape_text}: too many for Hessians")
 
 
 def _plan_stages(problem: Problem, local_fraction: float) -> tuple[tuple[float, ...], str]:
@@ -360,9 +365,8 @@ def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
     # as much curvature as the loss of a single row can.
     row_curvature = np.tile(curvature * problem.row_extent**2, problem.loss.n_outputs)
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, row_curvature), 0.0)
-    tol = max(
-        subsample_tolerance(problem.n_coordinates, fraction * problem.summary.n_rows), goal.tol
-    )
+    n_drawn = fraction * problem.summary.n_rows
+    tol = max(subsample_tolerance(problem.n_coordinates, n_drawn), goal.tol)
     sample_goal = replace(goal, tol=tol, convexity=ridge)
     return SampleNewton(sample_goal, fraction=fraction, penalty=goal.convexity)
 
@@ -380,12 +384,18 @@ def _count_rare_features(problem: Problem, n_drawn: float) -> int:
 
 
 def _nonzero_fractions(problem: Problem) -> Array:
-    """Return, for each feature, a lower bound on the fraction of rows in which it is nonzero."""
+    """Return, for each feature, a lower bound on the fraction of rows in which it is nonzero.
+
+    The bound is the mean square over the largest square. A feature that is always zero gets 1, so
+    that it does not count as rare.
+    """
     summary = problem.summary
-    largest2 = np.maximum(summary.lower**2, summary.upper**2)
-    squares = summary.feature_moments.sum_of_squares()
-    fractions = np.ones(len(largest2))
-    np.divide(squares, summary.weight * largest2, out=fractions, where=largest2 > 0.0)
+    largest_square = np.maximum(summary.lower**2, summary.upper**2)
+    sum_of_squares = summary.feature_moments.sum_of_squares()
+    fractions = np.ones(len(largest_square))
+    np.divide(
+        sum_of_squares, summary.weight * largest_square, out=fractions, where=largest_square > 0.0
+    )
     return fractions
 
 

@@ -21,10 +21,12 @@ _VANISHING_LOSS = 1e-14  # at this loss per row, a model predicts every row with
 
 def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
     """Build the goal for a problem, with the given tolerance and iteration limit."""
+    # An objective below `vanishing` counts as zero.
     vanishing = 0.0
     if problem.may_lack_optimum:
         size = problem.multiplier * problem.summary.weight
         # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
+        # The factor of 4 compares the hessian with the log loss's largest, 1/4.
         size *= min(4.0 * problem.typical_hessian, 1.0)
         vanishing = _VANISHING_LOSS * size
     return Goal(
@@ -47,13 +49,13 @@ def build_proximal_newton(problem: Problem, tol: float, max_iter: int) -> Proxim
     """Build the optimizer. It uses an active set if X is wide, and a subsample if X is tall."""
     goal = build_goal(problem, tol, max_iter)
     n_rows = problem.summary.n_rows
-    is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
+    uses_active_set = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
     # An active set needs a loss with bounded curvature. Otherwise we cannot prove that the
     # coefficients outside the set are zero at the optimum.
-    is_screened &= problem.loss.hessian_bound < np.inf
+    uses_active_set &= problem.loss.hessian_bound < np.inf
     fraction = max(_MIN_SAMPLE_FRACTION, _MIN_SAMPLE_ROWS / n_rows)
     # One full Hessian determines a quadratic objective, so a subsample would only add a round.
-    is_one_pass = goal.is_quadratic and not is_screened
+    is_one_pass = goal.is_quadratic and not uses_active_set
     uses_subsample = fraction <= _MAX_SAMPLE_FRACTION and not is_one_pass
     return ProximalNewton(
         goal,
@@ -61,6 +63,6 @@ def build_proximal_newton(problem: Problem, tol: float, max_iter: int) -> Proxim
         curvature=problem.hessian_diagonal_bound,
         n_rows=n_rows,
         fractions=(fraction, 1.0) if uses_subsample else (1.0,),
-        is_screened=is_screened,
+        is_screened=uses_active_set,
         negative_weights=problem.weights_below_zero if problem.penalty.is_positive else None,
     )

@@ -111,8 +111,11 @@ class JointState:
         self.n_iter[number] += 1
 
     def reject_step(self, number: int) -> None:
-        """Record, in place, that model `number` is no better at its own trial point."""
-        was_reliable = np.isfinite(self.gap[number])
+        """Record, in place, that model `number` is no better at its own trial point.
+
+        Its step is shortened, unless no further progress is possible; the model is then settled.
+        """
+        was_reliable = np.isfinite(self.gap[number])  # Only short steps have an estimated gap.
         if was_reliable:
             # So short a step can fail only through rounding errors.
             self.is_settled[number] = True
@@ -132,11 +135,11 @@ class JointState:
         """Return a mask of the models that need another round, given `tol` and `max_iter`."""
         models = zip(self.gap, self.n_iter, self.is_settled, strict=True)
         # `n_iter` counts the starting point as a step, so subtract 1.
-        reasons = [
+        reasons_to_stop = [
             check_convergence(gap, tol, n_iter - 1, max_iter, is_exact=is_settled)
             for gap, n_iter, is_settled in models
         ]
-        return np.array([not reason for reason in reasons])
+        return np.array([not reason for reason in reasons_to_stop])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,20 +246,22 @@ class JointNewton(Solver[GridState]):
         """
         joint = state.joint
         scored = np.sort(self.scored.ravel())
-        unsolved = scored[joint.get_unsolved_mask(self.tol, self.max_iter)[scored]]
-        problem = self.problems[0]
+        is_unsolved = joint.get_unsolved_mask(self.tol, self.max_iter)
+        unsolved = scored[is_unsolved[scored]]
+        problem = self.problems[0]  # All have the same loss and center.
         if not len(unsolved):
             if self.n_folds == 1:
                 return self.leave_one_out(joint)
             return ValidationRequest(self.metric, joint.trial[self.scored], problem.center)
-        points, fraction = self._plan(joint, unsolved)
+        points, gram_fraction = self._plan(joint, unsolved)
         requests = (
-            Request(problem.loss, theta, problem.center, order=2, gram_fraction=fraction)
+            Request(problem.loss, theta, problem.center, order=2, gram_fraction=gram_fraction)
             for theta in points
         )
         return FoldRequest(tuple(requests), self.n_folds)
 
     def tell(self, state: GridState, query: Query[Any], answer: Any) -> GridState:
+        """Move the models after a training round, or record the scores after the last round."""
         if isinstance(query, FoldRequest):
             joint = self._move_models(state.joint, query, answer)
             if not np.all(np.isfinite(joint.value[self.scored])):
@@ -264,24 +269,27 @@ class JointNewton(Solver[GridState]):
                     "the objective is not finite at the starting point: rescale X, y or "
                     "sample_weight, because their sums overflow"
                 )
-            middle = self.whole[len(self.whole) // 2]
-            value = float(joint.value[middle])
+            # The history shows the objective of the middle penalty on all rows.
+            middle_model = self.whole[len(self.whole) // 2]
+            value = float(joint.value[middle_model])
             return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
 
         # This was the last round, which scores the models.
         joint = state.joint
         state = replace(state, scores=self.metric.value(answer))
-        best = self.whole[state.best]
+        best_model = self.whole[state.best]
         is_solved = not joint.get_unsolved_mask(self.tol)[self.scored].any()
         reason = check_convergence(is_exact=is_solved, obstacle=MAX_ITER)
-        return replace(state, value=float(joint.value[best] - joint.decrease[best]), reason=reason)
+        return replace(
+            state, value=float(joint.value[best_model] - joint.decrease[best_model]), reason=reason
+        )
 
     def _move_models(
         self, state: JointState, request: FoldRequest, fold_sums: FoldSums
     ) -> JointState:
         """Move every unsolved model to the best evaluated point, and compute its next step."""
         points = np.stack([at_point.theta for at_point in request.requests])
-        fraction = request.requests[0].gram_fraction
+        gram_fraction = request.requests[0].gram_fraction
         trial = state.trial
         moved = deepcopy(state)
 
@@ -291,65 +299,67 @@ class JointNewton(Solver[GridState]):
             return fold_sums.answers[point].add_folds(self.training_sets[set_index].folds)
 
         n_sets = self.models.shape[1]
-        for number in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
-            penalty, set_index = divmod(number, n_sets)
+        for model in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
+            penalty_index, set_index = divmod(model, n_sets)
             _, problems, scale = self.training_sets[set_index]
-            problem = problems[penalty]
+            problem = problems[penalty_index]
             thetas = problem.remove_shifts(points)
             losses = np.array(
                 [training_sums(point, set_index).loss for point in range(len(points))]
             )
             values = problem.multiplier * losses + _compute_penalties(problem, thetas, scale)
-            best = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
-            if np.isfinite(values[best]):
+            best_point = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
+            if np.isfinite(values[best_point]):
                 step = self._step(
                     problem,
-                    thetas[best],
-                    near=trial[number],
-                    sums=training_sums(best, set_index),
-                    fraction=fraction,
+                    thetas[best_point],
+                    near=trial[model],
+                    sums=training_sums(best_point, set_index),
+                    fraction=gram_fraction,
                     scale=scale,
                 )
                 # Near the optimum, the gap after a step is a better guide than the objective.
-                if step.value < state.value[number] or step.gap < state.gap[number]:
-                    moved.update_model(number, thetas[best], step)
+                if step.value < state.value[model] or step.gap < state.gap[model]:
+                    moved.update_model(model, thetas[best_point], step)
                     continue
-            was_trial_evaluated = (points == trial[number]).all(axis=(1, 2)).any()
+            # No point has improved this model. Its step has failed if its own trial point was among
+            # them. Otherwise, it needs that point evaluated next.
+            was_trial_evaluated = (points == trial[model]).all(axis=(1, 2)).any()
             if was_trial_evaluated:
-                moved.reject_step(number)
+                moved.reject_step(model)
             else:
-                moved.is_alone[number] = True
+                moved.is_alone[model] = True
         return replace(moved, gram=np.asarray(training_sums(0, n_sets - 1).gram))
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
         """Build the query that computes every penalty's leave-one-out score in closed form."""
-        first = self.problems[0]
-        theta = state.trial[:, 0]
+        first_problem = self.problems[0]
+        theta = state.trial[:, 0]  # one row per penalty, as there is a single output
         gram = state.gram
-        center = first.center
+        center = first_problem.center
         least_leverage = 0.0
         intercepts = np.zeros(len(theta))
         coef = theta
-        if first.fit_intercept:
+        if first_problem.fit_intercept:
             # The closed form treats the intercept separately, which requires feature means of
-            # exactly zero. So subtract any mean that remains after centering by `first.center`.
+            # exactly zero. So subtract any mean that remains after centering by `center`.
             total_weight = gram[-1, -1]
-            shift = gram[:-1, -1] / total_weight
-            gram = gram[:-1, :-1] - total_weight * np.outer(shift, shift)
+            remaining_mean = gram[:-1, -1] / total_weight
+            gram = gram[:-1, :-1] - total_weight * np.outer(remaining_mean, remaining_mean)
             coef = theta[:, :-1]
-            center = center + shift
+            center = center + remaining_mean
             least_leverage = 1.0 / total_weight
-            intercepts = theta[:, -1] + coef @ shift
+            intercepts = theta[:, -1] + coef @ remaining_mean
         eigenvalues, basis = scipy.linalg.eigh(gram)
         strengths = np.array(
             [problem.penalty.strength / problem.multiplier for problem in self.problems]
         )
-        inverse = 1.0 / (np.maximum(eigenvalues, 0.0) + strengths[:, None])
+        inverse_eigenvalues = 1.0 / (np.maximum(eigenvalues, 0.0) + strengths[:, None])
         return LeaveOneOutRequest(
             metric=self.metric,
             center=center,
             basis=basis,
-            inverse=inverse,
+            inverse=inverse_eigenvalues,
             coefficients=coef @ basis,
             intercepts=intercepts,
             least_leverage=least_leverage,
@@ -366,7 +376,9 @@ class JointNewton(Solver[GridState]):
     ) -> _ModelStep:
         """Compute a model's Newton step from `theta`, and estimate the optimality gap after it.
 
-        `near` is an initial guess of the point after the step. See `TrainingSet` for `scale`.
+        `near` is an initial guess of the point after the step. The Hessian in `sums` used
+        `fraction` of the rows. `scale` standardizes the features on this training set, if given. It
+        comes on top of `problem.scale`, which converts coefficients to the solver's coordinates.
         """
         scaled_sums = sums
         if scale is not None:
@@ -376,7 +388,7 @@ class JointNewton(Solver[GridState]):
         evaluation = problem.evaluation((theta * problem.scale).ravel(), scaled_sums)
         value = evaluation.value
         minimum = _move_to_minimum(problem, theta, near, evaluation)
-        step = _ModelStep(
+        full_step = _ModelStep(
             direction=minimum.direction if scale is None else minimum.direction / scale,
             step=1.0,
             value=value,
@@ -386,9 +398,9 @@ class JointNewton(Solver[GridState]):
         )
         if minimum.decrease > value:
             # The objective is never negative, so a step that predicts a negative value is too long.
-            return step._replace(step=value / minimum.decrease, decrease=0.0)
+            return full_step._replace(step=value / minimum.decrease, decrease=0.0)
         gap = self._estimate_gap(minimum, sums, problem.multiplier, fraction)
-        return step._replace(gap=relative_gap(value, minimum.decrease, gap))
+        return full_step._replace(gap=relative_gap(value, minimum.decrease, gap))
 
     def _estimate_gap(
         self, minimum: _QuadraticMinimum, sums: Statistics, multiplier: float, fraction: float
@@ -398,13 +410,12 @@ class JointNewton(Solver[GridState]):
         The result is inf if the step is too long for a reliable estimate.
         """
         decrement2 = minimum.length2 / multiplier
-        change2 = float(self._score_change2(decrement2, cast("Array", sums.gram)))
-        gap = _gap_after(change2, decrement2)
+        score_change2 = float(self._score_change2(decrement2, cast("Array", sums.gram)))
+        gap = _gap_after(score_change2, decrement2)
         if fraction < 1.0:
-            gap += (
-                0.5 * decrement2 * _sampling_error2(minimum.direction.size, fraction * sums.n_rows)
-            )
-        return multiplier * float(gap) + minimum.rounding_gap if change2 <= 1.0 else np.inf
+            sampling_error2 = _sampling_error2(minimum.direction.size, fraction * sums.n_rows)
+            gap += 0.5 * decrement2 * sampling_error2
+        return multiplier * float(gap) + minimum.rounding_gap if score_change2 <= 1.0 else np.inf
 
     @cached_property
     def _mean_squares(self) -> Array:
@@ -456,10 +467,11 @@ class JointNewton(Solver[GridState]):
         is_quadratic = self.problems[0].loss.self_concordance == 0.0
         min_fraction = 1.0 if is_quadratic else _HESSIAN_ROWS_PER_COORDINATE * d / n_rows
         if not np.all(np.isfinite(state.value[models])):
+            # Before the first round, all models are at the same point.
             return [trial[models[0]]], _round_up_fraction(min_fraction)
 
-        penalties = models // self.models.shape[1]
-        multiplier = np.array([self.problems[penalty].multiplier for penalty in penalties])
+        penalty_indices = models // self.models.shape[1]
+        multiplier = np.array([self.problems[penalty].multiplier for penalty in penalty_indices])
         # Allow for gap estimates that are too low by a factor of four.
         allowed_gap = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
         step_length2 = self._distance2(
@@ -471,7 +483,7 @@ class JointNewton(Solver[GridState]):
 
         # The models trained on all rows are also candidates for evaluation, because their solutions
         # lie in the middle of the per-fold solutions.
-        candidates = np.unique([*models, *self.whole[penalties]])
+        candidates = np.unique([*models, *self.whole[penalty_indices]])
         covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
         may_share = ~state.is_alone[models]
@@ -484,15 +496,17 @@ class JointNewton(Solver[GridState]):
         point_nbytes = state.gram.nbytes * self.n_folds
         chosen = _cover_greedily(covers, max_rows=max(_LARGEST_ANSWER_BYTES // point_nbytes, 1))
 
+        # Each model's next step starts at about the nearest chosen point. Its length decides how
+        # many rows the Hessian needs.
         next_length2 = distance2[chosen].min(axis=0) + trial_error2
         tolerable_gap = np.maximum(
             allowed_gap, _gap_after(self._score_change2(next_length2, state.gram), next_length2)
         )
-        fraction = (
+        needed_fractions = (
             0.5 * next_length2 * _sampling_error2(d, n_rows) / np.maximum(tolerable_gap, _TINY)
         )
         points = [trial[candidates[row]] for row in chosen]
-        return points, _round_up_fraction(max(float(fraction.max()), min_fraction))
+        return points, _round_up_fraction(max(float(needed_fractions.max()), min_fraction))
 
     def _distance2(self, state: JointState, steps: Array) -> Array:
         """Return the squared Hessian norm of each of the m steps in `steps`, shape (m, K, q)."""
@@ -501,7 +515,10 @@ class JointNewton(Solver[GridState]):
 
 
 def _cover_greedily(covers: NDArray[np.bool_], max_rows: int) -> list[int]:
-    """Pick rows until each column is True in one of them, always the row that covers most."""
+    """Pick up to `max_rows` rows, so that each column is True in one of them if possible.
+
+    Each pick is the row that covers most of the columns that are still uncovered.
+    """
     covers = covers.copy()
     chosen: list[int] = []
     while covers.any() and len(chosen) < max_rows:
@@ -529,25 +546,28 @@ def _standardize(sums: Statistics, scale: Array) -> Statistics:
 def _move_to_minimum(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
 ) -> _QuadraticMinimum:
-    """Minimize the objective's quadratic approximation at `theta`, given the guess `near`."""
+    """Minimize the objective's quadratic approximation at `theta`, given the guess `near`.
+
+    Without an L1 penalty, this is one Newton step. With one, it is a search that starts at `near`.
+    """
     point = (theta * problem.scale).ravel()
     gradient = evaluation.gradient
     if not problem.penalty.absolute:
         is_quadratic = problem.loss.self_concordance == 0.0
-        step, rounding_gap = newton_direction(
+        scaled_step, rounding_gap = newton_direction(
             evaluation, is_quadratic, point if is_quadratic else None, problem.norm_weights
         )
-        decrement2 = max(float(-(gradient @ step)), 0.0)
-        direction = step.reshape(theta.shape) / problem.scale
+        decrement2 = max(float(-(gradient @ scaled_step)), 0.0)
+        direction = scaled_step.reshape(theta.shape) / problem.scale
         return _QuadraticMinimum(direction, 0.5 * decrement2, decrement2, rounding_gap)
 
     hessian = cast("Array", evaluation.hessian)
     l1_weights = problem.absolute_weights
     start = (near * problem.scale).ravel()
     minimum = minimize_model(hessian, gradient - hessian @ point, l1_weights, start)
-    step = minimum - point
-    length2 = max(float(step @ hessian @ step), 0.0)
-    slope = float(gradient @ step) + l1_change(l1_weights, point, minimum)
+    scaled_step = minimum - point
+    length2 = max(float(scaled_step @ hessian @ scaled_step), 0.0)
+    slope = float(gradient @ scaled_step) + l1_change(l1_weights, point, minimum)
     decrease = max(-slope - 0.5 * length2, 0.0)
     # This order of operations ensures that coefficients that become zero are exactly zero.
     direction = minimum.reshape(theta.shape) / problem.scale - theta

@@ -48,8 +48,8 @@ class SampledSums(Executor):
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.share != self._sample.fraction:
             return self.inner.run_round(query, round)
-        whole = replace(query, share=1.0)
-        return replace(self._sample.executor.run_round(whole), passes=query.share)
+        on_whole_sample = replace(query, share=1.0)
+        return replace(self._sample.executor.run_round(on_whole_sample), passes=query.share)
 
 
 class PreconditionedSums(Executor):
@@ -69,18 +69,22 @@ class PreconditionedSums(Executor):
         self._factors: tuple[Array, ...] = ()
 
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+        """Run the query, first factorizing the Hessians if it needs a new or lost preconditioner.
+
+        The result also accounts for the rounds that computed those Hessians.
+        """
         if not isinstance(query, Request) or query.preconditioner is None:
             return self.inner.run_round(query, round)
         preconditioner = query.preconditioner
         hessian_rounds = []
-        n_tries = 1
-        if self._parts is not None:
-            n_tries += self.inner.policy.retries  # type: ignore[attr-defined]
+        max_hessian_rounds = 1
+        if self._parts is not None:  # On a cluster, factors can be lost with their workers.
+            max_hessian_rounds += self.inner.policy.retries  # type: ignore[attr-defined]
         while True:
             if not self._has_factors(preconditioner.digest):
                 hessian_rounds.append(self._compute_factors(query, preconditioner, round))
                 is_lost_again = not self._has_factors(preconditioner.digest)
-                if is_lost_again and len(hessian_rounds) < n_tries:
+                if is_lost_again and len(hessian_rounds) < max_hessian_rounds:
                     continue
             phases = PreconditionedPhases(
                 request=query,
@@ -94,7 +98,7 @@ class PreconditionedSums(Executor):
                     [*hessian_rounds, self.inner.run_round(PhaseQuery(phases), round)]
                 )
             except PreconditionerLostError:
-                if len(hessian_rounds) >= n_tries:
+                if len(hessian_rounds) >= max_hessian_rounds:
                     raise
 
     def _has_factors(self, digest: str) -> bool:
@@ -104,7 +108,10 @@ class PreconditionedSums(Executor):
     def _compute_factors(
         self, request: Request, preconditioner: Preconditioner, round: int
     ) -> RoundResult[Any]:
-        """Compute and factorize the Hessian of every column block."""
+        """Compute and factorize the Hessian of every column block.
+
+        A local fit keeps the factors here. On a cluster, they are computed and kept on the workers.
+        """
         phases = HessianPhases(request, self._edges)
         query = PhaseQuery(phases, keeps_parts=True, label="preconditioner")
         result = self.inner.run_round(query, round)

@@ -56,9 +56,11 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         value = evaluation.value
         scale = float(state.trial[-1])
         direction, newton = self._minimize_model(scale, evaluation)
-        gap = self._bound_gap(scale, evaluation, newton)
+        absolute_gap = self._bound_gap(scale, evaluation, newton)
         slope = evaluation.gradient @ direction
-        accepted = state.accept(state.trial, value, gap=relative_gap(value, gap, gap))
+        accepted = state.accept(
+            state.trial, value, gap=relative_gap(value, absolute_gap, absolute_gap)
+        )
         accepted = accepted.with_direction(direction, float(slope))
         # The bound on the optimality gap is proportional to the step's length, while the decrease
         # is proportional to its square. A step with a negligible decrease can therefore still
@@ -76,13 +78,13 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         hessian = cast("Array", evaluation.hessian)
         coef_hessian = hessian[:-1, :-1]
         cross_terms = hessian[:-1, -1]
-        gradient = evaluation.gradient[:-1]
+        coef_gradient = evaluation.gradient[:-1]
 
         def solve(vector: Array) -> Array:
             system = Evaluation(evaluation.value, vector, coef_hessian)
-            return -newton_step(system, self.goal).direction
+            return -newton_step(system, self.goal).direction  # inv(coef_hessian) @ vector
 
-        at_fixed_scale = -solve(gradient)
+        at_fixed_scale = -solve(coef_gradient)
         per_scale = solve(cross_terms)
 
         def best_step(scale_change: float) -> Array:
@@ -93,14 +95,16 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         curvature = max(float(hessian[-1, -1] - cross_terms @ per_scale), 0.0)
 
         newton = None
-        residual = gradient + coef_hessian @ at_fixed_scale
+        solve_error = coef_gradient + coef_hessian @ at_fixed_scale
         # Far from the optimum, the gradient norm is about the square root of the objective.
         typical_norm = float(np.sqrt(max(abs(evaluation.value), np.finfo(np.float64).tiny)))
-        if curvature > 0.0 and np.linalg.norm(residual) <= 1e-9 * typical_norm:
+        if curvature > 0.0 and np.linalg.norm(solve_error) <= 1e-9 * typical_norm:
             newton = best_step(-slope / curvature)
 
+        # In terms of the ratio of the old scale to the new one, the local model is
+        # ``falling / ratio + rising * ratio`` plus a constant.
         rising = 0.5 * scale**2 * curvature
-        falling = scale * slope + rising + 0.5 * float(gradient @ at_fixed_scale)
+        falling = scale * slope + rising + 0.5 * float(coef_gradient @ at_fixed_scale)
         ratio = _choose_scale_ratio(falling, rising)
         return best_step(scale * (1.0 - ratio)) / ratio, newton
 

@@ -37,7 +37,7 @@ class MeanProducts(NamedTuple):
         with_target = -sums.gradient[0, :n_features] / weight
         mean = np.zeros(n_features)
         target_mean = 0.0
-        squares = np.diagonal(products).copy()
+        uncentered_squares = np.diagonal(products).copy()
         if intercept is not None:
             mean = sums.gram[n_features, :n_features] / weight
             mean_residual = -float(sums.gradient[0, n_features]) / weight
@@ -45,7 +45,7 @@ class MeanProducts(NamedTuple):
             with_target -= mean * mean_residual
             target_mean = intercept + mean_residual
         # A variance this small is just the rounding error of a constant feature.
-        is_constant = np.diagonal(products) <= 1e-13 * squares
+        is_constant = np.diagonal(products) <= 1e-13 * uncentered_squares
         products[is_constant] = 0.0
         products[:, is_constant] = 0.0
         with_target[is_constant] = 0.0

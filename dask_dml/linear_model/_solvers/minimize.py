@@ -83,19 +83,20 @@ class Minimization(Solver[MinimizationState]):
     def tell(
         self, state: MinimizationState, query: Query[Any], answer: Statistics
     ) -> MinimizationState:
-        spec = self.optimizer.ask(state.optimizer)
+        spec = self.optimizer.ask(state.optimizer)  # `query` was built from this.
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
         _check_overflow(evaluation, is_first=not len(state.last.point))
         if spec.is_whole_hessian:
             self._hessian_point = spec.point
             self._hessian_evaluation = evaluation
-        after = self.optimizer.tell(state.optimizer, evaluation)
+        updated = self.optimizer.tell(state.optimizer, evaluation)
         return MinimizationState(
-            value=after.value if after.reason else evaluation.value,
-            gap=after.gap,
-            n_iter=after.n_iter,
-            reason=after.reason,
-            optimizer=after,
+            # A running fit reports the value just evaluated, even that of a rejected trial point.
+            value=updated.value if updated.reason else evaluation.value,
+            gap=updated.gap,
+            n_iter=updated.n_iter,
+            reason=updated.reason,
+            optimizer=updated,
             last=Evaluated(spec.point, evaluation.gradient, evaluation.value, spec.fraction),
         )
 
@@ -114,6 +115,7 @@ class Minimization(Solver[MinimizationState]):
         return self.problem.request(EvaluationSpec(last.point, order=1, fraction=last.fraction))
 
     def describe_difference(self, state: MinimizationState, answer: Statistics) -> str:
+        """Say how `answer` differs from the checkpoint's last evaluation, or return ""."""
         saved = state.last
         current = self.problem.evaluation(state.last.point, answer)
         if current.value == saved.value and np.array_equal(current.gradient, saved.gradient):

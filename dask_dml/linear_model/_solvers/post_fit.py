@@ -78,18 +78,19 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
     if at_end is None or not is_current:
         at_end = _evaluate(executor, problem, state.point, order=2)
         passes += 1.0
-    direction = _compute_flat_direction(state, cast("Array", at_end.hessian))
-    if direction is not None:
-        far_value = _evaluate(executor, problem, state.point + direction, order=1).value
+    # If the coefficients diverge, a long step further in their direction keeps the objective low.
+    diverging_step = _compute_flat_direction(state, cast("Array", at_end.hessian))
+    if diverging_step is not None:
+        far_value = _evaluate(executor, problem, state.point + diverging_step, order=1).value
         passes += 1.0
         # Allow for rounding errors in the direction and in the sums, which may raise the objective.
         stays_low = far_value <= at_end.value + 1e-7 * abs(at_end.value) + 10.0 * goal.vanishing
         if not stays_low:
-            direction = None
+            diverging_step = None
     start_hessian = cast("Array", _evaluate(executor, problem, problem.start(), order=2).hessian)
     passes += 1.0
 
-    if direction is not None and _changes_predictions(direction, start_hessian):
+    if diverging_step is not None and _changes_predictions(diverging_step, start_hessian):
         state = replace(state, gap=np.nan, reason=check_convergence(obstacle=NO_OPTIMUM))
     elif at_end.value <= goal.vanishing:
         state = replace(state, gap=np.nan, reason=check_convergence(obstacle=VANISHED))
@@ -135,9 +136,11 @@ def certify_perfect_fit(executor: Executor, solution: Solution, tol: float) -> S
     value = _evaluate(executor, problem, state.point, order=1).value
     # The optimum is at least 0. As in `bound_rounding`, the gap of an exact fit is relative to a
     # tiny fraction of the target's variation.
-    size = _EXACT * 0.5 * problem.multiplier * float(problem.summary.target_moments.scatter)
-    if value <= tol * size:
-        gap = value / size if value else 0.0
+    reference_value = (
+        _EXACT * 0.5 * problem.multiplier * float(problem.summary.target_moments.scatter)
+    )
+    if value <= tol * reference_value:
+        gap = value / reference_value if value else 0.0
         state = replace(state, value=value, gap=gap, reason=check_convergence(is_exact=True))
     return replace(solution, state=state, passes=solution.passes + 1.0)
 
@@ -161,13 +164,13 @@ def _compute_flat_direction(state: OptimizerState, hessian: Array) -> Array | No
     """
     point = state.point
     with single_threaded_blas():
-        values, vectors = scipy.linalg.eigh(hessian)
-        flat = vectors[:, values <= 1e-7 * max(float(values[-1]), 1.0)]
-        direction = np.asarray(flat @ (flat.T @ point))
+        eigenvalues, eigenvectors = scipy.linalg.eigh(hessian)
+        flat_basis = eigenvectors[:, eigenvalues <= 1e-7 * max(float(eigenvalues[-1]), 1.0)]
+        flat_component = np.asarray(flat_basis @ (flat_basis.T @ point))
     # Collinear features also create flat directions, but a minimum-norm solution has no component
     # along them.
-    if np.linalg.norm(direction) > 1e-2 * np.linalg.norm(point):
-        return _FAR * direction
+    if np.linalg.norm(flat_component) > 1e-2 * np.linalg.norm(point):
+        return _FAR * flat_component
     return None if state.reason == CONVERGED else _FAR * point
 
 
@@ -180,9 +183,9 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
     problem = solution.problem
     state = solution.state
     summary = problem.summary
-    is_small = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
-    if problem.penalty.is_zero and is_small.any():
-        column = names[int(np.argmax(is_small))]
+    underflows = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
+    if problem.penalty.is_zero and underflows.any():
+        column = names[int(np.argmax(underflows))]
         advice = f"column {column!r} is too small to be squared: multiply it by a large number"
         return replace(state, gap=np.nan), advice
 
@@ -193,8 +196,12 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
     summands = np.abs(np.column_stack([coef * summary.mean, intercept]))
     prediction_error = 2.0 * _EPS * float(np.linalg.norm(summands.sum(axis=1)))
     loss_per_square = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
-    value = max(state.value, _EXACT * loss_per_square * float(np.sum(coef**2 * summary.variance)))
-    rounding_gap = loss_per_square * prediction_error**2 / value if value > 0.0 else 0.0
+    # An exact fit has an objective of zero, so its gap is relative to a tiny floor instead.
+    explained_variance = float(np.sum(coef**2 * summary.variance))
+    reference_value = max(state.value, _EXACT * loss_per_square * explained_variance)
+    rounding_gap = (
+        loss_per_square * prediction_error**2 / reference_value if reference_value > 0.0 else 0.0
+    )
     state = replace(state, gap=state.gap + rounding_gap)
 
     collinear = _name_collinear_columns(solution, names) if np.isnan(state.gap) else []
@@ -206,8 +213,8 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
             "many for one. Use a stronger L2 penalty, as in Ridge, or fewer features"
         )
     if rounding_gap > _NOTABLE:
-        worst = int(np.argmax(summands.max(axis=0)[:-1]))
-        return state, f"column {names[worst]!r} or the target is far from zero: subtract its mean"
+        column = names[int(np.argmax(summands.max(axis=0)[:-1]))]
+        return state, f"column {column!r} or the target is far from zero: subtract its mean"
     return state, (
         "rescale the columns to similar magnitudes, drop nearly collinear columns, or increase tol"
     )
@@ -288,7 +295,11 @@ def _sum_log_loss(executor: Executor, problem: Problem, point: Array) -> _Likeli
 
 
 def _sum_deviance(executor: Executor, problem: Problem, point: Array) -> _LikelihoodSums:
-    """Sum over a GLM's rows. Both wrapped losses return their extra sum in place of a gradient."""
+    """Sum over a GLM's rows, once for the fitted model and once for the null model.
+
+    The wrapped losses use the intercept's gradient to return another sum: the Pearson statistic in
+    the first pass, and the constant of the log-likelihood in the second.
+    """
     loss = problem.loss
     fitted = _sum_terms(executor, problem, point, ExpectedHessian(loss), order=2)
     null = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), order=1)
@@ -334,23 +345,25 @@ def _sum_squares(executor: Executor, solution: Solution) -> _LikelihoodSums:
     """Derive the sums for least-squares standard errors from the last evaluated Hessian.
 
     The objective is quadratic, so one evaluation with a Hessian gives its value at any point.
+
+    If the fit has left no such evaluation, computing one takes a pass.
     """
     problem = solution.problem
     point = solution.state.point
     passes = 0.0
-    evaluated = solution.evaluated
+    hessian_point = solution.evaluated
     evaluation = solution.evaluation
     summary = problem.summary
-    if evaluated is None or evaluation is None or evaluation.hessian is None:
-        evaluated = point
+    if hessian_point is None or evaluation is None or evaluation.hessian is None:
+        hessian_point = point
         passes = 1.0
         evaluation = _evaluate(executor, problem, point, order=2)
-    step = point - evaluated
+    step = point - hessian_point
     hessian = cast("Array", evaluation.hessian)
     with single_threaded_blas():
-        change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
+        value_change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
     multiplier = problem.multiplier
-    loss_sum = max(evaluation.value + float(change), 0.0) / multiplier
+    loss_sum = max(evaluation.value + float(value_change), 0.0) / multiplier
     target = summary.target_moments
     null_squares = float(target.scatter if problem.fit_intercept else target.sum_of_squares())
     information = hessian * problem.scale[:, None] * problem.scale / multiplier

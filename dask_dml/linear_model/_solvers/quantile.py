@@ -66,7 +66,10 @@ class SmoothingState(LineState):
 
     @property
     def retry_ratio(self) -> float:
-        """The width at which to retry a failed stage, relative to the previous stage's width."""
+        """The width at which to retry a failed stage, relative to the previous stage's width.
+
+        On a logarithmic scale, it lies halfway between that width and the one that failed.
+        """
         return float(np.sqrt(self.point[-1] / self.anchor[-1]))
 
 
@@ -113,6 +116,8 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         """Check a candidate solution if one was evaluated; otherwise take a step or backtrack."""
         if state.is_at_vertex:
             return self._check_vertex(state, evaluation)
+        # A step can fail because the width has shrunk too fast. The stage then restarts with a
+        # width nearer to the previous one, unless the two are already close.
         may_retry = state.retry_ratio < _MAX_RETRY_RATIO
         if (shorter := backtrack(state, evaluation.value)) is not None:
             if may_retry:
@@ -128,7 +133,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _accept(
         self, state: SmoothingState, evaluation: Evaluation, step: _SmoothedStep
     ) -> SmoothingState:
-        """Move to the trial point. Next comes `step`, a look at the vertex, or a smaller width."""
+        """Move to the trial point. Next comes `step`, a look at the vertex, or a smaller width.
+
+        The vertex is the candidate for the exact solution: the step's end, extrapolated to width
+        zero.
+        """
         current = state.trial[:-1]
         width = float(state.trial[-1])
         value = evaluation.value
@@ -154,6 +163,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         )
         accepted = accepted.with_direction(np.append(direction, 0.0), step.slope)
         if accepted.n_iter >= self.goal.max_iter:
+            # The fit can stop only after it has evaluated a vertex.
             return replace(accepted, is_at_vertex=True)
 
         # If the vertex is not worth a pass, a roughly solved stage is enough to go on.
@@ -174,7 +184,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         return is_negligible(value, -state.slope) and is_negligible(value, -step.slope)
 
     def _is_vertex_premature(self, value: float, bias: float, rows_in_kink: float) -> bool:
-        """Whether the vertex is costly to evaluate, and is predicted to miss the tolerance."""
+        """Whether the vertex is costly to evaluate, and is predicted to miss the tolerance.
+
+        `value` is the smoothed objective, and ``value + bias`` estimates the exact one.
+        `rows_in_kink` counts the residuals in the smoothed region, per nonzero coordinate.
+        """
         misses_tol = 0.6 * bias**2 > 2.0 * self.goal.tol * (value + bias) ** 2
         return misses_tol and self._has_many_rows and rows_in_kink >= 4.0
 
@@ -208,14 +222,16 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         """Estimate how many residuals lie in the smoothed region of the loss.
 
         The count is divided by the number of coordinates that are nonzero or unpenalized.
+
+        The result is inf if the Hessian is zero.
         """
         diagonal = np.diagonal(hessian)
-        present = diagonal > 0.0
-        if not present.any():
+        is_curved = diagonal > 0.0
+        if not is_curved.any():
             return np.inf
         # Coordinates are scaled so that the Hessian's diagonal is about 1 at the initial smoothing
         # width. The diagonal is proportional to the number of smoothed residuals over the width.
-        in_kink = self.n_rows * float(diagonal[present].mean()) / state.narrowing
+        in_kink = self.n_rows * float(diagonal[is_curved].mean()) / state.narrowing
         n_moving = int(np.count_nonzero((minimum != 0.0) | (self.l1_weights == 0.0)))
         return in_kink / max(n_moving, 1)
 
@@ -231,9 +247,10 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             # In a perfect fit the objective is pure rounding error, so measure the distance from
             # the optimum relative to the initial objective instead.
             gap = min(gap, remaining / (self.weight * state.first_width))
-        is_narrow = state.width_ratio * float(state.point[-1]) <= _MIN_WIDTH * state.first_width
+        next_width = state.width_ratio * float(state.point[-1])
+        is_too_narrow = next_width <= _MIN_WIDTH * state.first_width
         state = replace(state, gap=gap)
-        obstacle = STALLED if is_narrow else ""
+        obstacle = STALLED if is_too_narrow else ""
         state = self.goal.check(state, gap, is_exact=is_vanishing, obstacle=obstacle)
         if not state.reason:
             return self._narrow(state)
@@ -271,8 +288,8 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         gradient = evaluation.gradient
         minimum = self._minimize_model(hessian, current, gradient)
         model_gradient = gradient + hessian @ (minimum - current)
-        residual = np.linalg.norm(least_subgradient(minimum, model_gradient, self.l1_weights))
-        has_minimum = residual <= _RESIDUAL_TOL * np.sqrt(evaluation.value)
+        solve_error = np.linalg.norm(least_subgradient(minimum, model_gradient, self.l1_weights))
+        has_minimum = solve_error <= _RESIDUAL_TOL * np.sqrt(evaluation.value)
         if not has_minimum:
             minimum = self._minimize_model(hessian + regularizer, current, gradient)
         slope = float(gradient @ (minimum - current)) + l1_change(self.l1_weights, current, minimum)
@@ -286,11 +303,15 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _extrapolate(
         self, minimum: Array, width: float, hessian: Array, cross_terms: Array
     ) -> Array:
-        """Extrapolate linearly from the minimizer at smoothing width `width` to width zero."""
+        """Extrapolate linearly from the minimizer at smoothing width `width` to width zero.
+
+        `cross_terms` is the derivative of the gradient with respect to the width. Coefficients that
+        the L1 penalty holds at zero stay there.
+        """
         end = minimum.copy()
         moving = np.flatnonzero((minimum != 0.0) | (self.l1_weights == 0.0))
-        part = hessian[np.ix_(moving, moving)]
-        end[moving] += width * _least_norm_solution(part, cross_terms[moving])
+        moving_hessian = hessian[np.ix_(moving, moving)]
+        end[moving] += width * _least_norm_solution(moving_hessian, cross_terms[moving])
         return end
 
     def _bound_remaining(self, current: Array, evaluation: Evaluation, width: float) -> float:
@@ -305,29 +326,32 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         max_residuals = 2.0 * max_exact_value / min(self.quantile, 1.0 - self.quantile)
         subgradient = least_subgradient(current, evaluation.gradient, self.l1_weights)
         if not self.l1_weights.any():
+            # Without a penalty, the bound comes from the Newton step, and is inf if there is none.
             hessian = cast("Array", evaluation.hessian)
             step = _least_norm_solution(hessian, subgradient)
-            if np.linalg.norm(subgradient - hessian @ step) > _RESIDUAL_TOL * np.sqrt(
-                max_exact_value
-            ):
+            solve_error = np.linalg.norm(subgradient - hessian @ step)
+            if solve_error > _RESIDUAL_TOL * np.sqrt(max_exact_value):
                 return np.inf
             return float(self.goal.row_extent @ np.abs(step)) / width * max_residuals
         # The L1 penalty is at most `max_exact_value`, both here and at the optimum, which limits
         # the distance.
-        is_free = self.l1_weights == 0.0
-        weights = np.where(is_free, 1.0, self.l1_weights)
-        max_distances = np.where(is_free, 0.0, 2.0 * max_exact_value / weights)
-        relative_slope = float(np.max(np.abs(subgradient) / weights, where=~is_free, initial=0.0))
+        is_intercept = self.l1_weights == 0.0
+        safe_l1_weights = np.where(is_intercept, 1.0, self.l1_weights)
+        max_distances = np.where(is_intercept, 0.0, 2.0 * max_exact_value / safe_l1_weights)
+        relative_slope = float(
+            np.max(np.abs(subgradient) / safe_l1_weights, where=~is_intercept, initial=0.0)
+        )
         remaining = relative_slope * 2.0 * max_exact_value
-        if is_free.any():
+        if is_intercept.any():
             # `max_shift` bounds the intercept's distance from its optimum. It adds the mean
             # absolute residuals to the most that the other coefficients can shift the mean
             # prediction.
-            mean = np.abs(self.mean_row)
-            max_shift = max_residuals / self.weight + float(
-                np.max(mean * max_distances, initial=0.0)
+            abs_means = np.abs(self.mean_row)
+            by_coefficients = float(np.max(abs_means * max_distances, initial=0.0))
+            max_shift = max_residuals / self.weight + by_coefficients
+            remaining += float(
+                np.sum(np.abs(subgradient[is_intercept]) * max_shift / abs_means[is_intercept])
             )
-            remaining += float(np.sum(np.abs(subgradient[is_free]) * max_shift / mean[is_free]))
         return remaining
 
 
@@ -338,6 +362,7 @@ def _at_fixed_width(evaluation: Evaluation) -> Evaluation:
 
 
 def _update_regularizer(regularizer: Array, step: _SmoothedStep, is_stage_solved: bool) -> Array:
+    """Return the matrix to add to the next Hessian, should that one give no minimum."""
     if is_stage_solved:
         # This Hessian regularizes the next stage. A small smoothing width makes it large, and
         # regularized steps would be too short to bring new residuals into the smoothed region. So
@@ -352,9 +377,9 @@ def _least_norm_solution(matrix: Array, vector: Array) -> Array:
     """Return the minimum-norm solution of a symmetric system that may be singular."""
     if not len(vector):
         return vector
-    values, vectors = scipy.linalg.eigh(matrix)
-    steep = values > 1e-11 * values[-1]
-    if not steep.any():
+    eigenvalues, eigenvectors = scipy.linalg.eigh(matrix)
+    is_nonzero = eigenvalues > 1e-11 * eigenvalues[-1]
+    if not is_nonzero.any():
         return np.zeros_like(vector)
-    basis = vectors[:, steep]
-    return np.asarray(basis @ ((basis.T @ vector) / values[steep]))
+    basis = eigenvectors[:, is_nonzero]
+    return np.asarray(basis @ ((basis.T @ vector) / eigenvalues[is_nonzero]))

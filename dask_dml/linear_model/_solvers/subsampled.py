@@ -136,7 +136,10 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         return n_sampled if n_affordable > 0.5 * n_sampled else n_affordable
 
     def ask(self, state: SubsampledState) -> EvaluationSpec:
-        """Ask for the gradient at the next trial point, and for a Hessian if one is due."""
+        """Ask for the gradient at the next trial point, and for a Hessian if one is due.
+
+        If a Hessian of the first subsample is due, ask for that instead, at the current point.
+        """
         # Only a Hessian that may have to prove convergence needs double precision.
         if state.sample_gram_fraction:
             dtype = np.float64 if state.is_evaluated else self._preconditioner_dtype
@@ -182,9 +185,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         state = state.accept_pair(evaluation, state.step * state.direction)
         # A new Hessian is more up to date than the preconditioner. So it becomes the preconditioner
         # if it used more than 90 % as many rows.
-        fraction = state.gram_fraction * state.fraction
-        if fraction > 0.9 * state.preconditioner_fraction:
-            state = self._update_preconditioner(state, fraction, evaluation)
+        hessian_fraction = state.gram_fraction * state.fraction  # of all rows; 0 without one
+        if hessian_fraction > 0.9 * state.preconditioner_fraction:
+            state = self._update_preconditioner(state, hessian_fraction, evaluation)
         return self._choose_direction(state, evaluation)
 
     def _end_stage(self, state: SubsampledState, is_exact: bool = False) -> SubsampledState:
@@ -194,18 +197,19 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         return self.goal.check(state, is_exact=is_exact, obstacle=STALLED)
 
     def _update_preconditioner(
-        self, state: SubsampledState, fraction: float, evaluation: Evaluation
+        self, state: SubsampledState, hessian_fraction: float, evaluation: Evaluation
     ) -> SubsampledState:
+        """Factorize a Hessian of `hessian_fraction` of all rows, and clear the L-BFGS history."""
         assert evaluation.hessian is not None
         factor = _factorize(evaluation.hessian)
-        least = np.inf
+        least_eigenvalue = np.inf
         if state.fraction == 1.0 and self._is_certifiable:
             extent = self.goal.tile_extent(len(factor))
-            least = estimate_least_eigenvalue(factor, extent)
+            least_eigenvalue = estimate_least_eigenvalue(factor, extent)
         return replace(
             state,
-            preconditioner_fraction=fraction,
-            least_eigenvalue=least,
+            preconditioner_fraction=hessian_fraction,
+            least_eigenvalue=least_eigenvalue,
             factor=factor,
             steps=state.steps[:0],
             changes=state.changes[:0],
@@ -216,13 +220,13 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
         def precondition(alpha: Array, vector: Array) -> Array:
             vector = np.asarray(scipy.linalg.cho_solve((state.factor, True), vector))
-            if len(alpha):
+            if len(alpha):  # The history has at least one step.
                 # The preconditioner may be too small if it came from a linearly separable
                 # subsample. Rescale it to match the curvature observed along the first step.
-                first = state.steps[0]
-                change = state.changes[0]
-                solved = scipy.linalg.cho_solve((state.factor, True), change)
-                vector *= float(first @ change) / float(change @ solved)
+                first_step = state.steps[0]
+                gradient_change = state.changes[0]
+                solved = scipy.linalg.cho_solve((state.factor, True), gradient_change)
+                vector *= float(first_step @ gradient_change) / float(gradient_change @ solved)
             return vector
 
         direction = state.compute_direction(precondition)
@@ -237,14 +241,18 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             state = self._certify(state, evaluation, is_rounding)
         else:
             state = self.goal.check(state)
-            if not state.reason and (
-                relative_decrease <= self._stage_tolerance(state) or is_rounding
-            ):
+            if state.reason:
+                return state
+            if relative_decrease <= self._stage_tolerance(state) or is_rounding:
                 return self._start_next_stage(state)
         return state if state.reason else self._plan_hessian(state)
 
     def _plan_hessian(self, state: SubsampledState) -> SubsampledState:
-        """Decide whether the next round computes a Hessian, and on which rows."""
+        """Decide whether the next round computes a Hessian, and on which rows.
+
+        The options, in order, are a Hessian of the first subsample that proves convergence, one of
+        more rows that does so, and a new preconditioner. A fraction of 0 declines an option.
+        """
         contraction = self._contraction(state)
         state = replace(state, sample_gram_fraction=0.0, gram_fraction=0.0)
         if state.fraction == 1.0 and self._is_certifiable:
@@ -258,12 +266,13 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         self, state: SubsampledState, evaluation: Evaluation
     ) -> SubsampledState:
         """Use a Hessian of the first subsample as the preconditioner, or to prove convergence."""
-        fraction = self.fractions[0] * state.sample_gram_fraction
+        hessian_fraction = self.fractions[0] * state.sample_gram_fraction
         bound_factor = self.fractions[0] * lower_bound_factor(state.sample_gram_fraction)
         state = replace(state, sample_gram_fraction=0.0)
-        if not state.is_evaluated:
-            return self._update_preconditioner(state, fraction, evaluation)
-        state = replace(state, certified_fraction=max(fraction, state.certified_fraction))
+        if not state.is_evaluated:  # A new stage is about to begin.
+            return self._update_preconditioner(state, hessian_fraction, evaluation)
+        state = replace(state, certified_fraction=max(hessian_fraction, state.certified_fraction))
+        # Combine the subsample's Hessian with the value and gradient of all rows.
         combined = replace(evaluation, value=state.value, gradient=state.gradient)
         gap = float(np.fmin(state.gap, lower_bound_gap(combined, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
@@ -274,7 +283,10 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def _certify(
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
     ) -> SubsampledState:
-        """Bound the optimality gap; stop if it meets `tol` or no further progress is possible."""
+        """Bound the optimality gap; stop if it meets `tol` or no further progress is possible.
+
+        `is_rounding` says that the next step's predicted decrease is below rounding error.
+        """
         tol = self.goal.tol
         bound_factor = lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
@@ -298,11 +310,13 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         """Take a last step without evaluating it, if the result provably stays within tolerance."""
         direction = state.direction
         if state.gram_fraction == 1.0:
+            # The Hessian of all rows gives an exact Newton step, which must not loosen the bound.
             newton = certify_newton_step(state.point, evaluation, self.goal)
             direction = newton.direction
             gap = newton.gap_after
             max_gap = state.gap
         else:
+            # Keep the quasi-Newton step, and assume the largest possible curvature along it.
             max_rise = state.slope + 0.5 * self.goal.smoothness * float(direction @ direction)
             gap = state.gap + max(max_rise, 0.0) / state.size
             max_gap = self.goal.tol
@@ -347,15 +361,14 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         """Return the tolerance: `tol` on all rows, or a tenth of a subsample's sampling error."""
         if state.fraction == 1.0:
             return self.goal.tol
-        error = len(state.point) / (state.fraction * self.n_rows)
-        return max(self.goal.tol, 0.1 * error)
+        sampling_error = len(state.point) / (state.fraction * self.n_rows)
+        return max(self.goal.tol, 0.1 * sampling_error)
 
     def _contraction(self, state: SubsampledState) -> float:
         """Estimate the convergence rate: the ratio of successive predicted decreases."""
         if n_steps := len(state.steps):
-            return float(
-                min((state.relative_decrease / state.first_decrease) ** (1.0 / n_steps), 0.99)
-            )
+            over_all_steps = state.relative_decrease / state.first_decrease
+            return float(min(over_all_steps ** (1.0 / n_steps), 0.99))
         # Before the first step, only the sampling error of the preconditioner is known.
         return min(2.0 * self.n_terms / (state.preconditioner_fraction * self.n_rows), 0.5)
 
@@ -365,17 +378,17 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         `contraction` is the factor by which each step is expected to shrink the predicted decrease.
         Returns 0 if the subsample is too small, or if it is cheaper to take one more step first.
         """
-        sample_fraction = self.fractions[0]
-        if sample_fraction == 1.0:
+        subsample_size = self.fractions[0]  # relative to all rows
+        if subsample_size == 1.0:
             return 0.0
-        enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (sample_fraction * self.n_rows)
+        enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (subsample_size * self.n_rows)
         as_cheap_as_gradient = 1.0 / self._gram_cost
-        more_than_last_time = _MORE_ROWS * state.certified_fraction / sample_fraction
+        more_than_last_time = _MORE_ROWS * state.certified_fraction / subsample_size
         min_fraction = min(max(enough_rows, as_cheap_as_gradient), 1.0)
         min_fraction = max(min_fraction, more_than_last_time)
 
         def fraction_for(relative_decrease: float) -> float:
-            needed = self._needed_fraction(state, relative_decrease) / sample_fraction
+            needed = self._needed_fraction(state, relative_decrease) / subsample_size
             doubled = max(2.0 * needed, min_fraction)
             # If only part of the subsample is used, the convergence bound counts just half of those
             # rows (see `lower_bound_factor`), so `doubled` is twice the needed fraction. If that is
@@ -384,7 +397,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
         now = fraction_for(state.relative_decrease)
         later = fraction_for(state.relative_decrease * contraction)
-        saved_by_waiting = self._gram_cost * sample_fraction * (now - later)
+        saved_by_waiting = self._gram_cost * subsample_size * (now - later)
         return now if now <= 1.0 and saved_by_waiting <= self._step_cost else 0.0
 
     def _needed_fraction(self, state: SubsampledState, relative_decrease: float) -> float:
@@ -412,12 +425,12 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             return 0.0
         # Enlarge the preconditioner's subsample by 25 % only if halving the remaining iterations
         # would pay for it.
-        fraction = state.fraction
+        stage_fraction = state.fraction
         n_steps_left = np.log(tol / state.relative_decrease) / np.log(contraction)
-        enlarged = min(1.25 * state.preconditioner_fraction, fraction)
-        saving = 0.5 * n_steps_left * (fraction + self._round_cost)
+        enlarged = min(1.25 * state.preconditioner_fraction, stage_fraction)
+        saving = 0.5 * n_steps_left * (stage_fraction + self._round_cost)
         cost = self._gram_cost * enlarged
-        return enlarged / fraction if saving > cost else 0.0
+        return enlarged / stage_fraction if saving > cost else 0.0
 
     def _choose_certifying_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of all rows for a Hessian that proves convergence after one step.
@@ -425,17 +438,17 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         Returns 0 if the first subsample suffices, or if it is cheaper to take one more step first.
         """
         # Allow for a remaining decrease that is twice as large as predicted.
-        predicted = 2.0 * state.relative_decrease * contraction
+        next_decrease = 2.0 * state.relative_decrease * contraction
         sample_fraction = 0.0 if self.fractions[0] == 1.0 else self.fractions[0]
         min_fraction = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
         min_fraction = min(max(min_fraction, _MORE_ROWS * state.certified_fraction), 1.0)
-        needed = self._needed_fraction(state, predicted)
+        needed = self._needed_fraction(state, next_decrease)
         if needed <= sample_fraction and state.certified_fraction < sample_fraction:
             return 0.0
         now = max(needed, min_fraction)
         if is_negligible(state.value, state.relative_decrease * abs(state.value)):
-            return min(now, 1.0)
-        later = max(self._needed_fraction(state, predicted * contraction), min_fraction)
+            return min(now, 1.0)  # Further steps gain nothing, so there is no point in waiting.
+        later = max(self._needed_fraction(state, next_decrease * contraction), min_fraction)
         saved_by_waiting = self._gram_cost * (now - later)
         if now > 1.0 or saved_by_waiting > self._step_cost:
             return 0.0
@@ -445,13 +458,16 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
 
 def _factorize(hessian: Array) -> Array:
-    """Return the lower Cholesky factor, adding to the diagonal if the matrix is singular."""
+    """Return the lower Cholesky factor, adding to the diagonal if the matrix is singular.
+
+    If even that fails, return the factor of a multiple of the identity with the same trace.
+    """
     diagonal = np.diagonal(hessian)
-    mean = float(diagonal.mean())
+    mean_diagonal = float(diagonal.mean())
     for jitter in (0.0, 1e-12, 1e-9, 1e-6, 1e-3):
         try:
-            shifted = hessian + np.diag(jitter * np.where(diagonal > 0.0, diagonal, mean))
+            shifted = hessian + np.diag(jitter * np.where(diagonal > 0.0, diagonal, mean_diagonal))
             return np.asarray(scipy.linalg.cholesky(shifted, lower=True))
         except scipy.linalg.LinAlgError:
             continue
-    return np.eye(len(hessian)) * float(np.sqrt(max(mean, 1e-300)))
+    return np.eye(len(hessian)) * float(np.sqrt(max(mean_diagonal, 1e-300)))

@@ -65,9 +65,10 @@ class CoarseQuery(EncodedQuery[Statistics]):
         merged = merge_columns(block.X, self.destinations)
         request = self.request
         if is_csr(block.X) and block.X.nnz:
+            # A row's cost grows with the square of its length, so long rows are subsampled.
             n_products = 0.5 * float(np.sum((row_counts(merged) + 1) ** 2))
-            affordable = _PRODUCTS_PER_VALUE * block.X.nnz / n_products
-            request = replace(request, share=min(max(affordable, self.min_fraction), 1.0))
+            affordable_fraction = _PRODUCTS_PER_VALUE * block.X.nnz / n_products
+            request = replace(request, share=min(max(affordable_fraction, self.min_fraction), 1.0))
         return sum_block(request, block._replace(X=merged))
 
     def finish(self, total: Statistics) -> Statistics:
@@ -111,7 +112,7 @@ def build_preconditioner(
     """Build the preconditioner of a problem with an L2 penalty, in one pass.
 
     It depends only on the data, so a resumed fit builds the same one again. Returns None if the
-    sums are not a Gram matrix, which leaves it to the solver to report overflow.
+    coarse Hessian cannot be factorized, as after an overflow, which the solver then reports.
     """
     destinations = _select_coarse_features(problem, label_groups(predecessors))
     merge = _build_merge_matrix(destinations)
@@ -122,6 +123,7 @@ def build_preconditioner(
         squares = np.append(squares, problem.summary.weight)
 
     n_coarse = merge.shape[0]
+    # The Hessian of the squared loss is the plain Gram matrix.
     request = Request(SquaredLoss(), np.zeros((1, n_coarse)), center, order=2)
     min_fraction = _MIN_ROWS_PER_TERM * n_coarse / problem.summary.n_rows
     gram = executor.run_round(CoarseQuery(request, destinations, min_fraction)).total.gram
@@ -154,7 +156,12 @@ def compute_curvature_ratios(problem: Problem) -> Array:
 
 
 def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArray[np.intp]:
-    """Return the coarse feature that each feature is added to, or `NO_COLUMN`."""
+    """Return the coarse feature that each feature is added to, or `NO_COLUMN`.
+
+    `groups` labels each feature with its one-hot group, in ascending order. A feature stays
+    separate if it has much curvature. Otherwise it is merged with the rest of its group if that
+    covers enough rows, or else left out.
+    """
     summary = problem.summary
     # By the Cauchy-Schwarz inequality, a feature is nonzero in at least this fraction of the rows.
     mean_squares = summary.variance + summary.mean**2
@@ -173,9 +180,8 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
 
     # The first of a group's merged features stands for all of them.
     merged_features = np.flatnonzero(np.isin(groups, merged_groups) & ~is_kept)
-    representatives = merged_features[
-        np.searchsorted(groups[merged_features], groups[merged_features])
-    ]
+    their_groups = groups[merged_features]
+    representatives = merged_features[np.searchsorted(their_groups, their_groups)]
     is_kept[representatives] = True
     destinations = np.where(is_kept, np.cumsum(is_kept) - 1, NO_COLUMN)
     destinations[merged_features] = destinations[representatives]
@@ -185,7 +191,7 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
 def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.intp]) -> Array:
     """Raise the diagonal where a subsample has missed most of a feature's sum of squares.
 
-    Indicators are left alone: they have no outliers, and their groups must stay collinear.
+    One-hot columns are left alone: they have no outliers, and their groups must stay collinear.
     """
     summary = problem.summary
     is_indicator = (summary.lower == 0.0) & (summary.upper == 1.0)
