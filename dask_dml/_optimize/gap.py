@@ -74,7 +74,7 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         gap_after += rounding_gap
     else:
         # The loss has no continuous second derivative, so only the penalty can bound the gap.
-        gap = _strong_gap(evaluation.gradient, goal.convexity)
+        gap = _convexity_gap(evaluation.gradient, goal.convexity)
         gap_after = np.inf
     return NewtonStep(direction, decrement2, gap, gap_after)
 
@@ -293,7 +293,7 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
     return relative + 2.0 * ROUNDING
 
 
-def _strong_gap(gradient: Array, convexity: Array) -> float:
+def _convexity_gap(gradient: Array, convexity: Array) -> float:
     """Bound (value - optimum) by strong convexity; inf if any coordinate is unpenalized."""
     if np.any(convexity <= 0.0):
         return np.inf
@@ -302,7 +302,7 @@ def _strong_gap(gradient: Array, convexity: Array) -> float:
 
 def gradient_gap(value: float, gradient: Array, goal: Goal) -> float:
     """Bound the relative gap from the gradient alone; nan if any coordinate is unpenalized."""
-    gap = _strong_gap(gradient, goal.convexity)
+    gap = _convexity_gap(gradient, goal.convexity)
     return relative_gap(value, gap, gap)
 
 
@@ -314,7 +314,7 @@ def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal)
     optimizer predicts only a small further decrease (`expected`).
     """
     is_penalized = goal.convexity > 0.0
-    gap = _strong_gap(gradient[is_penalized], goal.convexity[is_penalized])
+    gap = _convexity_gap(gradient[is_penalized], goal.convexity[is_penalized])
     gap += goal.intercept_coupling * float(np.sum(gradient[~is_penalized] ** 2))
     return gap + 10.0 * expected <= goal.tol_by_penalty * value
 
@@ -336,7 +336,7 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     is_free = convexity == 0.0
     is_penalized = ~is_free
     if not is_free.any():
-        return _strong_gap(gradient, convexity)
+        return _convexity_gap(gradient, convexity)
     n_terms = len(goal.row_extent)
     intercepts = np.arange(n_terms - 1, len(gradient), n_terms)
     if not np.array_equal(np.flatnonzero(is_free), intercepts):

@@ -62,8 +62,10 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         gradient = state.gradient
         value = state.value
         bound = self._bound_gap(state)
-        has_unpenalized = bool(self._free.any())
-        minimum = minimize_compact_model(self._model(state), gradient, self.l1_weights, point)
+        has_unpenalized = bool(self._is_unpenalized.any())
+        minimum = minimize_compact_model(
+            self._build_hessian(state), gradient, self.l1_weights, point
+        )
         direction = minimum - point
         slope = float(gradient @ direction) + l1_change(self.l1_weights, point, minimum)
         if not has_unpenalized:
@@ -77,7 +79,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         return self.goal.check(state, bound, tol_factor, is_exact=is_exact)
 
     @property
-    def _free(self) -> NDArray[np.bool_]:
+    def _is_unpenalized(self) -> NDArray[np.bool_]:
         """Mask of the coordinates that have neither an L1 nor an L2 penalty."""
         return np.asarray((self.l1_weights == 0.0) & (self.goal.convexity == 0.0))
 
@@ -85,7 +87,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         """Bound the relative optimality gap, assuming that unpenalized coordinates are optimal."""
         value = state.value
         point = state.point
-        gradient = np.where(self._free, 0.0, state.gradient)
+        gradient = np.where(self._is_unpenalized, 0.0, state.gradient)
         # Optimizing the unpenalized coordinates would change each other entry of the gradient by
         # up to about `free_slope`. To be safe, assume that every such change makes the bound worse.
         free_slope = float(np.abs(state.gradient - gradient).sum())
@@ -95,7 +97,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         )
         return relative_gap(value, gap, gap)
 
-    def _model(self, state: QuasiNewtonState) -> CompactHessian:
+    def _build_hessian(self, state: QuasiNewtonState) -> CompactHessian:
         """Build the compact L-BFGS matrix from an initial diagonal and the curvature pairs."""
         point = state.point
         steps = state.steps

@@ -109,7 +109,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             # to the L1 weights keeps most of these features out of the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
-        extra_weights = self._weights(state) - self.l1_weights
+        extra_weights = self._l1_with_margin(state) - self.l1_weights
         value = evaluation.value + float(extra_weights @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
             return shorter
@@ -137,7 +137,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         minimum = self._minimize_on_active_set(state, evaluation)
         direction = minimum - state.point
         slope = float(evaluation.gradient @ direction)
-        slope += l1_change(self._weights(state), state.point, minimum)
+        slope += l1_change(self._l1_with_margin(state), state.point, minimum)
         state = state.with_direction(direction, slope)
         if self.goal.is_quadratic and has_all_rows and len(active) == len(minimum):
             return self._finish(state, evaluation, minimum)
@@ -146,7 +146,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         if is_growing:
             return self.goal.check(state)
         if not has_all_rows:
-            return self._check_subsample(state, minimum)
+            return self._end_stage_if_solved(state, minimum)
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
         # close to the optimum. So take one more step even if the objective has stopped changing.
         needs_step = bool(uncertified[active].any()) and not was_stationary
@@ -161,9 +161,9 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         minimum[active] = minimize_model(
             hessian,
             linear=evaluation.gradient[active] - hessian @ state.point[active],
-            l1_weights=self._weights(state)[active],
+            l1_weights=self._l1_with_margin(state)[active],
             start=state.point[active],
-            negative_weights=self._weights_below_zero(state)[active],
+            negative_weights=self._negative_l1_with_margin(state)[active],
         )
         return minimum
 
@@ -179,13 +179,13 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         `minimum` is where the next step ends. A quadratic objective keeps an active set that is
         large enough, so that its Hessian can be cached.
         """
-        l1_weights = self._weights(state)
+        l1_weights = self._l1_with_margin(state)
         excess = excess_over_weights(
-            evaluation.gradient, l1_weights, self._weights_below_zero(state)
+            evaluation.gradient, l1_weights, self._negative_l1_with_margin(state)
         )
         # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
         # the point is optimal on the active set, coordinates not yet proven optimal qualify too.
-        is_candidate = excess > self._rounding(l1_weights, state.value)
+        is_candidate = excess > self._allowed_excess(l1_weights, state.value)
         if is_negligible(state.value, -state.slope):
             is_candidate |= uncertified
         is_candidate[self._coordinates(state.terms)] = False
@@ -201,7 +201,9 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             state = replace(state, terms=terms, cached_hessian=None)
         return state, is_growing
 
-    def _check_subsample(self, state: ProximalNewtonState, minimum: Array) -> ProximalNewtonState:
+    def _end_stage_if_solved(
+        self, state: ProximalNewtonState, minimum: Array
+    ) -> ProximalNewtonState:
         """Start the next stage at `minimum` if the subsample is solved accurately enough."""
         state = self.goal.check(state)
         n_nonzero = max(int(np.count_nonzero(minimum)), 1)
@@ -218,7 +220,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     def _negative_weights(self) -> Array:
         return self.l1_weights if self.negative_weights is None else self.negative_weights
 
-    def _rounding(self, l1_weights: Array, value: float) -> Array:
+    def _allowed_excess(self, l1_weights: Array, value: float) -> Array:
         """Return how far the gradient may exceed the L1 weights through rounding error alone."""
         if self.negative_weights is None:
             return GRADIENT_RTOL * l1_weights
@@ -226,13 +228,13 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         # objective, so that the tolerance stays positive.
         return GRADIENT_RTOL * (l1_weights + float(np.sqrt(2.0 * abs(value))))
 
-    def _weights(self, state: ProximalNewtonState) -> Array:
+    def _l1_with_margin(self, state: ProximalNewtonState) -> Array:
         """Return the L1 weights, with `state.margin` added for the penalized coordinates."""
         return self.l1_weights + np.where(self._negative_weights > 0.0, state.margin, 0.0)
 
-    def _weights_below_zero(self, state: ProximalNewtonState) -> Array:
-        """Return the L1 weights of negative values, with the same margins as `_weights`."""
-        return self._negative_weights + (self._weights(state) - self.l1_weights)
+    def _negative_l1_with_margin(self, state: ProximalNewtonState) -> Array:
+        """Return the L1 weights of negative values, with the same margins as `_l1_with_margin`."""
+        return self._negative_weights + (self._l1_with_margin(state) - self.l1_weights)
 
     def _coordinates(self, terms: NDArray[np.intp]) -> NDArray[np.intp]:
         """Return where the coefficients `terms` lie in the point, for each output in turn."""
@@ -294,7 +296,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
 
         # 2. Find the coordinates whose gradient may exceed their L1 weight after that step.
         excess = excess_over_weights(gradient_after, self.l1_weights, negative_weights)
-        slack = self._rounding(self.l1_weights, evaluation.value) - excess
+        slack = self._allowed_excess(self.l1_weights, evaluation.value) - excess
         # Outside the active set, only a bound on the step's effect on the gradient is known.
         uncertified = slack < np.sqrt(self.curvature * decrement2)
         uncertified[active] = slack[active] < 0.0

@@ -178,7 +178,7 @@ class _StochasticDescent(LinearEstimator):
         self._set_result(solver, final_query, progress)
         if outcome is not None:  # Measuring it has taken passes too.
             self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
-        if message := self._describe_problem(outcome, progress.reason):
+        if message := self._compose_warning(outcome, progress.reason):
             warnings.warn(message, ConvergenceWarning, stacklevel=3)
         return self
 
@@ -334,7 +334,7 @@ class _StochasticDescent(LinearEstimator):
             run.history.add_faults((event,), len(run.history.rows) - 1)
         return outcome
 
-    def _describe_problem(self, outcome: ObjectiveCheck | None, reason: str) -> str:
+    def _compose_warning(self, outcome: ObjectiveCheck | None, reason: str) -> str:
         """Return the message of a `ConvergenceWarning`, or "" if none is due."""
         name = type(self).__name__
         if outcome is not None and outcome.is_worse_than_start:

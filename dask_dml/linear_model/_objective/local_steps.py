@@ -172,11 +172,11 @@ class LinearObjective:
         n_outputs = len(point)
         loss_sum, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
         gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)
-        return self._add_penalty(loss_sum, point), gradient / n_outputs
+        return self._compute_objective(loss_sum, point), gradient / n_outputs
 
     def evaluate(self, points: Sequence[Array]) -> Array:
         losses = self.run_query(SumLosses(self.rule, self.class_weight, points))
-        return np.array(list(map(self._add_penalty, losses, points)))
+        return np.array(list(map(self._compute_objective, losses, points)))
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
         """Return the gradient for standardized features and, if they are few, for whitened ones."""
@@ -197,7 +197,7 @@ class LinearObjective:
         intercept_step = gradient[:, -1] - (coef_step * center).sum(axis=1)
         return np.column_stack([coef_step, intercept_step])
 
-    def _add_penalty(self, loss_sum: float, point: Array) -> float:
+    def _compute_objective(self, loss_sum: float, point: Array) -> float:
         """Return the objective: the mean loss plus the penalty, averaged over the outputs."""
         return float(loss_sum / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
 

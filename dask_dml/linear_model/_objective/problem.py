@@ -166,7 +166,7 @@ class Problem:
         """Convert a point to the coefficients of the centered features, shape (K, q)."""
         return point.reshape(self.loss.n_outputs, self.n_terms) / self.scale
 
-    def _penalized(self, theta: Array) -> Array:
+    def _without_intercepts(self, theta: Array) -> Array:
         """Return a view of `theta` without the intercepts."""
         return theta[:, :-1] if self.fit_intercept else theta
 
@@ -198,14 +198,14 @@ class Problem:
         if not self.loss.shift_invariant:
             return theta
         theta = theta.copy()
-        shiftable_view = theta[..., self._n_fixed :]
+        shiftable_view = theta[..., self._n_unshifted :]
         shiftable_view -= shiftable_view.mean(axis=-2, keepdims=True)
         return theta
 
     def coefficients(self, point: Array) -> tuple[Array, Array]:
         """Convert the solver's vector to the original coefficients (K, p) and intercepts (K,)."""
         theta = self._theta(point)
-        coef = self._penalized(theta).copy()
+        coef = self._without_intercepts(theta).copy()
         if not self.fit_intercept:
             return coef, np.zeros(len(coef))
         return coef, theta[:, -1] - (coef * self.center).sum(axis=1)
@@ -264,10 +264,10 @@ class Problem:
         If its Gram matrix covers only some coefficients, `terms` lists them.
         """
         theta = self._theta(point)
-        coef = self._penalized(theta)
+        coef = self._without_intercepts(theta)
         value = self.multiplier * statistics.loss + self.penalty.value(coef)
         gradient = self.multiplier * statistics.gradient
-        self._penalized(gradient)[...] += self.penalty.gradient(coef)
+        self._without_intercepts(gradient)[...] += self.penalty.gradient(coef)
         if self.intercept_strength:
             value += 0.5 * self.intercept_strength * float(theta[:, -1] @ theta[:, -1])
             gradient[:, -1] += self.intercept_strength * theta[:, -1]
@@ -299,12 +299,12 @@ class Problem:
             # singular in that direction. Adding a curvature of 1 there is harmless: gradients have
             # no component in that direction, so Newton steps have none either. Coefficients with an
             # L1 penalty are excluded, because their optimum need not sum to zero over the outputs.
-            shiftable = indices[self._n_fixed :]
+            shiftable = indices[self._n_unshifted :]
             hessian[:, shiftable, :, shiftable] += 1.0 / n_outputs
         return hessian.reshape(n_outputs * n_terms, n_outputs * n_terms)
 
     @property
-    def _n_fixed(self) -> int:
+    def _n_unshifted(self) -> int:
         """How many coefficients per output `remove_shifts` leaves unchanged.
 
         With an L1 penalty these are the coefficients of all features. Otherwise there are none.

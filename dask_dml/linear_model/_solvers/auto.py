@@ -253,7 +253,7 @@ def choose_around_async(
         return None, Newton(goal)
     on_all_rows = SubsampledNewton(goal, n_rows, n_terms, fractions=(1.0,))
     refinement = OptimizerChain(on_all_rows, Newton(goal), tol)
-    return _on_sample(problem, goal, fraction), refinement
+    return _make_sample_newton(problem, goal, fraction), refinement
 
 
 def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
@@ -264,7 +264,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
     if goal.is_quadratic and d <= _NEWTON_COORDINATES:
         return Choice(Newton(goal), f"a squared loss of {d:,} coefficients needs one Hessian")
     if has_short_rows(problem):
-        return _on_short_rows(problem, goal, local_fraction)
+        return _choose_for_short_rows(problem, goal, local_fraction)
 
     fractions, stages_text = _plan_stages(problem, local_fraction)
     subsampled = SubsampledNewton(goal, n_rows, problem.n_terms, fractions)
@@ -277,7 +277,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_PER_COORDINATE)
     )
     if local_fraction or suits_subsampled_hessians:
-        return _in_stages(problem, subsampled, why=f"{shape_text}: {stages_text}")
+        return _choose_staged(problem, subsampled, why=f"{shape_text}: {stages_text}")
 
     is_multiclass = problem.loss.n_outputs > 1
     newton_limit = _NEWTON_COORDINATES_CLASSES if is_multiclass else _NEWTON_COORDINATES
@@ -300,7 +300,7 @@ def _plan_stages(problem: Problem, local_fraction: float) -> tuple[tuple[float, 
     return fractions, f"solved on {percentages} of the rows in turn"
 
 
-def _in_stages(problem: Problem, subsampled: SubsampledNewton, why: str) -> Choice:
+def _choose_staged(problem: Problem, subsampled: SubsampledNewton, why: str) -> Choice:
     """Choose `subsampled`, but try L-BFGS first if gradients can bound the gap faster."""
     goal = subsampled.goal
     by_hessians = OptimizerChain(subsampled, Newton(goal), goal.tol)
@@ -339,7 +339,7 @@ def has_short_rows(problem: Problem) -> bool:
     return is_sparse and has_few_values and problem.n_coordinates <= max_coordinates
 
 
-def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
+def _choose_for_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
     """Choose Newton's method with full Hessians, warm-started on a subsample if that pays off."""
     n_rows = problem.summary.n_rows
     d = problem.n_coordinates
@@ -352,10 +352,12 @@ def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choic
         return Choice(newton, why)
     fraction = local_fraction or growing_fractions(n_rows, problem.n_terms)[0]
     why = f"{why}; {100.0 * fraction:.3g} % of the rows are solved first"
-    return Choice(OptimizerChain(_on_sample(problem, goal, fraction), newton, goal.tol), why)
+    return Choice(
+        OptimizerChain(_make_sample_newton(problem, goal, fraction), newton, goal.tol), why
+    )
 
 
-def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
+def _make_sample_newton(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
     """Build a Newton optimizer that fits a subsample of the rows.
 
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.

@@ -387,7 +387,7 @@ class JointNewton(Solver[GridState]):
             scaled_sums = _standardize(sums, scale)
         evaluation = problem.evaluation((theta * problem.scale).ravel(), scaled_sums)
         value = evaluation.value
-        minimum = _move_to_minimum(problem, theta, near, evaluation)
+        minimum = _minimize_approximation(problem, theta, near, evaluation)
         full_step = _ModelStep(
             direction=minimum.direction if scale is None else minimum.direction / scale,
             step=1.0,
@@ -474,7 +474,7 @@ class JointNewton(Solver[GridState]):
         multiplier = np.array([self.problems[penalty].multiplier for penalty in penalty_indices])
         # Allow for gap estimates that are too low by a factor of four.
         allowed_gap = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
-        step_length2 = self._distance2(
+        step_length2 = self._squared_norms(
             state, state.step[models, None, None] * state.direction[models]
         )
         trial_error2 = (
@@ -488,7 +488,7 @@ class JointNewton(Solver[GridState]):
         distance2 = np.empty(covers.shape)
         may_share = ~state.is_alone[models]
         for row, candidate in enumerate(candidates):
-            length2 = self._distance2(state, trial[models] - trial[candidate])
+            length2 = self._squared_norms(state, trial[models] - trial[candidate])
             converges = _gap_after(self._score_change2(length2, state.gram), length2) <= allowed_gap
             distance2[row] = length2
             is_close = converges | (length2 <= trial_error2)
@@ -508,7 +508,7 @@ class JointNewton(Solver[GridState]):
         points = [trial[candidates[row]] for row in chosen]
         return points, _round_up_fraction(max(float(needed_fractions.max()), min_fraction))
 
-    def _distance2(self, state: JointState, steps: Array) -> Array:
+    def _squared_norms(self, state: JointState, steps: Array) -> Array:
         """Return the squared Hessian norm of each of the m steps in `steps`, shape (m, K, q)."""
         flat = steps.reshape(len(steps), -1)
         return np.asarray(np.einsum("ij,ij->i", flat @ state.gram, flat))
@@ -543,7 +543,7 @@ def _standardize(sums: Statistics, scale: Array) -> Statistics:
     return replace(sums, gradient=sums.gradient / scale, gram=gram)
 
 
-def _move_to_minimum(
+def _minimize_approximation(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
 ) -> _QuadraticMinimum:
     """Minimize the objective's quadratic approximation at `theta`, given the guess `near`.

@@ -277,7 +277,7 @@ def with_likelihood(executor: Executor, solution: Solution) -> Solution:
 
 
 def _sum_log_loss(executor: Executor, problem: Problem, point: Array) -> _LikelihoodSums:
-    fitted = _sum_terms(executor, problem, point, ExpectedHessian(problem.loss), order=2)
+    fitted = _sum_with_intercept(executor, problem, point, ExpectedHessian(problem.loss), order=2)
     # The null model predicts the class frequencies, or equal probabilities if it has no intercept.
     frequencies = problem.summary.class_weight / problem.summary.weight
     if problem.fit_intercept:
@@ -301,8 +301,10 @@ def _sum_deviance(executor: Executor, problem: Problem, point: Array) -> _Likeli
     the first pass, and the constant of the log-likelihood in the second.
     """
     loss = problem.loss
-    fitted = _sum_terms(executor, problem, point, ExpectedHessian(loss), order=2)
-    null = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), order=1)
+    fitted = _sum_with_intercept(executor, problem, point, ExpectedHessian(loss), order=2)
+    null = _sum_with_intercept(
+        executor, problem, problem.start(), LikelihoodConstant(loss), order=1
+    )
     has_closed_form = loss.family in ("poisson", "gamma")
     return _LikelihoodSums(
         information=_extract_information(fitted, problem),
@@ -315,14 +317,14 @@ def _sum_deviance(executor: Executor, problem: Problem, point: Array) -> _Likeli
 
 
 def _extract_information(sums: Statistics, problem: Problem) -> Array:
-    """Return the Gram matrix of `_sum_terms`, without the intercept if the model has none."""
+    """Return the Gram matrix of `sums`, dropping its intercept column if the model has none."""
     n_outputs, n_summed = sums.gradient.shape
     n_terms = problem.n_terms
     gram = cast("Array", sums.gram).reshape(n_outputs, n_summed, n_outputs, n_summed)
     return gram[:, :n_terms, :, :n_terms].reshape(n_outputs * n_terms, -1)
 
 
-def _sum_terms(
+def _sum_with_intercept(
     executor: Executor,
     problem: Problem,
     point: Array,

@@ -177,7 +177,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         self, state: SmoothingState, step: _SmoothedStep, value: float
     ) -> bool:
         """Whether the objective is zero, or both the last and the next step are negligible."""
-        if value <= self._vanishing(state):
+        if value <= self._vanishing_value(state):
             return True
         if not state.is_evaluated or step.is_regularized:
             return False
@@ -242,7 +242,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         value = state.best_value
         remaining = max(value - state.lower, 0.0)
         gap = relative_gap(value, remaining, remaining)
-        is_vanishing = value <= self._vanishing(state)
+        is_vanishing = value <= self._vanishing_value(state)
         if is_vanishing:
             # In a perfect fit the objective is pure rounding error, so measure the distance from
             # the optimum relative to the initial objective instead.
@@ -261,7 +261,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         state = replace(state, anchor=state.point, end=state.vertex)
         return self._restart(state, state.width_ratio)
 
-    def _vanishing(self, state: SmoothingState) -> float:
+    def _vanishing_value(self, state: SmoothingState) -> float:
         """Return the rounding error of the initial objective; smaller values count as zero."""
         return 1e-13 * self.weight * state.first_width
 

@@ -260,7 +260,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
                 return replace(state, sample_gram_fraction=fraction)
             if fraction := self._choose_certifying_fraction(state, contraction):
                 return replace(state, gram_fraction=fraction)
-        return replace(state, gram_fraction=self._choose_hessian_fraction(state, contraction))
+        return replace(
+            state, gram_fraction=self._choose_preconditioner_fraction(state, contraction)
+        )
 
     def _use_sample_hessian(
         self, state: SubsampledState, evaluation: Evaluation
@@ -414,7 +416,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         # for 0.7, where the bound is 1.5 times the predicted decrease.
         return max(1.5 * relative_decrease / goal.tol, decrement / 0.7)
 
-    def _choose_hessian_fraction(self, state: SubsampledState, contraction: float) -> float:
+    def _choose_preconditioner_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of the current subsample to use for a new preconditioner.
 
         Returns 0 to keep the old preconditioner.
