@@ -342,7 +342,8 @@ def _make_block(names: list[str], number: int, start: float, *columns: Any) -> S
     """
     if len({len(column) for column in columns if column is not None}) > 1:
         raise _UnalignedError(f"the chunks of {names} differ in length, and need to be realigned")
-    block_info = [{"chunk-location": [number], "array-location": [[start]]}]  # as in `map_blocks`
+    rows = (start, start + len(columns[0]))
+    block_info = [{"chunk-location": [number], "array-location": [rows]}]  # as in `map_blocks`
     if not len(columns[0]):
         return None
     checked = [
