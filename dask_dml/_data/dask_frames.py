@@ -371,7 +371,7 @@ def map_frame(
         dtype=np.dtype(dtype),
         row_nbytes=np.dtype(dtype).itemsize * (1 if columns is None else len(columns)),
         lengths=parts.lengths,
-        dataset=getattr(X, "dataset", None),
+        dataset=X.dataset if isinstance(X, EncodedRows) else None,
         meta=np.empty(0, dtype) if columns is None else None,
         is_of_frame=is_of_frame(X),
     )

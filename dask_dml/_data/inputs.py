@@ -196,7 +196,7 @@ class Rows:
             )
 
     @property
-    def _origin(self) -> BaseDataset | None:
+    def origin(self) -> BaseDataset | None:
         """The dataset that X is, or that a transformer has computed X from."""
         return self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
 
@@ -207,7 +207,7 @@ class Rows:
         given. See `require_poolable` for ``operation``.
         """
         self.require_poolable(operation)
-        origin = self._origin
+        origin = self.origin
         if origin is None:
             return self
         X = self.X if self.dataset is None else widen_integers(origin.X)
@@ -252,7 +252,7 @@ class Rows:
         """Return the target and weights, falling back to those stored in the underlying dataset."""
         y = self.y
         weight = self.sample_weight
-        dataset = self._origin
+        dataset = self.origin
         if dataset is not None:
             y = require_target(dataset) if y is None else y
             weight = dataset.sample_weight if weight is None else weight

@@ -207,8 +207,7 @@ def run_test_pass(
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     opened = open_test_set(model, X, y, sample_weight)
     y = opened.y
-    has_dataset = opened.dataset is not None or getattr(opened.X, "dataset", None) is not None
-    if y is None and not has_dataset:
+    if y is None and opened.origin is None:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
     steps = FittedSteps(model, pos_label)
     names = _get_column_names(opened)

@@ -437,3 +437,12 @@ def test_a_datasets_weights_reach_the_model_behind_a_transformer(tmp_path):
     np.testing.assert_allclose(PCA().fit(lazy).mean_, np.average(scaled, axis=0, weights=weights))
     expected = Ridge().fit(scaled, -y, sample_weight=weights)
     np.testing.assert_allclose(Ridge().fit(lazy, -y).coef_, expected.coef_)
+
+
+def test_a_column_called_dataset_is_an_ordinary_feature():
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(50, 2)), columns=["a", "dataset"])
+    frame = dd.from_pandas(table, npartitions=2)
+    components = PCA().fit_transform(frame)
+    assert Ridge().fit(components, frame["a"]).score(components, frame["a"]) > 0.99
+    with pytest.raises(ValueError, match="requires y"):
+        Ridge().fit(components)
