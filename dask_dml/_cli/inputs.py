@@ -63,7 +63,17 @@ def open_inputs(
     data.
     """
     if not are_table_files(stores):
-        return open_stores(stores), None
+        dataset = open_stores(stores)
+        if drop:
+            raise click.UsageError(
+                "--drop is for files: drop a dataset's columns when you ingest it"
+            )
+        if target is not None and dataset.target not in (None, target):
+            raise click.UsageError(
+                f"--target {target}: the target of this dataset is {dataset.target!r}; leave the "
+                "option out, or ingest the files again"
+            )
+        return dataset, None
     if target is None:
         raise click.UsageError(f"{stores[0]} is a table: name the column to predict with --target")
     frame = open_for_model(fitted, list(stores)).frame

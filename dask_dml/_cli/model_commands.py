@@ -76,6 +76,8 @@ def split_command(
         source = read_frame(list(sources), dtype=dict.fromkeys(as_text, str) or None)
     elif as_text:
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
+    elif len(sources) > 1:
+        raise click.UsageError(f"expected one dataset, got {len(sources)}: split each by itself")
     parts = train_test_split(source, random_state=seed, **rules)
     # Both are checked first, so that a refusal does not leave the halves of two different splits.
     for location, rows in zip((train, test), parts, strict=True):

@@ -98,6 +98,16 @@ def test_a_dataset_is_split_into_datasets(tmp_path):
     assert "--overwrite" in call("split", tmp_path / "all.zarr", *places, status=1).stderr
 
 
+def test_arguments_that_a_dataset_would_ignore_are_bad_usage(tmp_path):
+    store = tmp_path / "all.zarr"
+    dml.write_dataset(store, np.eye(4), [0, 1, 0, 1], target="late")
+    places = ["--train", tmp_path / "train", "--test", tmp_path / "test"]
+    assert "one dataset, got 2" in call("split", store, store, *places, status=2).stderr
+    fit = ["fit", store, "--model", tmp_path / "model"]
+    assert "--drop is for files" in call(*fit, "--drop", "x0", status=2).stderr
+    assert "is 'late'" in call(*fit, "--target", "x0", status=2).stderr
+
+
 def test_split_keeps_the_shape_and_dtype_of_images(tmp_path):
     images = np.zeros((20, 1, 2, 3), np.uint8)
     dml.write_dataset(tmp_path / "all.zarr", images, np.arange(20) % 2)
