@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import warnings
+
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
 from sklearn.pipeline import make_pipeline
 
+from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import TableVectorizer
@@ -71,3 +74,11 @@ def test_a_search_warns_of_each_column_once(table, heard):
     GridSearchCV(model, {"logisticregression__C": [0.1, 1.0]}, cv=3).fit(table, y)
     messages = "\n".join(heard())
     assert messages.count("column 'amount'") == messages.count("column 'day'") == 1
+
+
+def test_a_warning_in_a_loop_is_shown_once_and_obeys_filters_by_module():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("default", module=__name__)
+        for _ in range(2):
+            warn_at_call_site("again", UserWarning)
+    assert [warning.filename for warning in caught] == [__file__]
