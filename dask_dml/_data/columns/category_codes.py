@@ -286,8 +286,6 @@ class FrameCategories:
             X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
-            n_columns=len(names),
-            shape=(dataset.n_rows, len(names)),
         )
         return encoded
 
