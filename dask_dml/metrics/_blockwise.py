@@ -67,6 +67,7 @@ class _BlockwiseModel:
 
     def _map(self, method: str, X: Any) -> Any:
         """Apply the model's method to each block of X, and return the lazy result."""
+        # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
         rows = open_rows(self._checked_X if X is self._X else X)
         expects_names = hasattr(list_first_steps(self._fitted)[0], "feature_names_in_")
         names = rows.names if expects_names and rows.dataset is not None else None
@@ -96,6 +97,7 @@ def _predict(
     if not X.shape[0]:  # scikit-learn rejects empty input
         return empty
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
+        # This package's estimators take category codes, which saves expanding them.
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     else:
         X = as_standard(X, names)

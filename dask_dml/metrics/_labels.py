@@ -43,7 +43,7 @@ def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:
 
 
 def warn_of_guess(classes: NDArray[Any]) -> None:
-    """Warn that the last of two labels was chosen."""
+    """Warn that the second of two classes is taken as positive, as no ``pos_label`` was given."""
     first, last = classes.tolist()
     warn_at_call_site(
         f"{last!r} is taken as the positive class, only because it sorts after {first!r}: pass "

@@ -78,8 +78,9 @@ def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
 def check_whole_frame(model: BaseEstimator, X: Any) -> Any:
     """Let a leading `TableVectorizer` check a Dask DataFrame as one batch; return the X to use.
 
-    This makes up for `skip_batch_checks`. A strict vectorizer raises at once, and any other warns
-    when the returned frame is computed.
+    The copies that transform single partitions do not check for empty or all-unseen columns, so
+    that is done here. A strict vectorizer raises at once, and any other warns when the returned
+    frame is computed.
     """
     first_step = list_first_steps(model)[0]
     if is_vectorizer(first_step) and is_dask_frame(X) and X.ndim == 2:

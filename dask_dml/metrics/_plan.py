@@ -167,7 +167,7 @@ class GraphPlan(Plan):
     def __init__(self) -> None:
         self._token = uuid.uuid4().hex
         self._tasks: dict[Any, Task] = {}
-        self._sources: list[Any] = []
+        self._sources: list[Any] = []  # Dask collections whose graphs the tasks depend on
 
     def call(self, function: Callable[..., Any], *arguments: object) -> TaskRef:
         return self._add_task(funcname(function), function, *arguments)
@@ -282,6 +282,7 @@ class GraphPlan(Plan):
                 cut_overlap = partial(_cut, first_part=first_part, start=start, stop=stop)
                 pieces.append(self.call(cut_overlap, old_group, part_offsets, block_offsets))
             new_group = self.call(_concatenate, *pieces)
+            # The new group consists of whole blocks, so `block_offsets` also locates its parts.
             for block in range(start, stop):
                 cut_block = partial(_cut, first_part=start, start=block, stop=block + 1)
                 aligned.append(self.call(cut_block, new_group, block_offsets, block_offsets))

@@ -72,7 +72,7 @@ def divide(numerator: Array, denominator: Array) -> Array:
 def _measure_in_order(
     plan: Plan, tables: Sequence[Any], measure: Callable[[Table, Array, Array], Any]
 ) -> Any:
-    """Sort the blocks' tables, and add up ``measure(table, cumulative, total)`` over the ranges.
+    """Sort all blocks' values into ranges, and add up each ``measure(table, cumulative, total)``.
 
     ``cumulative`` holds the weights up to and including each row of the range's table, counted from
     the smallest value of all blocks. ``total`` holds the weights of all blocks.
@@ -141,7 +141,7 @@ def _choose_splitters(sketches: dict[Any, list[Table]], n_ranges: int) -> dict[A
 
 
 def _select_range(tables: Tables, splitters: dict[Any, Array], number: int) -> Tables:
-    """Return the rows of each table in the range ``number``. Splitters separate the ranges."""
+    """Cut each sorted table at the values in ``splitters``, and return its piece ``number``."""
     selected = {}
     for key, (values, weights) in tables.items():
         bounds = [0, *np.searchsorted(values, splitters[key]), len(values)]
@@ -158,10 +158,14 @@ def _weigh(tables: Tables) -> dict[Any, list[Array]]:
 def _measure_range(
     tables: Tables, weights: dict[Any, list[Array]], *, measure: Callable[..., Any], number: int
 ) -> dict[Any, Any]:
-    """Measure the range ``number``. ``weights[key]`` lists the total weights of every range."""
+    """Call ``measure(table, cumulative, total)`` on each table of one range of sorted values.
+
+    ``number`` is the position of this range, and ``weights[key]`` lists each range's total weight.
+    """
     results = {}
     for key, table in tables.items():
-        cumulative = np.sum(weights[key][:number], axis=0) + table.weights.cumsum(axis=0)
+        in_earlier_ranges = np.sum(weights[key][:number], axis=0)
+        cumulative = in_earlier_ranges + table.weights.cumsum(axis=0)
         results[key] = measure(table, cumulative, np.sum(weights[key], axis=0))
     return results
 
@@ -193,6 +197,9 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
 
     Each distinct score adds a trapezoid under the ROC curve, which ``max_fpr`` may cut short, and
     a step under the precision-recall curve.
+
+    ``table`` has the weights of the positives and negatives at each score in one range of scores.
+    ``cumulative`` has their running sums, including earlier ranges, and ``total`` their totals.
     """
     positive, negative = table.weights.T
     true_positives, false_positives = cumulative.T
@@ -238,10 +245,11 @@ def compute_exact_quantiles(plan: Plan, tables: Sequence[Any], fractions: Sequen
 def _bracket_quantiles(
     fractions: Sequence[float], table: Table, cumulative: Array, total: Array
 ) -> list[Array]:
-    """Return a range's first values whose cumulative weight reaches, and exceeds, each fraction.
+    """For each quantile in ``fractions``, return a lower and an upper candidate from one range.
 
-    Infinity means that the range has no such value. The array of shape (len(fractions), 2) comes in
-    a list that `Plan.sum` concatenates.
+    These are the first value whose cumulative share of the weight reaches the fraction, and the
+    first that exceeds it. Infinity means that this range of the sorted values has no such value.
+    The array of shape (len(fractions), 2) comes in a list that `Plan.sum` concatenates.
     """
     values = np.append(table.values, np.inf)
     brackets = []

@@ -121,6 +121,7 @@ def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
 
 
 def _merge_groups(*parts: _Groups | None) -> _Groups | None:
+    """Combine the blocks' distinct rows, and add up the weights of those that are equal."""
     given = [part for part in parts if part is not None]
     tables = [part.table for part in given]
     rows = concatenate_samples(*tables)
@@ -147,6 +148,7 @@ def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
 
 
 def _score_groups(groups: _Groups, metric: Metric) -> Any:
+    """Call the metric on the distinct rows, each weighted by the rows that it stands for."""
     table, is_weighted = groups
     result = metric(table)
     if isinstance(result, str) and not is_weighted:
@@ -222,6 +224,7 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
     For the top-k accuracy, the "loss" is whether the class is among the best-scoring ones.
     """
     if metric.name == "top_k_accuracy_score":
+        # Order the classes from best to worst. The second sort gives each class's place in that.
         ranks = np.argsort(scores, axis=1, kind="stable")[:, ::-1].argsort(axis=1)
         return np.asarray(ranks < metric.options.get("k", 2))
     if scores.shape[1] == 1:
@@ -237,8 +240,8 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
 def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
     """Return the metric, given the total of `_sum_losses_by_label`.
 
-    Each label has a loss for every class that it could be. Now that all classes are known, we pick
-    the right one.
+    A block may lack some classes, and so cannot tell which column of scores belongs to a label. It
+    has therefore summed each label's loss for every column, and the right one is picked here.
     """
     metric(examples)  # for scikit-learn's errors and warnings
     options = metric.options
@@ -270,6 +273,7 @@ def _reduce_areas(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
     classes = plan.apply(_check_and_get_classes, examples, metric)
     tables = plan.map(_tabulate_problems, blocks, classes, metric)
     areas = compute_areas(plan, tables, metric.options.get("max_fpr"))
+    # The caller runs this last step: the function, applied to the other three items.
     return _average_areas, examples, areas, metric
 
 
@@ -339,6 +343,7 @@ def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Met
         is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
         weights = positive_weight + negative_weight
     else:
+        # A weighted average skips the classes without samples, whose area may be NaN.
         is_counted = (positive_weight != 0.0) | (average != "weighted")
         weights = positive_weight
     if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
@@ -414,8 +419,8 @@ def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
     if not force_finite:
         return np.asarray(1.0 - squares / scatter)
     # A constant target has an R2 of 1 if it is predicted exactly, and otherwise of 0.
-    if_constant = np.where(squares == 0.0, 0.0, 1.0)
-    unexplained = np.divide(squares, scatter, out=if_constant, where=scatter != 0.0)
+    unexplained_if_constant = np.where(squares == 0.0, 0.0, 1.0)
+    unexplained = np.divide(squares, scatter, out=unexplained_if_constant, where=scatter != 0.0)
     return np.asarray(1.0 - unexplained)
 
 
@@ -425,6 +430,7 @@ def _reduce_regression(metric: Metric, plan: Plan, blocks: list[Any]) -> LastSte
     medians = None
     if metric.name == "median_absolute_error":
         medians = compute_exact_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
+    # The caller runs this last step: the function, applied to the other three items.
     return _average_outputs, sums, medians, metric
 
 
@@ -459,7 +465,8 @@ def _average_outputs(
 
     ``sums`` is the total of `_sum_regression`. Only the median absolute error has ``medians``.
     """
-    n_outputs = len(medians) if medians else np.size(sums.get("errors", sums.get("squares", 0)))
+    error_sums = sums.get("errors", sums.get("squares", 0))  # R2 calls them "squares".
+    n_outputs = len(medians) if medians else np.size(error_sums)
     # These rows let scikit-learn check the options, the number of samples and the total weight.
     dummy_y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
     dummy_result = metric(ScoredSamples(dummy_y, dummy_y, np.full(len(dummy_y), sums["weight"])))
@@ -502,7 +509,8 @@ class SinglePass:
 
     @classmethod
     def of(cls, metric: Metric, examples: ScoredSamples) -> SinglePass | None:
-        """Return None if the metric needs all rows. Raises if it does not accept the examples."""
+        """Return the single-pass form of a metric, or None if it needs all rows at once."""
+        # This trial call raises an error for invalid options or labels. Its warnings are dropped.
         record_warnings(metric, examples)
         reduction = select_reduction(metric, examples.y, examples.scores)
         return None if reduction is _gather else cls(metric, examples, reduction)
@@ -526,6 +534,7 @@ class SinglePass:
         """Return the metric, given the sum of the summaries."""
         metric = self.metric
         tables = total.get("tables", [])
+        # A plain `Plan` runs each step at once, in this process.
         if self.reduction is _reduce_labels:
             groups = Plan().call(_merge_groups, *total["groups"])
             return float(_score_groups(groups, metric))
