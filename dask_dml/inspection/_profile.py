@@ -359,9 +359,8 @@ def _detect_outliers(
     outliers["words"] = [_describe(row) for row in outliers.itertuples()]
     if class_counts is not None and class_counts.shape[1] == 2:
         # The proportions of two classes sum to 1, so only the second class is reported.
-        outliers = outliers[
-            (outliers["what"] != "class") | (outliers["name"] != class_counts.columns[0])
-        ]
+        first_class = class_counts.columns[0]
+        outliers = outliers[(outliers["what"] != "class") | (outliers["name"] != first_class)]
     return outliers.sort_values(
         "effect", key=np.abs, ascending=False, kind="stable", ignore_index=True
     )
@@ -375,14 +374,14 @@ def _select_typical_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.boo
     """
     has_values = np.array([block.n_finite > 0 for block in blocks])
     means = np.where(has_values, [block.mean for block in blocks], np.nan)
-    means[:, ~has_values.any(axis=0)] = 0.0
+    means[:, ~has_values.any(axis=0)] = 0.0  # `nanmedian` would warn about an all-NaN column.
     distances = np.abs(means - np.nanmedian(means, axis=0))
     # Sorting the reversed array breaks ties in favor of the later block. So of two blocks equally
     # far from the median, it is the earlier one that may be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
     ranks = np.argsort(order, axis=0)
-    n_core = (has_values.sum(axis=0) + 1) // 2
-    return np.asarray(ranks < n_core)
+    n_typical = (has_values.sum(axis=0) + 1) // 2
+    return np.asarray(ranks < n_typical)
 
 
 def _merge_selected(

@@ -23,18 +23,19 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     If most rows of a column have one value, such as 0, all its other values are rare. That dominant
     value is the median, and must be the same in both tables.
     """
-    before = old.rare_quantiles
-    after = new.rare_quantiles
+    old_rare = old.rare_quantiles
+    new_rare = new.rare_quantiles
     old_medians = _round(old.quantiles.values[MEDIAN_RANK])
     new_medians = _round(new.quantiles.values[MEDIAN_RANK])
-    is_compared = (old_medians == new_medians) & (before.n_values > 0) & (after.n_values > 0)
+    is_compared = (old_medians == new_medians) & (old_rare.n_values > 0) & (new_rare.n_values > 0)
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
     for j in np.flatnonzero(is_compared):
-        effect.size[j], effect.p_value[j] = _compare_quantiles(before, after, column=int(j))
+        effect.size[j], effect.p_value[j] = _compare_quantiles(old_rare, new_rare, column=int(j))
+    # If only one table has rare values, there are no quantiles to compare, only counts.
     is_constant_in_one = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
     for j in np.flatnonzero(is_constant_in_one):
         effect.size[j], effect.p_value[j] = _compare_one_sided(
-            n_rare=np.array([before.n_values[j], after.n_values[j]], np.float64),
+            n_rare=np.array([old_rare.n_values[j], new_rare.n_values[j]], np.float64),
             n_rows=np.array([old.quantiles.n_values[j], new.quantiles.n_values[j]], np.float64),
         )
     return effect
@@ -43,7 +44,8 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
 def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[float, float]:
     """Return a column's stability index and p-value, estimated from its quantiles.
 
-    The old and the new quantiles are pooled, and divided into bins of about equally many.
+    The old and the new quantiles are pooled, and divided into bins of about equal size. Each
+    quantile stands for an equal share of its table's values.
     """
     points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
     values, n_points = np.unique(points, return_counts=True)
@@ -64,6 +66,7 @@ def _compare_one_sided(n_rare: Array, n_rows: Array) -> tuple[float, float]:
 
     Both arguments are pairs (old, new).
     """
+    # Compare how the rare values are split between the tables with how all rows are split.
     index, _ = stability_index(n_rare, n_rows)
     # Without drift, each rare value would fall into a table with this probability.
     probabilities = n_rows / n_rows.sum()
@@ -71,9 +74,12 @@ def _compare_one_sided(n_rare: Array, n_rows: Array) -> tuple[float, float]:
 
 
 def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[float, float]:
-    """Return the stability index of categories that are binned by their growth, and its p-value.
+    """Test whether categories have become more or less common; return an index and its p-value.
 
-    ``aligned`` has the old and the new counts. A category that has most of the rows is left out.
+    Single categories may have too few rows to test, so they are sorted by their growth and pooled
+    into bins, whose stability index is returned. A category that has most of the rows is left out.
+
+    ``aligned`` has each category's old and new count, and ``n_values`` the totals of both tables.
     """
     # A category that a profile has not counted would seem to have disappeared.
     are_all_counted = aligned.sum().tolist() == n_values.tolist()
@@ -102,7 +108,7 @@ def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[fl
 
 
 def _compare_ordered_bins(old: Array, new: Array) -> tuple[float, float]:
-    """Return the stability index of two histograms, with the Kolmogorov-Smirnov p-value.
+    """Return the stability index of two histograms, and their Kolmogorov-Smirnov p-value.
 
     The chi-squared test of the index would give false alarms, since the bins may have few rows.
     """

@@ -77,7 +77,7 @@ class RawColumn:
         return pd.concat(both, axis=1, sort=True).fillna(0.0)
 
     def count_cycles(self, others: Iterable[RawColumn]) -> dict[str, pd.Series[int]]:
-        """Count the sampled times by "weekday" and by "hour"; omit either if the span is short.
+        """Count the sampled times by "weekday" and by "hour"; omit either if they span few days.
 
         Local times are counted, or UTC if any of ``others`` has another time zone.
         """
@@ -98,7 +98,10 @@ class RawColumn:
 
 
 def is_raw_table(X: Any) -> bool:
-    """Whether X is a DataFrame whose columns may be more than plain measurements."""
+    """Whether X is a DataFrame with a column that is neither float nor sparse, such as text.
+
+    An empty DataFrame in memory raises a DataError.
+    """
     if not (is_frame(X) or is_dask_frame(X)) or X.ndim != 2:
         return False
     if is_frame(X) and X.empty:
@@ -149,6 +152,7 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
         # The vectorizer drops a column of numbers only if it is a constant or an id.
         is_id = summary.numbers.minimum < summary.numbers.maximum
         return RawColumn("id" if is_id else "number", ANY_FORM, summary.is_id_like, counts)
+    # A constant column of text may still be a formatted number.
     number_form = guess_number_format(summary.text) if len(counts) == 1 else None
     if number_form:
         return RawColumn("number", number_form, counts=counts)

@@ -219,7 +219,7 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
     weights = np.atleast_2d(as_dense(weights))
     if attribute == "coef_" and steps.outputs.pos_label is not None and len(weights) == 1:
         title = f"{title} for class {steps.outputs.pos_label}"
-        weights = steps.outputs.orient(weights)
+        weights = steps.outputs.orient(weights)  # Positive weights now favor that class.
     names = _get_feature_names(steps)
     if names is None or len(names) != weights.shape[1]:
         names = default_names(weights.shape[1])
