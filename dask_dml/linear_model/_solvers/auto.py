@@ -180,7 +180,7 @@ def choose_preconditioned(
 
 
 def _estimate_intercept_coupling(problem: Problem) -> float:
-    """Estimate `Goal.intercept_coupling`.
+    """Estimate how much the gap bound grows per unit of the intercepts' squared gradient.
 
     A feature's gradient changes with the intercept's by the feature's mean, weighted by the
     curvature of each row. That is taken to be within a standard deviation of the plain mean.
@@ -285,6 +285,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         return Choice(Newton(goal), f"{shape_text}: full Hessians cost little more than gradients")
 
     relies_on_gradients = _is_fully_penalized(problem, goal) or not problem.has_affordable_hessian
+    # L-BFGS takes many cheap steps, so raise the limit unless the user has changed it.
     if goal.max_iter == _DEFAULT_ITERATIONS and relies_on_gradients:
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
     return Choice(_by_gradients("lbfgs", problem, goal), f"{shape_text}: too many for Hessians")
@@ -304,6 +305,7 @@ def _choose_staged(problem: Problem, subsampled: SubsampledNewton, why: str) -> 
     """Choose `subsampled`, but try L-BFGS first if gradients can bound the gap faster."""
     goal = subsampled.goal
     by_hessians = OptimizerChain(subsampled, Newton(goal), goal.tol)
+    # Compare the costs of the two ways to bound the gap, in units of rows read.
     eigenvalue_cost = _EIGENVALUE_COST * problem.n_coordinates**2
     gradient_cost = (_CERTIFYING_PASSES + len(problem.free_directions)) * subsampled.n_rows
     is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))

@@ -24,11 +24,11 @@ def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
     # An objective below `vanishing` counts as zero.
     vanishing = 0.0
     if problem.may_lack_optimum:
-        size = problem.multiplier * problem.summary.weight
-        # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
+        typical_objective = problem.multiplier * problem.summary.weight
+        # If the targets are counts near zero, the losses are small too.
         # The factor of 4 compares the hessian with the log loss's largest, 1/4.
-        size *= min(4.0 * problem.typical_hessian, 1.0)
-        vanishing = _VANISHING_LOSS * size
+        typical_objective *= min(4.0 * problem.typical_hessian, 1.0)
+        vanishing = _VANISHING_LOSS * typical_objective
     return Goal(
         tol=tol,
         max_iter=max_iter,

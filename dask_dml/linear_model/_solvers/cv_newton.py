@@ -245,15 +245,15 @@ class JointNewton(Solver[GridState]):
         Once no model needs another step, ask for the validation scores instead.
         """
         joint = state.joint
-        scored = np.sort(self.scored.ravel())
+        scored_models = np.sort(self.scored.ravel())
         is_unsolved = joint.get_unsolved_mask(self.tol, self.max_iter)
-        unsolved = scored[is_unsolved[scored]]
+        unsolved_models = scored_models[is_unsolved[scored_models]]
         problem = self.problems[0]  # All have the same loss and center.
-        if not len(unsolved):
+        if not len(unsolved_models):
             if self.n_folds == 1:
                 return self.leave_one_out(joint)
             return ValidationRequest(self.metric, joint.trial[self.scored], problem.center)
-        points, gram_fraction = self._plan(joint, unsolved)
+        points, gram_fraction = self._plan(joint, unsolved_models)
         requests = (
             Request(problem.loss, theta, problem.center, order=2, gram_fraction=gram_fraction)
             for theta in points
@@ -279,6 +279,7 @@ class JointNewton(Solver[GridState]):
         state = replace(state, scores=self.metric.value(answer))
         best_model = self.whole[state.best]
         is_solved = not joint.get_unsolved_mask(self.tol)[self.scored].any()
+        # Any model that is still unsolved has run out of iterations.
         reason = check_convergence(is_exact=is_solved, obstacle=MAX_ITER)
         return replace(
             state, value=float(joint.value[best_model] - joint.decrease[best_model]), reason=reason
@@ -300,6 +301,7 @@ class JointNewton(Solver[GridState]):
 
         n_sets = self.models.shape[1]
         for model in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
+            # There is one model for each pair of a penalty and a training set.
             penalty_index, set_index = divmod(model, n_sets)
             _, problems, scale = self.training_sets[set_index]
             problem = problems[penalty_index]
@@ -329,6 +331,7 @@ class JointNewton(Solver[GridState]):
                 moved.reject_step(model)
             else:
                 moved.is_alone[model] = True
+        # The last training set has all rows. Its Hessian measures distances between points.
         return replace(moved, gram=np.asarray(training_sums(0, n_sets - 1).gram))
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
@@ -337,7 +340,7 @@ class JointNewton(Solver[GridState]):
         theta = state.trial[:, 0]  # one row per penalty, as there is a single output
         gram = state.gram
         center = first_problem.center
-        least_leverage = 0.0
+        intercept_leverage = 0.0
         intercepts = np.zeros(len(theta))
         coef = theta
         if first_problem.fit_intercept:
@@ -348,7 +351,7 @@ class JointNewton(Solver[GridState]):
             gram = gram[:-1, :-1] - total_weight * np.outer(remaining_mean, remaining_mean)
             coef = theta[:, :-1]
             center = center + remaining_mean
-            least_leverage = 1.0 / total_weight
+            intercept_leverage = 1.0 / total_weight
             intercepts = theta[:, -1] + coef @ remaining_mean
         eigenvalues, basis = scipy.linalg.eigh(gram)
         strengths = np.array(
@@ -362,7 +365,7 @@ class JointNewton(Solver[GridState]):
             inverse=inverse_eigenvalues,
             coefficients=coef @ basis,
             intercepts=intercepts,
-            least_leverage=least_leverage,
+            least_leverage=intercept_leverage,
         )
 
     def _step(
@@ -409,13 +412,15 @@ class JointNewton(Solver[GridState]):
 
         The result is inf if the step is too long for a reliable estimate.
         """
+        # Names that end in 2 are squares. Like `sums`, they do not include the loss's multiplier.
         decrement2 = minimum.length2 / multiplier
         score_change2 = float(self._score_change2(decrement2, cast("Array", sums.gram)))
         gap = _gap_after(score_change2, decrement2)
         if fraction < 1.0:
             sampling_error2 = _sampling_error2(minimum.direction.size, fraction * sums.n_rows)
             gap += 0.5 * decrement2 * sampling_error2
-        return multiplier * float(gap) + minimum.rounding_gap if score_change2 <= 1.0 else np.inf
+        is_reliable = score_change2 <= 1.0
+        return multiplier * float(gap) + minimum.rounding_gap if is_reliable else np.inf
 
     @cached_property
     def _mean_squares(self) -> Array:
@@ -435,7 +440,8 @@ class JointNewton(Solver[GridState]):
         constant. So the error of a step, in the Hessian norm, is at most
         ``sqrt(sum_i h_i delta_i^4) / 2``. Here h_i is the second derivative of row i, and delta_i
         is the change in its raw prediction. If these changes have kurtosis k, the bound equals
-        ``sqrt(k) lambda^2 / sqrt(sum_i h_i) / 2``.
+        ``sqrt(k) lambda^2 / sqrt(sum_i h_i) / 2``. The result is therefore
+        ``k lambda^2 / sum_i h_i``, times the square of the self-concordance constant.
         """
         # Normally distributed changes have a kurtosis of 3. Use more, to allow for outliers.
         kurtosis = 10.0
@@ -464,16 +470,18 @@ class JointNewton(Solver[GridState]):
         n_rows = self.problems[0].summary.n_rows
         d = trial[0].size
         # One Newton step solves a quadratic problem exactly, so its Hessian is never subsampled.
-        is_quadratic = self.problems[0].loss.self_concordance == 0.0
+        is_quadratic = self.problems[0].loss.is_quadratic
         min_fraction = 1.0 if is_quadratic else _HESSIAN_ROWS_PER_COORDINATE * d / n_rows
         if not np.all(np.isfinite(state.value[models])):
             # Before the first round, all models are at the same point.
             return [trial[models[0]]], _round_up_fraction(min_fraction)
 
-        penalty_indices = models // self.models.shape[1]
+        n_sets = self.models.shape[1]
+        penalty_indices = models // n_sets
         multiplier = np.array([self.problems[penalty].multiplier for penalty in penalty_indices])
         # Allow for gap estimates that are too low by a factor of four.
         allowed_gap = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
+        # A name that ends in 2 is a square. Lengths are measured in the Hessian norm.
         step_length2 = self._squared_norms(
             state, state.step[models, None, None] * state.direction[models]
         )
@@ -486,6 +494,7 @@ class JointNewton(Solver[GridState]):
         candidates = np.unique([*models, *self.whole[penalty_indices]])
         covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
+        # A model that did not improve at the others' points must have its own evaluated.
         may_share = ~state.is_alone[models]
         for row, candidate in enumerate(candidates):
             length2 = self._squared_norms(state, trial[models] - trial[candidate])
@@ -529,7 +538,11 @@ def _cover_greedily(covers: NDArray[np.bool_], max_rows: int) -> list[int]:
 
 
 def _compute_penalties(problem: Problem, thetas: Array, scale: Array | None) -> Array:
-    """Return the penalty of each of `thetas`, shape (n, K, q); see `TrainingSet` for `scale`."""
+    """Return the penalty of each of `thetas`, which has shape (n, K, q).
+
+    If the training set divides its features by `scale`, the penalty applies to the coefficients of
+    those scaled features.
+    """
     if scale is not None:
         thetas = thetas * scale
     coefs = thetas[..., :-1] if problem.fit_intercept else thetas
@@ -538,7 +551,8 @@ def _compute_penalties(problem: Problem, thetas: Array, scale: Array | None) -> 
 
 def _standardize(sums: Statistics, scale: Array) -> Statistics:
     """Return the derivatives for features that are divided by `scale`, shape (q,)."""
-    tiled = np.tile(scale, len(sums.gradient))
+    n_outputs = len(sums.gradient)
+    tiled = np.tile(scale, n_outputs)
     gram = cast("Array", sums.gram) / np.outer(tiled, tiled)
     return replace(sums, gradient=sums.gradient / scale, gram=gram)
 
@@ -553,7 +567,8 @@ def _minimize_approximation(
     point = (theta * problem.scale).ravel()
     gradient = evaluation.gradient
     if not problem.penalty.absolute:
-        is_quadratic = problem.loss.self_concordance == 0.0
+        is_quadratic = problem.loss.is_quadratic
+        # If a quadratic has several minimizers, `point` serves to find the one of minimum norm.
         scaled_step, rounding_gap = newton_direction(
             evaluation, is_quadratic, point if is_quadratic else None, problem.norm_weights
         )

@@ -46,6 +46,7 @@ class SampledSums(Executor):
         self._sample = sample
 
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+        """Answer a request for the subsample in this process, and pass on any other query."""
         if not isinstance(query, Request) or query.share != self._sample.fraction:
             return self.inner.run_round(query, round)
         on_whole_sample = replace(query, share=1.0)

@@ -55,8 +55,8 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
             return shorter
         value = evaluation.value
         scale = float(state.trial[-1])
-        direction, newton = self._minimize_model(scale, evaluation)
-        absolute_gap = self._bound_gap(scale, evaluation, newton)
+        direction, newton_direction = self._minimize_model(scale, evaluation)
+        absolute_gap = self._bound_gap(scale, evaluation, newton_direction)
         slope = evaluation.gradient @ direction
         accepted = state.accept(
             state.trial, value, gap=relative_gap(value, absolute_gap, absolute_gap)
@@ -74,6 +74,8 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         """Return the step that minimizes a local model of the objective, and the Newton step.
 
         The Newton step is None if the Hessian is singular and the gradient is not in its range.
+
+        The last coordinate of both steps is the change of `scale`, the scale of the residuals.
         """
         hessian = cast("Array", evaluation.hessian)
         coef_hessian = hessian[:-1, :-1]
@@ -84,6 +86,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
             system = Evaluation(evaluation.value, vector, coef_hessian)
             return -newton_step(system, self.goal).direction  # inv(coef_hessian) @ vector
 
+        # The best step of the coefficients is linear in the change of the scale.
         at_fixed_scale = -solve(coef_gradient)
         per_scale = solve(cross_terms)
 

@@ -65,6 +65,7 @@ class MeanProducts(NamedTuple):
         """
         n_features = len(self.with_target)
         coef = np.zeros(n_features)
+        # An infinite L1 weight on negative values forbids them.
         negative_weights = np.full(n_features, np.inf) if is_positive else None
         diagonal = np.arange(n_features)
         for alpha in alphas:

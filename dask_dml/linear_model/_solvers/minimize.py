@@ -85,8 +85,9 @@ class Minimization(Solver[MinimizationState]):
     ) -> MinimizationState:
         spec = self.optimizer.ask(state.optimizer)  # `query` was built from this.
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
-        _check_overflow(evaluation, is_first=not len(state.last.point))
-        if spec.is_whole_hessian:
+        is_first = not len(state.last.point)
+        _check_overflow(evaluation, is_first=is_first)
+        if spec.is_whole_hessian:  # Keeping it can save a pass in the checks after the fit.
             self._hessian_point = spec.point
             self._hessian_evaluation = evaluation
         updated = self.optimizer.tell(state.optimizer, evaluation)

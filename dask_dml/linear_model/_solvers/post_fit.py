@@ -87,6 +87,7 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
         stays_low = far_value <= at_end.value + 1e-7 * abs(at_end.value) + 10.0 * goal.vanishing
         if not stays_low:
             diverging_step = None
+    # Diverging coefficients also flatten the loss. At the start, only collinearity does.
     start_hessian = cast("Array", _evaluate(executor, problem, problem.start(), order=2).hessian)
     passes += 1.0
 
@@ -108,7 +109,10 @@ def _changes_predictions(direction: Array, start_hessian: Array) -> bool:
 def _certify_despite_collinearity(
     state: OptimizerState, evaluation: Evaluation, start_hessian: Array, goal: Goal
 ) -> OptimizerState:
-    """Take one more Newton step if, leaving out the null space, it provably meets the tolerance."""
+    """Take one more Newton step if that provably meets the tolerance.
+
+    The proof ignores the null space of `start_hessian`, in which collinear features cancel out.
+    """
     with single_threaded_blas():
         goal = replace(goal, null=null_directions(start_hessian))
         step = certify_newton_step(state.point, evaluation, goal)
@@ -195,12 +199,14 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
     # which loses precision.
     summands = np.abs(np.column_stack([coef * summary.mean, intercept]))
     prediction_error = 2.0 * _EPS * float(np.linalg.norm(summands.sum(axis=1)))
-    loss_per_square = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
+    loss_per_squared_error = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
     # An exact fit has an objective of zero, so its gap is relative to a tiny floor instead.
     explained_variance = float(np.sum(coef**2 * summary.variance))
-    reference_value = max(state.value, _EXACT * loss_per_square * explained_variance)
+    reference_value = max(state.value, _EXACT * loss_per_squared_error * explained_variance)
     rounding_gap = (
-        loss_per_square * prediction_error**2 / reference_value if reference_value > 0.0 else 0.0
+        loss_per_squared_error * prediction_error**2 / reference_value
+        if reference_value > 0.0
+        else 0.0
     )
     state = replace(state, gap=state.gap + rounding_gap)
 
@@ -225,6 +231,7 @@ def _name_collinear_columns(solution: Solution, names: Sequence[str]) -> list[st
     evaluation = solution.evaluation
     if evaluation is None or evaluation.hessian is None:
         return []
+    # Each output has `n_terms` coordinates: the features, then any intercept, which has no name.
     terms = np.unique(nearly_collinear(evaluation) % solution.problem.n_terms)
     return [repr(names[term]) for term in terms if term < len(names)]
 
@@ -353,14 +360,14 @@ def _sum_squares(executor: Executor, solution: Solution) -> _LikelihoodSums:
     problem = solution.problem
     point = solution.state.point
     passes = 0.0
-    hessian_point = solution.evaluated
+    evaluated_point = solution.evaluated
     evaluation = solution.evaluation
     summary = problem.summary
-    if hessian_point is None or evaluation is None or evaluation.hessian is None:
-        hessian_point = point
+    if evaluated_point is None or evaluation is None or evaluation.hessian is None:
+        evaluated_point = point
         passes = 1.0
         evaluation = _evaluate(executor, problem, point, order=2)
-    step = point - hessian_point
+    step = point - evaluated_point
     hessian = cast("Array", evaluation.hessian)
     with single_threaded_blas():
         value_change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
@@ -368,6 +375,7 @@ def _sum_squares(executor: Executor, solution: Solution) -> _LikelihoodSums:
     loss_sum = max(evaluation.value + float(value_change), 0.0) / multiplier
     target = summary.target_moments
     null_squares = float(target.scatter if problem.fit_intercept else target.sum_of_squares())
+    # Undo the solver's scaling of the coordinates and of the loss.
     information = hessian * problem.scale[:, None] * problem.scale / multiplier
     return _LikelihoodSums(
         information=information,

@@ -122,8 +122,9 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         if (shorter := backtrack(state, evaluation.value)) is not None:
             if may_retry:
                 return self._restart(state, state.retry_ratio)
-            # A line search that has stalled ends only this stage, not the fit.
-            return replace(shorter, reason="", is_at_vertex=bool(shorter.reason))
+            # A stalled line search ends only this stage, not the fit: check its candidate next.
+            has_stalled = bool(shorter.reason)
+            return replace(shorter, reason="", is_at_vertex=has_stalled)
 
         step = self._compute_step(state.trial[:-1], _at_fixed_width(evaluation), state.regularizer)
         if step.is_regularized and may_retry:
@@ -133,7 +134,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     def _accept(
         self, state: SmoothingState, evaluation: Evaluation, step: _SmoothedStep
     ) -> SmoothingState:
-        """Move to the trial point. Next comes `step`, a look at the vertex, or a smaller width.
+        """Move to the trial point; then take `step`, evaluate the vertex, or reduce the width.
 
         The vertex is the candidate for the exact solution: the step's end, extrapolated to width
         zero.
@@ -157,6 +158,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             value,
             vertex=np.append(vertex, _EXACT_WIDTH * state.first_width),
             is_at_vertex=is_solved,
+            # Only an evaluation on all rows gives a lower bound on the optimum.
             lower=state.lower if is_subsample else max(state.lower, value + bias - remaining),
             regularizer=_update_regularizer(state.regularizer, step, is_solved),
             width_ratio=self._choose_width_ratio(rows_in_kink),
@@ -219,11 +221,10 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         return fraction if fraction <= 0.5 else 1.0
 
     def _rows_in_kink(self, state: SmoothingState, hessian: Array, minimum: Array) -> float:
-        """Estimate how many residuals lie in the smoothed region of the loss.
+        """Estimate the number of residuals in the loss's smoothed region, per moving coordinate.
 
-        The count is divided by the number of coordinates that are nonzero or unpenalized.
-
-        The result is inf if the Hessian is zero.
+        A coordinate is moving if it is nonzero or unpenalized. The result is inf if the Hessian
+        is zero.
         """
         diagonal = np.diagonal(hessian)
         is_curved = diagonal > 0.0
@@ -240,14 +241,15 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         if evaluation.value < state.best_value:
             state = replace(state, best=state.vertex, best_value=evaluation.value)
         value = state.best_value
-        remaining = max(value - state.lower, 0.0)
-        gap = relative_gap(value, remaining, remaining)
+        absolute_gap = max(value - state.lower, 0.0)  # `lower` bounds the optimum from below.
+        gap = relative_gap(value, absolute_gap, absolute_gap)
         is_vanishing = value <= self._vanishing_value(state)
         if is_vanishing:
             # In a perfect fit the objective is pure rounding error, so measure the distance from
             # the optimum relative to the initial objective instead.
-            gap = min(gap, remaining / (self.weight * state.first_width))
-        next_width = state.width_ratio * float(state.point[-1])
+            gap = min(gap, absolute_gap / (self.weight * state.first_width))
+        width = float(state.point[-1])
+        next_width = state.width_ratio * width
         is_too_narrow = next_width <= _MIN_WIDTH * state.first_width
         state = replace(state, gap=gap)
         obstacle = STALLED if is_too_narrow else ""
@@ -296,6 +298,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         return _SmoothedStep(minimum, slope, hessian, is_regularized=not has_minimum)
 
     def _minimize_model(self, hessian: Array, current: Array, gradient: Array) -> Array:
+        """Minimize the sum of the L1 penalty and the quadratic model around `current`."""
         if self.l1_weights.any():
             return minimize_model(hessian, gradient - hessian @ current, self.l1_weights, current)
         return current - _least_norm_solution(hessian, gradient)
@@ -320,6 +323,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         By convexity, that is at most the subgradient times the distance to the optimum.
         """
         steepest = max(self.quantile, 1.0 - self.quantile)
+        # Smoothing lowers a row's loss by at most ``0.5 * width * steepest**2``.
         max_exact_value = evaluation.value + 0.5 * width * self.weight * steepest**2
         # `max_residuals` is an upper bound on S(current point) + S(optimum), where S is the
         # weighted sum of absolute residuals.

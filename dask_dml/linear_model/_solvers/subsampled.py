@@ -118,7 +118,8 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     name: str = "subsampled-newton"
 
     def start(self, point: Array) -> SubsampledState:
-        gram_fraction = self.first_rows / (self.fractions[0] * self.n_rows)
+        n_subsample_rows = self.fractions[0] * self.n_rows
+        gram_fraction = self.first_rows / n_subsample_rows  # for the first Hessian
         empty = np.empty((0, 0))
         return SubsampledState.at(
             point, fraction=self.fractions[0], gram_fraction=gram_fraction, factor=empty
@@ -170,11 +171,12 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
     def tell(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Accept the trial point and choose the next direction, or backtrack."""
-        if state.sample_gram_fraction:
+        if state.sample_gram_fraction:  # This round took no step, and only computed a Hessian.
             return self._use_sample_hessian(state, evaluation)
         if (shorter := backtrack(state, evaluation.value)) is not None:
             if state.n_trials >= _MAX_TRIALS:
                 return self._end_stage(state)
+            # Retry without a Hessian. `_MAX_TRIALS`, not `backtrack`, decides when to give up.
             return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_fraction=0.0)
         if state.n_trials and is_negligible(state.size, state.value - evaluation.value):
             # The line search made no measurable progress. If this loss allows a bound on the
@@ -233,6 +235,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         slope = float(state.gradient @ direction)
         relative_decrease = -0.5 * slope / state.size
         is_rounding = is_negligible(state.size, -0.5 * slope)
+        # With a new preconditioner, the rate of convergence is measured from here.
         if not len(state.steps):
             state = replace(state, first_decrease=relative_decrease)
         state = replace(state, n_trials=0, relative_decrease=relative_decrease)
@@ -240,7 +243,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         if state.fraction == 1.0:
             state = self._certify(state, evaluation, is_rounding)
         else:
-            state = self.goal.check(state)
+            state = self.goal.check(state)  # Only `max_iter` stops the fit on a subsample.
             if state.reason:
                 return state
             if relative_decrease <= self._stage_tolerance(state) or is_rounding:
@@ -251,7 +254,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         """Decide whether the next round computes a Hessian, and on which rows.
 
         The options, in order, are a Hessian of the first subsample that proves convergence, one of
-        more rows that does so, and a new preconditioner. A fraction of 0 declines an option.
+        more rows that does so, and a new preconditioner. The first with a nonzero fraction is used.
         """
         contraction = self._contraction(state)
         state = replace(state, sample_gram_fraction=0.0, gram_fraction=0.0)
@@ -269,6 +272,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     ) -> SubsampledState:
         """Use a Hessian of the first subsample as the preconditioner, or to prove convergence."""
         hessian_fraction = self.fractions[0] * state.sample_gram_fraction
+        # Multiplied by this factor, the sampled Hessian is a lower bound on the full one.
         bound_factor = self.fractions[0] * lower_bound_factor(state.sample_gram_fraction)
         state = replace(state, sample_gram_fraction=0.0)
         if not state.is_evaluated:  # A new stage is about to begin.
@@ -290,6 +294,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         `is_rounding` says that the next step's predicted decrease is below rounding error.
         """
         tol = self.goal.tol
+        # Multiplied by this factor, the sampled Hessian is a lower bound on the full one.
         bound_factor = lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
@@ -325,6 +330,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         return replace(state, point=state.point + direction, gap=gap) if gap <= max_gap else state
 
     def _start_next_stage(self, state: SubsampledState) -> SubsampledState:
+        """Continue from the same point on more rows, with an empty L-BFGS history."""
         return replace(
             state,
             fraction=state.next_fraction(self.fractions),
@@ -332,7 +338,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             # The first stage's preconditioner was computed at the starting point, which may be far
             # from here, so recompute it.
             sample_gram_fraction=1.0 if state.fraction == self.fractions[0] else 0.0,
-            value=np.inf,
+            value=np.inf,  # The point has not been evaluated on these rows yet.
             direction=np.zeros_like(state.point),
             n_trials=0,
             steps=state.steps[:0],
@@ -409,16 +415,18 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         objective. A result above 1 means that even all rows are too few.
         """
         goal = self.goal
-        decrement2 = 2.0 * relative_decrease * abs(state.value)
-        scaled_decrement2 = len(goal.row_extent) * decrement2 / state.least_eigenvalue
-        decrement = goal.self_concordance * float(np.sqrt(max(scaled_decrement2, 0.0)))
+        squared_decrement = 2.0 * relative_decrease * abs(state.value)
+        # This bounds the square of how much the Newton step changes any raw prediction.
+        max_squared_change = len(goal.row_extent) * squared_decrement / state.least_eigenvalue
+        scaled_decrement = goal.self_concordance * float(np.sqrt(max(max_squared_change, 0.0)))
         # The bound on the optimality gap holds only if the scaled Newton decrement is below 1. Aim
         # for 0.7, where the bound is 1.5 times the predicted decrease.
-        return max(1.5 * relative_decrease / goal.tol, decrement / 0.7)
+        return max(1.5 * relative_decrease / goal.tol, scaled_decrement / 0.7)
 
     def _choose_preconditioner_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of the current subsample to use for a new preconditioner.
 
+        `contraction` is the factor by which each step is expected to shrink the predicted decrease.
         Returns 0 to keep the old preconditioner.
         """
         tol = self._stage_tolerance(state)
@@ -437,15 +445,19 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     def _choose_certifying_fraction(self, state: SubsampledState, contraction: float) -> float:
         """Choose the fraction of all rows for a Hessian that proves convergence after one step.
 
+        `contraction` is the factor by which each step is expected to shrink the predicted decrease.
         Returns 0 if the first subsample suffices, or if it is cheaper to take one more step first.
         """
         # Allow for a remaining decrease that is twice as large as predicted.
         next_decrease = 2.0 * state.relative_decrease * contraction
-        sample_fraction = 0.0 if self.fractions[0] == 1.0 else self.fractions[0]
-        min_fraction = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
-        min_fraction = min(max(min_fraction, _MORE_ROWS * state.certified_fraction), 1.0)
+        has_subsample = self.fractions[0] != 1.0
+        sample_fraction = self.fractions[0] if has_subsample else 0.0
+        enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
+        more_than_last_time = _MORE_ROWS * state.certified_fraction
+        min_fraction = min(max(enough_rows, more_than_last_time), 1.0)
         needed = self._needed_fraction(state, next_decrease)
-        if needed <= sample_fraction and state.certified_fraction < sample_fraction:
+        has_untried_sample_rows = state.certified_fraction < sample_fraction
+        if needed <= sample_fraction and has_untried_sample_rows:
             return 0.0
         now = max(needed, min_fraction)
         if is_negligible(state.value, state.relative_decrease * abs(state.value)):

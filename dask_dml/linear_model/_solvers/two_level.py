@@ -62,6 +62,7 @@ class CoarseQuery(EncodedQuery[Statistics]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> Statistics:
+        """Sum the Gram matrix of a block whose columns are merged into the coarse features."""
         merged = merge_columns(block.X, self.destinations)
         request = self.request
         if is_csr(block.X) and block.X.nnz:
@@ -98,11 +99,11 @@ class TwoLevelPreconditioner:
         slopes = self.problem.remove_shifts(gradient.reshape(-1, len(scale)) * scale)
         steps = slopes / self.diagonals
         for output, factor in enumerate(self.factors):
-            coarse = self.merge @ slopes[output]
+            coarse_slopes = self.merge @ slopes[output]
             # Within the coarse problem, replace the diagonal's step with the exact one.
-            exact = scipy.linalg.cho_solve((factor, True), coarse, check_finite=False)
-            by_diagonal = coarse / (self.merge @ self.diagonals[output])
-            steps[output] += self.merge.T @ (exact - by_diagonal)
+            exact_step = scipy.linalg.cho_solve((factor, True), coarse_slopes, check_finite=False)
+            diagonal_step = coarse_slopes / (self.merge @ self.diagonals[output])
+            steps[output] += self.merge.T @ (exact_step - diagonal_step)
         return (self.problem.remove_shifts(steps) * scale).ravel()
 
 
@@ -114,6 +115,8 @@ def build_preconditioner(
     It depends only on the data, so a resumed fit builds the same one again. Returns None if the
     coarse Hessian cannot be factorized, as after an overflow, which the solver then reports.
     """
+    # Reduce the features to a few coarse ones. Important features stay, and the rest of a one-hot
+    # group is added up. `destinations` maps each feature to its coarse feature, if it has one.
     destinations = _select_coarse_features(problem, label_groups(predecessors))
     merge = _build_merge_matrix(destinations)
     center = merge @ problem.center
@@ -181,8 +184,10 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     # The first of a group's merged features stands for all of them.
     merged_features = np.flatnonzero(np.isin(groups, merged_groups) & ~is_kept)
     their_groups = groups[merged_features]
-    representatives = merged_features[np.searchsorted(their_groups, their_groups)]
+    first_of_group = np.searchsorted(their_groups, their_groups)
+    representatives = merged_features[first_of_group]
     is_kept[representatives] = True
+    # Number the kept features consecutively.
     destinations = np.where(is_kept, np.cumsum(is_kept) - 1, NO_COLUMN)
     destinations[merged_features] = destinations[representatives]
     return destinations
@@ -196,6 +201,7 @@ def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.in
     summary = problem.summary
     is_indicator = (summary.lower == 0.0) & (summary.upper == 1.0)
     columns = np.flatnonzero((destinations != NO_COLUMN) & ~is_indicator)
+    # A coarse feature should have at least the sum of squares of its largest member.
     expected = np.zeros(len(gram))
     squares = summary.feature_moments.sum_of_squares(problem.center)
     np.maximum.at(expected, destinations[columns], squares[columns])
@@ -211,13 +217,15 @@ def _compute_curvatures(problem: Problem) -> Array:
     """Return, for each output, the factor that turns the Gram matrix into the loss's Hessian."""
     if not problem.loss.shift_invariant:
         return np.full(problem.loss.n_outputs, problem.multiplier * problem.typical_hessian)
-    # Up to a shift of all outputs, ``diag(p)`` has the same inverse as ``diag(p) - p p^T``.
+    # For class frequencies p, the multinomial loss has the Hessian ``diag(p) - p p^T``. Up to a
+    # shift of all outputs, ``diag(p)`` has the same inverse.
     summary = problem.summary
     frequencies = np.maximum(summary.class_weight / summary.weight, 1.0 / summary.n_rows)
     return problem.multiplier * frequencies
 
 
 def _factorize(loss_hessian: Array, strengths: Array) -> Array:
+    """Return the lower Cholesky factor of the Hessian, with the L2 penalty and jitter added."""
     hessian = loss_hessian + np.diag(strengths + _JITTER * np.diagonal(loss_hessian))
     with single_threaded_blas():
         return np.asarray(scipy.linalg.cholesky(hessian, lower=True))
