@@ -27,6 +27,7 @@ class BlockEvaluation:
     ask: EvaluationSpec
 
     def __call__(self, block: Block) -> Evaluation:
+        """Evaluate the loss of one block and its derivatives, without the penalty."""
         request = self.problem.request(self.ask)
         target, weight, _ = block.kept[TARGET]
         return self.problem.losses(block_statistics(request, block.X, target, weight))
@@ -74,6 +75,7 @@ class StartingGradientsQuery(EncodedQuery[StartingGradients]):
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[StartingGradients]:
+        """Evaluate the blocks; raise a `FitError` that names the worker if a sum is not finite."""
         result = EncodedQuery.evaluate_shard(self, n_blocks, blocks, worker)
         for _, gradients in result.nodes:
             for sums in gradients.blocks:

@@ -95,7 +95,7 @@ class AsynchronousFit:
                     # Either another worker had the block before, or the server fell back to an
                     # older state. The server knows what the model has learned since the start.
                     reply = yield from server.call("describe", {"block": block}, arrays={})
-                    if reply.kind != "model":
+                    if reply.kind != "model":  # The server has sent other instructions instead.
                         task = reply
                         continue
                     models[block].restore(reply.values["number"], **reply.arrays)
@@ -121,7 +121,7 @@ class AsynchronousFit:
             **task.values,
             "number": model.n_reports,
             "loss": loss,
-            "checksum": crc32(point.data),
+            "checksum": crc32(point.data),  # lets the server check that it means the same point
         }
         return (yield from server.call("update", report, arrays))
 
@@ -140,6 +140,7 @@ class AsynchronousFit:
         spec = EvaluationSpec(self.point, order=2, fraction=self.sample_fraction)
         evaluation = yield OnBlock(block, BlockEvaluation(self.problem, spec))
         n_blocks, d = self.gradients.shape
+        # Each block takes an equal share of the ridge that the server adds to the total Hessian.
         hessian = evaluation.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)
         return BlockModel(hessian, self.point, self.gradients[block])
 
@@ -213,7 +214,7 @@ class AsynchronousState(ServerState):
         block = values["block"]
         age = self._version - values["version"]  # of the report's point; 0 is the newest
         self._losses[block] = values["loss"]
-        has_diverged = "linear" not in arrays
+        has_diverged = "linear" not in arrays  # Such a report has no arrays.
         if not has_diverged:
             self._model.add(block, arrays)
             self._gradients[block] = arrays["gradient"]
@@ -224,6 +225,7 @@ class AsynchronousState(ServerState):
         self._arrival_versions[block] = self._version
 
         point = self._next_point()
+        # A block's next gradient is computed at a point no older than its last report.
         oldest_version_in_use = int(self._arrival_versions.min())
         n_needed = self._version + 1 - oldest_version_in_use
         self._points = np.vstack([self._points, point])[-n_needed:]
@@ -261,7 +263,8 @@ class AsynchronousState(ServerState):
         """Adapt the step size, and check for convergence.
 
         If the quadratic model suddenly predicts a much larger decrease, the steps have overshot.
-        The next sweep then evaluates all blocks at `_start` again, which is called backtracking.
+        The next sweep then evaluates all blocks at `_start`, the last good point, again. This is
+        called backtracking.
         """
         decrease = self._expected_decrease(minimizer)
         loss = float(self._losses.sum())
@@ -363,7 +366,7 @@ class BlockModel:
         """Update the model with the gradient at a new point; return the arrays for the server.
 
         The BFGS update adds the outer product of "added" to the Hessian, and subtracts that of
-        "removed". See `ObjectiveModel` for "linear".
+        "removed". At an offset x from the start, the gradient is ``hessian @ x - linear``.
         """
         arrays = {"gradient": gradient}
         step = point - self._point
@@ -405,13 +408,13 @@ class ObjectiveModel:
         self._total_linear = np.empty(0)
         self._inverse = np.empty(0)
         self._n_corrections = 0
-        self._invert()
+        self._invert()  # This fills in `_total_linear` and `_inverse`.
 
     def add(self, block: int, arrays: Mapping[str, Array]) -> None:
         """Replace a block's quadratic model, given the arrays from `BlockModel.update`."""
         self._total_linear = self._total_linear + (arrays["linear"] - self.linear[block])
         self.linear[block] = arrays["linear"]
-        if "added" in arrays:
+        if "added" in arrays:  # The block has made a BFGS update.
             self._correct(arrays["added"], sign=1.0)
             self._correct(arrays["removed"], sign=-1.0)
             self._n_corrections += 1

@@ -164,6 +164,7 @@ def _make_trainer(
 
 def _choose_hessian_fraction(problem: Problem) -> float:
     """Return the fraction of the rows on which to estimate the initial Hessian."""
-    affordable = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
+    passes_per_full_hessian = GRAM_COST * problem.n_coordinates
+    affordable = _HESSIAN_PASSES / passes_per_full_hessian
     smallest_useful = growing_fractions(problem.summary.n_rows, problem.n_terms)[0]
     return min(max(affordable, smallest_useful), 1.0)

@@ -134,6 +134,7 @@ class Leader:
         self._exchange = gossip.exchange
         self._n_groups = len(gossip.matrix)
         self._n_mixings = count_mixings(gossip.matrix) if fit.rule == "tracking" else 1
+        # After this many steps, news from any peer has reached all the others.
         self._window = math.ceil(diameter(gossip.matrix) / self._n_mixings)
         self._cholesky = scipy.linalg.cho_factor(fit.hessian)
         # The largest estimate, among those this peer has heard, of how far the objective can fall.
@@ -142,13 +143,19 @@ class Leader:
 
     def train(self) -> Program[Message]:
         """Take steps until all peers have converged, and return the result."""
-        n_back = 0
+        n_backtracks = 0
         point = yield from self._descend(_INITIAL_STEP_SIZE)
-        while point is None:
-            n_back += 1
-            point = yield from self._descend(_INITIAL_STEP_SIZE / _BACKTRACKING_FACTOR**n_back)
+        while point is None:  # The steps were too large.
+            n_backtracks += 1
+            point = yield from self._descend(
+                _INITIAL_STEP_SIZE / _BACKTRACKING_FACTOR**n_backtracks
+            )
         objectives = self._exchange.objectives
-        values = {"n_rounds": self._gossip.n_swaps, "n_back": n_back, "passes": len(objectives)}
+        values = {
+            "n_rounds": self._gossip.n_swaps,
+            "n_back": n_backtracks,
+            "passes": len(objectives),
+        }
         return Message("finished", values, {"point": point, "objectives": np.array(objectives)})
 
     def _descend(self, step_size: float) -> Program[Array | None]:
@@ -223,11 +230,14 @@ class Leader:
     def _take_plain_step(self, iterate: _PeerIterate, step_size: float) -> Program[_PeerIterate]:
         """Step along the mean of the gradients that the neighbors have at this peer's point."""
         mean = yield from self._mix_evaluations(iterate.point)
-        direction = mean[:-1]
+        direction = mean[:-1]  # The last entry is the objective.
         return iterate._replace(point=iterate.point - step_size * direction, tracked=mean)
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
-        """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean."""
+        """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean.
+
+        That is a preconditioned gradient with the objective appended.
+        """
         neighbor_points = yield from self._exchange_arrays(point)
         swap_number = self._gossip.n_swaps
         # Evaluate the neighbors' points for them, and then collect what they did for this peer.
@@ -249,7 +259,10 @@ class Leader:
         return array
 
     def _exchange_arrays(self, array: Array) -> Program[Array]:
-        """Like `Gossip.swap`, but also pass on the largest error that this peer has heard of."""
+        """Send an array to the neighbors, and return theirs and this peer's own as rows.
+
+        `_max_error` travels along as an extra entry, and is raised to the largest one received.
+        """
         swapped = yield from self._gossip.swap(np.append(array, self._max_error))
         self._max_error = float(swapped[:, -1].max())
         return swapped[:, :-1]
@@ -263,10 +276,11 @@ class Leader:
         self._gossip.log_sweeps(self._exchange.objectives)
         number = self._n_evaluations
         self._n_evaluations += 1
+        # The group's other workers fetch this point, and send back the sums of their blocks.
         self._exchange.publish("point", number, point)
         total = yield from self._fit.sum_blocks(point, self._gossip.this_peer)
         total = yield from self._gossip.sum_group(total)
-        convexity = self._fit.problem.convexity
+        convexity = self._fit.problem.convexity  # the L2 penalty's curvature
         gradient = self._n_groups * total[:-1] + convexity * point
         value = self._n_groups * total[-1] + 0.5 * float(convexity @ point**2)
         return np.append(
